@@ -14,11 +14,12 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from nokv.proto.gateway_keys import MARK, SWEEPS
+from nokv.proto.gateway_keys import COUNTS, GENERATION_BYTES, MARK, NODE_NUMBER_BYTES, SWEEPS
 from nokv.proto.region import KEY_BYTES_MAX
 
-GATEWAY_RECORD_BYTES_MAX: Final = 1024
-"""The largest metadata or sweep of a collection that counts as part of a deletion. A sweep has up to 540 bytes."""
+GATEWAY_RECORD_BYTES_MAX: Final = 1800
+"""The largest record of a collection that counts as part of a deletion. A sweep has up to 540 bytes, the counts of a
+node 1,300, and the metadata of a sorted set with long members 1,700."""
 
 _TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
 _LOCK_SUFFIX: Final = b"\0nokv:"
@@ -58,10 +59,12 @@ def defines_table(key: bytes) -> bool:
 
 
 def tracks_collection(key: bytes, value: bytes) -> bool:
-    """Whether a pair is the metadata or a sweep of a collection, which a gateway writes when it removes elements. The
-    deletes may be in another region, and so in another request."""
-    is_metadata = key.endswith(MARK) and key.count(MARK) == 1  # the key of an element may end with any bytes
-    return len(value) <= GATEWAY_RECORD_BYTES_MAX and (is_metadata or key.startswith(SWEEPS))
+    """Whether a pair is the metadata, a sweep or the counts of a collection, which a gateway writes when it removes
+    elements. The deletes may be in another region, and so in another request."""
+    _name, mark, rest = key.partition(MARK)  # the first MARK, because the key of an element may end with any bytes
+    is_metadata = bool(mark) and not rest
+    is_counts = rest[GENERATION_BYTES:-NODE_NUMBER_BYTES] == COUNTS
+    return len(value) <= GATEWAY_RECORD_BYTES_MAX and (is_metadata or is_counts or key.startswith(SWEEPS))
 
 
 def most_even(shares: Mapping[bytes, float], share_min: float) -> bytes:

@@ -27,7 +27,7 @@ from nokv.proto.access import (
 )
 from nokv.proto.control import TsoRequest
 from nokv.proto.frame import Kind
-from nokv.proto.gateway_keys import MARK, SWEEPS
+from nokv.proto.gateway_keys import COUNTS, MARK, SWEEPS
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.workers.admission import frees_space
 from tests.server.access.samples import EPOCH, TS
@@ -122,6 +122,8 @@ def test_a_full_role_refuses_only_new_values_of_its_users_under_its_prefixes() -
     [
         (b"a/list" + MARK, 60, True),
         (SWEEPS + b"1", 540, True),
+        (b"a/zset" + MARK + bytes(8) + COUNTS + bytes(6), 1300, True),
+        (b"a/zset" + MARK + bytes(8) + b"s" + COUNTS + bytes(6), 1, False),
         (b"a/list" + MARK, 2000, False),
         (b"a/list" + MARK + b"element", 1, False),
         (b"a/list" + MARK + b"element" + MARK, 1, False),

@@ -84,9 +84,9 @@ async def test_long_members_with_a_common_prefix_are_in_order(gateway: MemoryGat
     assert await gateway("ZRANGE z 0 -2") == [[member.encode() for member in members[1:]]]
 
 
-async def test_ranks_are_counted_from_the_nearer_end(gateway: MemoryGateway, scans: Scans) -> None:
+async def test_a_range_of_ranks_is_read_from_the_nearer_end(gateway: MemoryGateway, scans: Scans) -> None:
     await gateway(zadd(range(400)))
-    assert await gateway("ZRANGE z 398 398", "ZRANK z m397", "ZCOUNT z -inf +inf") == [[b"m398"], 397, 400]
+    assert await gateway("ZRANGE z 398 398", "ZCOUNT z -inf +inf") == [[b"m398"], 400]
     assert sum(count for _, _, count in scans) < 100
 
 

@@ -20,7 +20,15 @@ from nokv.gateway.types.counts import (
     signed_count_in,
 )
 from nokv.gateway.types.sorted_sets.scores import score_in
-from nokv.gateway.types.sorted_sets.sorted_set import MEMBERS, SCORES, Item, SortedSet, member_subkey, reply_of
+from nokv.gateway.types.sorted_sets.sorted_set import (
+    MEMBERS,
+    SCORES,
+    Item,
+    SortedSet,
+    member_subkey,
+    reply_of,
+    root_subkeys,
+)
 from nokv.proto.kv import INTEGER_MAX
 
 ADD_OPTIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
@@ -200,23 +208,28 @@ async def zscan(call: Call, request: Request) -> Reply:
     return [b"%d" % next_cursor, [part for score, member in items for part in (member, b"%.17g" % score)]]
 
 
-def _added(_collection: Collection, requests: Sequence[Request]) -> Iterable[bytes]:
-    return (member_subkey(member) for request in requests for member in _split_add(request)[1][1::2])
+def _added(collection: Collection, requests: Sequence[Request]) -> Iterable[bytes]:
+    members = (member for request in requests for member in _split_add(request)[1][1::2])
+    return [*root_subkeys(collection), *map(member_subkey, members)]
 
 
 def _named(_collection: Collection, requests: Sequence[Request]) -> Iterable[bytes]:
     return (member_subkey(member) for request in requests for member in request[2:])
 
 
+def _ranked(collection: Collection, requests: Sequence[Request]) -> Iterable[bytes]:
+    return [*root_subkeys(collection), *_named(collection, requests)]
+
+
 COMMANDS: Final = {
     b"ZADD": Command(zadd, _added),
     b"ZINCRBY": Command(zadd, _added),
-    b"ZREM": Command(zrem, _named),
+    b"ZREM": Command(zrem, _ranked),
     b"ZCARD": Command(zcard),
     b"ZSCORE": Command(zscore, _named),
     b"ZMSCORE": Command(zmscore, _named),
-    b"ZRANK": Command(zrank, _named),
-    b"ZREVRANK": Command(zrank, _named),
+    b"ZRANK": Command(zrank, _ranked),
+    b"ZREVRANK": Command(zrank, _ranked),
     b"ZPOPMIN": Command(zpop),
     b"ZPOPMAX": Command(zpop),
     b"BZPOPMIN": Command(bzpop),

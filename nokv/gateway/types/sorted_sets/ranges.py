@@ -11,7 +11,16 @@ from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.data.collection import PAGE_PAIRS_MAX
 from nokv.gateway.resp import Reply
 from nokv.gateway.types.sorted_sets.scores import SCORE_BYTES, encode_score, score_in
-from nokv.gateway.types.sorted_sets.sorted_set import SCORES, SCORES_END, Item, SortedSet, reply_of, store, tie_of
+from nokv.gateway.types.sorted_sets.sorted_set import (
+    SCORES,
+    SCORES_END,
+    SKIPPED_ITEMS_MAX,
+    Item,
+    SortedSet,
+    reply_of,
+    store,
+    tie_of,
+)
 
 
 class _Range(ABC):
@@ -24,6 +33,17 @@ class _Range(ABC):
     @abstractmethod
     async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
         """The first items of the range."""
+
+    @abstractmethod
+    async def ranks(self, zset: SortedSet) -> range | None:
+        """The ranks of the items. None: other items may lie between them."""
+
+    async def page(self, zset: SortedSet, offset: int, limit: int, *, reverse: bool) -> list[Item]:
+        """The first items after `offset` others."""
+        if offset <= SKIPPED_ITEMS_MAX or (ranks := await self.ranks(zset)) is None:
+            return (await self.items(zset, offset + limit, reverse=reverse))[offset:]
+        start = offset + (zset.length - ranks.stop if reverse else ranks.start)
+        return await zset.ranks(start, start + min(limit, len(ranks) - offset), reverse=reverse)
 
 
 _Parser = Callable[[bytes, bytes], _Range]
@@ -39,6 +59,9 @@ class _Ranks(_Range):
     async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
         ranks = range(zset.length)[self._slice][:limit]
         return await zset.ranks(ranks.start, ranks.stop, reverse=reverse)
+
+    async def ranks(self, zset: SortedSet) -> range:
+        return range(zset.length)[self._slice]
 
 
 class _Scores(_Range):
@@ -56,12 +79,11 @@ class _Scores(_Range):
         return zset.is_within(self._start, self._end)
 
     async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
-        items: list[Item] = []
-        async for page in zset.pages(self._start, self._end, limit, reverse=reverse):
-            items += page
-            if len(items) >= limit:
-                break
-        return items[:limit]
+        return await zset.first(self._start, self._end, limit, reverse=reverse)
+
+    async def ranks(self, zset: SortedSet) -> range:
+        stop = await zset.count_below(self._end)  # in a short range, this scan also reads what the next one needs
+        return range(await zset.count_below(self._start), stop)
 
 
 class _Members(_Range):
@@ -93,6 +115,13 @@ class _Members(_Range):
                 break
         return items[:limit]
 
+    async def ranks(self, zset: SortedSet) -> range | None:
+        score, highest = zset.score_bounds()
+        if score != highest:
+            return None
+        stop = zset.length if self._end is None else await zset.rank(Item(score, self._end))
+        return range(zset.length if self._start is None else await zset.rank(Item(score, self._start)), stop)
+
 
 async def zrange(call: Call, request: Request, *, by: _Parser | None = None, reverse: bool | None = None) -> Reply:
     """ZRANGE and ZRANGESTORE, and the older commands, whose names fix `by` and `reverse`."""
@@ -120,7 +149,7 @@ async def zrange(call: Call, request: Request, *, by: _Parser | None = None, rev
         raise CommandError(f"{SYNTAX_ERROR}, LIMIT is only supported in combination with either BYSCORE or BYLEX")
     items: list[Item] = []
     if (zset := SortedSet.find(call, key)) is not None and count and 0 <= offset < zset.length:
-        items = (await part.items(zset, zset.length if count < 0 else offset + count, reverse=bool(reverse)))[offset:]
+        items = await part.page(zset, offset, zset.length if count < 0 else count, reverse=bool(reverse))
     return await store(call, request[1], items) if stores else reply_of(call, items, with_scores=with_scores)
 
 
@@ -129,7 +158,10 @@ async def zcount(call: Call, request: Request, *, by: _Parser) -> Reply:
     part = by(request[2], request[3])
     if (zset := SortedSet.find(call, request[1])) is None:
         return 0
-    return zset.length if part.is_all(zset) else len(await part.items(zset, zset.length))
+    if part.is_all(zset):
+        return zset.length
+    ranks = await part.ranks(zset)
+    return len(await part.items(zset, zset.length) if ranks is None else ranks)
 
 
 async def zremrange(call: Call, request: Request, *, by: _Parser) -> Reply:

@@ -1,4 +1,4 @@
-"""A sorted set as two indexes, by member and by score.
+"""A sorted set as two indexes, by member and by score. rank_index.py counts the positions of the second.
 
     "m" digest(member)          the position of the member, which is its subkey in the other index
     "s" score head [tail]       the member without its head
@@ -9,6 +9,7 @@ a long common envelope are stored in their order. Positions that differ only in 
 completely and sorts.
 """
 
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple, Self
@@ -21,6 +22,7 @@ from nokv.gateway.data.collection import PAGE_PAIRS_MAX, READ_AHEAD_FACTOR, Coll
 from nokv.gateway.data.layout import DIGEST_BYTES, Kind, encode
 from nokv.gateway.resp import Reply
 from nokv.gateway.types.bounds import Bounds
+from nokv.gateway.types.sorted_sets.rank_index import Bucket, Change, RankIndex, Tree
 from nokv.gateway.types.sorted_sets.scores import SCORE_BYTES, decode_score, encode_score
 
 MEMBERS: Final = b"m"
@@ -30,6 +32,8 @@ HEAD_BYTES: Final = 48
 TAIL_BYTES: Final = 50
 REFERENCE_BYTES_MAX: Final = 1024
 """Each change of the set writes the reference again."""
+SKIPPED_ITEMS_MAX: Final = 64
+"""A scan passes this many items sooner than the rank index finds the item after them."""
 _HEAD_AT: Final = len(SCORES) + SCORE_BYTES
 _BRANCH_BYTES: Final = 2
 _DIGEST_AT: Final = _HEAD_AT + HEAD_BYTES + _BRANCH_BYTES + TAIL_BYTES
@@ -41,6 +45,7 @@ class State(Struct, array_like=True):
     bounds: Bounds = field(default_factory=Bounds)
     reference: bytes = b""
     """The bytes after the head of the first member that had any."""
+    tree: Tree = field(default_factory=Tree)
 
 
 _decode_state: Final = msgspec.msgpack.Decoder(State).decode
@@ -65,6 +70,7 @@ class SortedSet:
         self.collection: Final = collection
         self._state: Final = _decode_state(collection.state) if collection.state else State()
         self._bounds: Final = self._state.bounds
+        self._index: Final = RankIndex(collection, self._bounds, self._state.tree)
 
     @classmethod
     def find(cls, call: Call, key: bytes) -> Self | None:
@@ -132,51 +138,71 @@ class SortedSet:
             limit *= READ_AHEAD_FACTOR
 
     async def ranks(self, start: int, stop: int, *, reverse: bool = False) -> list[Item]:
-        """The items with `start <= rank < stop`, read from the nearer end."""
+        """The items with `start <= rank < stop`. With `reverse`, ranks count from the highest item."""
         stop = min(stop, self.length)
         if start >= stop:
             return []
-        if start > self.length - stop:
-            return (await self.ranks(self.length - stop, self.length - start, reverse=not reverse))[::-1]
+        if reverse:
+            return (await self.ranks(self.length - stop, self.length - start))[::-1]
+        if min(start, self.length - stop) <= SKIPPED_ITEMS_MAX:
+            low, high, ranks = Bucket(SCORES, SCORES_END, range(self.length))
+        else:
+            low, high, ranks = await self._index.bucket_at(start)
+        if 0 <= ranks.stop - stop < start - ranks.start:  # the upper end is nearer
+            high, rank = await self._outside_ties(high, ranks.stop, upward=True)
+            return (await self.first(SCORES, high, rank - start, reverse=True))[rank - stop :][::-1]
+        low, rank = await self._outside_ties(low, ranks.start, upward=False)
+        return (await self.first(low, SCORES_END, stop - rank))[start - rank :]
+
+    async def _outside_ties(self, separator: bytes, rank: int, *, upward: bool) -> tuple[bytes, int]:
+        """Move an end of a bucket, which has `rank` positions below it, so that it splits no tie."""
+        if len(separator) <= _DIGEST_AT:
+            return separator, rank
+        separator = tie_of(separator)[upward]
+        return separator, await self.count_below(separator)
+
+    async def first(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> list[Item]:
+        """The first items of a range that splits no tie."""
         items: list[Item] = []
-        async for page in self.pages(wanted=stop, reverse=reverse):
+        async for page in self.pages(start, end, limit, reverse=reverse):
             items += page
-            if len(items) >= stop:
+            if len(items) >= limit:
                 break
-        return items[start:stop]
+        return items[:limit]
+
+    async def count_below(self, position: bytes) -> int:
+        """The number of items below a subkey that splits no tie."""
+        return await self._index.count_below(position)
 
     async def rank(self, item: Item) -> int:
-        """The rank of an existing item. It counts from both ends until one count is complete."""
-        low, high = tie_of(self.position(item))
-        wanted = PAGE_PAIRS_MAX // READ_AHEAD_FACTOR
-        upward, downward = self.pages(end=high, wanted=wanted), self.pages(low, wanted=wanted, reverse=True)
-        below = above = 0
-        while item not in (page := await anext(upward)):
-            below += len(page)
-            if item in (page := await anext(downward)):
-                return self.length - 1 - above - page.index(item)
-            above += len(page)
-        return below + page.index(item)
+        """The number of items below an item, which need not exist."""
+        low, high = tie_of(position := self.position(item))
+        tie = await self.first(low, high, self.length) if len(position) > _DIGEST_AT else []
+        return await self.count_below(low) + bisect_left(tie, item)
 
     # ---- changes ----------------------------------------------------------------------------------------------------
 
     async def put(self, call: Call, items: Iterable[Item], old: Mapping[bytes, float | None]) -> None:
         """Add or move distinct members. `old` has the scores of those that exist."""
         collection, moved, time_slice = self.collection, 0, call.session.share.time_slice()
+        changes: list[Change] = []
         for item in items:
             rest = item.member[HEAD_BYTES:]
             self._state.reference = self._state.reference or rest[:REFERENCE_BYTES_MAX]
             if (old_score := old.get(item.member)) is None:
                 collection.length += 1
             else:
-                collection.delete(self.position(Item(old_score, item.member)))
+                collection.delete(position := self.position(Item(old_score, item.member)))
+                changes.append((position, -1))
                 moved += 1
             collection.put(position := self.position(item), rest, is_new=True)
             collection.put(member_subkey(item.member), position)
             self._bounds.include(position)
+            changes.append((position, 1))
             if time_slice.is_over:
                 await time_slice.pause()
         await self._bounds.removed(collection, moved)
+        await self._index.update(changes)
         collection.state = encode(self._state)
 
     async def remove(self, call: Call, items: Sequence[Item]) -> None:
@@ -200,19 +226,29 @@ class SortedSet:
             if await store(call, name, [item async for page in self.pages() for item in page if item not in removed]):
                 call.store.open(name, Kind.ZSET).expire_ms = expire_ms
             return False
-        time_slice = call.session.share.time_slice()
+        if not items:
+            return False
+        changes, time_slice = list[Change](), call.session.share.time_slice()
         for item in items:
-            self.collection.delete(self.position(item))
+            self.collection.delete(position := self.position(item))
+            changes.append((position, -1))
             self.collection.delete(member_subkey(item.member))
             if time_slice.is_over:
                 await time_slice.pause()
         self.collection.length -= len(items)
-        return bool(items and self.length)
+        await self._index.update(changes)
+        return self.length > 0
 
 
 def member_subkey(member: bytes) -> bytes:
     """The subkey of a member in the index by member. Digests give ZSCAN short cursors that need no state."""
     return MEMBERS + blake2b(member, digest_size=DIGEST_BYTES).digest()
+
+
+def root_subkeys(collection: Collection) -> Sequence[bytes]:
+    """The subkeys that a change or a rank reads first from the rank index. The collection may have any type."""
+    is_sorted_set = collection.kind is Kind.ZSET and collection.state
+    return _decode_state(collection.state).tree.root_subkeys() if is_sorted_set else ()
 
 
 def tie_of(position: bytes) -> tuple[bytes, bytes]:

@@ -1,8 +1,9 @@
 """`python -m ops.bench.redis_sizes`: measures whether a command on one element is slower in a large collection.
 
 For each type, the program starts one node and a gateway, and fills a small and a large collection. One connection sends
-each command to both in turn. Lists and sorted sets are measured again after `--size` elements were popped. It prints
-the medians as a Markdown table. Exit code 0 if no ratio exceeds `--ratio`; else 3.
+each command to both in turn. Lists and sorted sets are measured again after `--size` elements were popped. All types
+are filled and popped at the same time, but only one is measured at a time. It prints the medians as a Markdown table.
+Exit code 0 if no ratio exceeds `--ratio`; else 3.
 """
 
 import argparse
@@ -10,6 +11,9 @@ import statistics
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -33,6 +37,8 @@ class Workload(NamedTuple):
     pop: str = ""
 
 
+Target = tuple[redis.Connection, Workload]
+
 WORKLOADS: Final = {
     "hash": Workload("HSET", "{new} v", ["HGET {old}", "HDEL {old}", "HSET {old} v", "HRANDFIELD"]),
     "list": Workload(
@@ -42,7 +48,16 @@ WORKLOADS: Final = {
     "zset": Workload(
         "ZADD",
         "{new} {new}",
-        ["ZSCORE {old}", "ZRANK {old}", "ZINCRBY 0.5 {old}", "ZREM {old}", "ZADD {old} {old}", "ZRANGE 0 0"],
+        [
+            "ZSCORE {old}",
+            "ZRANK {old}",
+            "ZRANGE -{old} -{old}",
+            "ZCOUNT {old} +inf",
+            "ZRANDMEMBER",
+            "ZINCRBY 0.5 {old}",
+            "ZREM {old}",
+            "ZADD {old} {old}",
+        ],
         "ZPOPMIN",
     ),
     "stream": Workload("XADD", "{new}-0 f v", ["XRANGE {old} {old}", "XADD {new}-0 f v", "XDEL {new}-0"]),
@@ -95,20 +110,40 @@ def compare(connection: redis.Connection, commands: list[str], size: int, sample
     return worst
 
 
-def measure(connection: redis.Connection, workload: Workload, size: int, samples: int) -> float:
-    """Print the rows of one type, and return the largest ratio."""
-    began_s = time.monotonic()
+def fill_both(connection: redis.Connection, workload: Workload, size: int) -> None:
+    """Create the small and the large collection."""
     fill(connection, workload, "small", range(1, SMALL_SIZE + 1))
     fill(connection, workload, "large", range(1, size + 1))
-    print(f"{workload.add} of {size:,} elements took {time.monotonic() - began_s:.0f} s", file=sys.stderr)
-    worst = compare(connection, workload.commands, size, samples)
-    if workload.pop:
-        fill(connection, workload, "large", range(size + 1, size + SMALL_SIZE + 1))
-        for popped in range(0, size, BULK_ELEMENTS):
-            send(connection, [f"{workload.pop} large {min(BULK_ELEMENTS, size - popped)}"])
-        queue = [workload.pop, f"{workload.add} {workload.element}"]
-        worst = max(worst, compare(connection, queue, size, samples, f" after {size:,} pops"))
-    return worst
+
+
+def drain(connection: redis.Connection, workload: Workload, size: int) -> None:
+    """Pop `size` elements of the large collection, and leave it as long as the small one."""
+    fill(connection, workload, "large", range(size + 1, size + SMALL_SIZE + 1))
+    while size:
+        count = min(BULK_ELEMENTS, (size + 1) // 2)  # a pop of most members would move the rest to fresh keys
+        send(connection, [f"{workload.pop} large {count}"])
+        size -= count
+
+
+def prepare(step: Callable[[redis.Connection, Workload, int], None], targets: list[Target], size: int) -> None:
+    """Run a step for all types at once. One type alone uses only one core, because its processes take turns."""
+    began_s = time.monotonic()
+    with ThreadPoolExecutor(len(WORKLOADS)) as pool:
+        for future in [pool.submit(step, connection, workload, size) for connection, workload in targets]:
+            future.result()
+    print(f"{step.__name__} of {size:,} elements took {time.monotonic() - began_s:.0f} s", file=sys.stderr)
+
+
+def measure(targets: list[Target], size: int, samples: int) -> float:
+    """Print all rows, and return the largest ratio."""
+    prepare(fill_both, targets, size)
+    ratios = [compare(connection, workload.commands, size, samples) for connection, workload in targets]
+    queues = [(connection, workload) for connection, workload in targets if workload.pop]
+    prepare(drain, queues, size)
+    for connection, workload in queues:
+        commands = [workload.pop, f"{workload.add} {workload.element}"]
+        ratios.append(compare(connection, commands, size, samples, f" after {size:,} pops"))
+    return max(ratios)
 
 
 def main() -> int:
@@ -122,12 +157,13 @@ def main() -> int:
     if min(arguments.size, arguments.samples) < 1:
         parser.error("--size and --samples must be at least 1")
     print(f"| command | ms at {SMALL_SIZE:,} elements | ms at {arguments.size:,} | ratio |\n|---|--:|--:|--:|")
-    worst = 0.0
-    for name in arguments.types:
-        with gateway() as port:
-            connection = redis.Connection("127.0.0.1", port, socket_timeout=60)
-            worst = max(worst, measure(connection, WORKLOADS[name], arguments.size, arguments.samples))
-            connection.disconnect()
+    with ExitStack() as stack:
+        targets: list[Target] = []
+        for name in arguments.types:
+            connection = redis.Connection("127.0.0.1", stack.enter_context(gateway()), socket_timeout=60)
+            stack.callback(connection.disconnect)
+            targets.append((connection, WORKLOADS[name]))
+        worst = measure(targets, arguments.size, arguments.samples)
     return EXIT_FINE if worst <= arguments.ratio else EXIT_DEGRADED
 
 

@@ -14,6 +14,7 @@ The leaves are *buckets*: ranges of the index by score. A bucket has no record, 
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -122,8 +123,12 @@ class RankIndex:
             low, high = node.range_of(at, low, high)
         return Bucket(low, high, ranks)
 
+    @cached_property
+    def _nodes(self) -> dict[int, _Node]:
+        return _decoded.get(self._collection) or _decoded.setdefault(self._collection, {})
+
     async def _node(self, number: int, height: int) -> _Node:
-        nodes = _decoded.setdefault(self._collection, {})
+        nodes = self._nodes
         if number not in nodes:
             counts, children = await self._collection.get_many(_subkeys(number))
             assert counts is not None and children is not None, f"node {number} of the rank index is missing"
@@ -157,11 +162,12 @@ class RankIndex:
         groups: dict[int, list[Change]] = {}
         for change in changes:
             groups.setdefault(bisect_right(node.separators, change[0]) - 1, []).append(change)
-        if node.height > 1 and len(groups) > 1:  # one round trip for all children
-            await self._collection.get_many([subkey for at in groups for subkey in _subkeys(node.children[at])])
-        added, is_changed = list[_Entry](), False
+        if node.height > 1 and (unread := [node.children[at] for at in groups if node.children[at] not in self._nodes]):
+            await self._collection.get_many([key for one in unread for key in _subkeys(one)])  # one round trip
+        added: list[_Entry] = []
+        is_changed = False
         for at, own in groups.items():
-            size, siblings = node.counts[at] + sum([step for _, step in own]), list[_Entry]()
+            size, siblings = node.counts[at] + sum([step for _, step in own]), None
             if node.height > 1:
                 if not node.counts[at]:
                     empty = _Entry(b"", self._new_number() if node.height > 2 else 0, 0)
@@ -181,7 +187,7 @@ class RankIndex:
         if not any(node.counts):
             self._delete_node(node.number)
         elif is_changed:
-            self._collection.put(_subkeys(node.number)[0], encode(node.counts))
+            self._collection.put(COUNTS + node.number.to_bytes(NODE_NUMBER_BYTES), encode(node.counts))
         return []
 
     async def _split_bucket(self, low: bytes, high: bytes, size: int) -> list[_Entry]:
@@ -196,7 +202,7 @@ class RankIndex:
 
     def _write_nodes(self, number: int, height: int, entries: Sequence[_Entry]) -> list[_Entry]:
         """Store entries in the node `number`, and in new nodes if they are too many. Returns the new nodes."""
-        nodes, written = _decoded.setdefault(self._collection, {}), []
+        nodes, written = self._nodes, []
         for start, stop in _even_parts(len(entries), NODE_CHILDREN_MAX):
             number = self._new_number() if start else number
             separators, children, counts = zip(*entries[start:stop], strict=True)
@@ -219,7 +225,7 @@ class RankIndex:
         self._delete_node(number)
 
     def _delete_node(self, number: int) -> None:
-        _decoded.get(self._collection, {}).pop(number, None)
+        self._nodes.pop(number, None)
         for subkey in _subkeys(number):
             self._collection.delete(subkey)
 

@@ -1,6 +1,7 @@
 """Ranks, counts and offsets in sorted sets that have a rank index."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Sequence
 from random import Random
 from typing import Any, Final
@@ -12,7 +13,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 
 from nokv import AsyncTxn
 from nokv.client.lookup import Found, Query
-from nokv.gateway.data.layout import END, GENERATION_BYTES, MARK, decode_metadata
+from nokv.gateway.data.layout import END, GENERATION_BYTES, MARK
+from nokv.gateway.data.sweeper import sweep
 from nokv.gateway.types.sorted_sets import ranges, rank_index, sorted_set
 from nokv.proto.gateway_keys import COUNTS
 from nokv.region.structures import tracks_collection
@@ -29,10 +31,10 @@ Step = tuple[str, object]
 
 
 async def records(gateway: MemoryGateway) -> dict[bytes, bytes]:
-    """The elements of the current generation of the set `z`."""
-    record = await gateway.db.get(b"z" + MARK)
-    prefix = b"z" + MARK + (decode_metadata(record).generation if record else b"")
-    return {pair.key: pair.value async for pair in gateway.db.scan(prefix, prefix + END)}
+    """The stored elements of the set `z`, after the removal of its former generations."""
+    gateway.clock.advance(1)
+    await sweep(gateway.db)
+    return {pair.key: pair.value async for pair in gateway.db.scan(b"z" + MARK + b"\0", b"z" + MARK + END)}
 
 
 def nodes_among(keys: Sequence[bytes]) -> int:
@@ -122,8 +124,9 @@ class Model(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         try:
-            self.send([("ZREMRANGEBYRANK z 1 -1", max(0, len(self.scores) - 1))])
-            assert len(self.runner.run(records(self.gateway))) == 2 or not self.scores
+            if sys.exception() is None:  # a second failure would hide the first
+                self.send([("ZREMRANGEBYRANK z 0 -1", len(self.scores))])
+                assert not self.runner.run(records(self.gateway))
         finally:
             self.runner.run(self.gateway.db.close())
             self.runner.close()

@@ -18,12 +18,12 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from nokv.proto.gateway_keys import GENERATION_BYTES as GENERATION_BYTES
 from nokv.proto.gateway_keys import MARK as MARK
 from nokv.proto.gateway_keys import NAME_BYTES_MAX as NAME_BYTES_MAX
 from nokv.proto.gateway_keys import RECORDS as RECORDS
 from nokv.proto.gateway_keys import SWEEPS as SWEEPS
 
-GENERATION_BYTES: Final = 8
 SUBKEY_BYTES_MAX: Final = 130
 """With a name and MARK, these two fill the longest key of the store."""
 END: Final = b"\xff"

@@ -109,6 +109,25 @@ async def test_a_waiter_that_takes_nothing_does_not_delay_the_next(gateways: Gat
     await last.gets([b"jobs", b"a"])
 
 
+@pytest.mark.parametrize(
+    ("pop", "push", "reply"),
+    [
+        ("BLPOP other jobs 0", "RPUSH jobs a", [b"jobs", b"a"]),
+        ("BLMPOP 0 2 other jobs LEFT", "RPUSH jobs a", [b"jobs", [b"a"]]),
+        ("BZPOPMIN other jobs 0", "ZADD jobs 1 a", [b"jobs", b"a", b"1"]),
+        ("BZMPOP 0 2 other jobs MIN", "ZADD jobs 1 a", [b"jobs", [[b"a", b"1"]]]),
+    ],
+)
+async def test_a_waiter_skips_a_key_that_got_another_type(
+    gateways: Gateways, pop: str, push: str, reply: Reply
+) -> None:
+    waiter = await gateways.blocked(pop)
+
+    await (await gateways.connect()).send(f"SET other text; {push}", OK, 1)
+
+    await waiter.gets(reply)
+
+
 async def test_an_entry_reaches_all_readers_and_one_consumer_of_a_group(gateways: Gateways) -> None:
     writer = await gateways.connect(1)
     await writer.send("XGROUP CREATE log g $ MKSTREAM", OK)

@@ -14,6 +14,7 @@ from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.resp import NO_LIST, Reply, size_of
+from nokv.gateway.types.resumed import Resumed
 from nokv.gateway.types.streams.group import Delivery, Group
 from nokv.gateway.types.streams.ids import ID_MAX, first_in, id_in, id_of, last_in, text_of
 from nokv.gateway.types.streams.stream import Entry, Stream, replies_of
@@ -23,10 +24,6 @@ ATTEMPTS_FACTOR: Final = 10
 """XAUTOCLAIM examines this many pending entries for each entry that it may claim."""
 CLAIM_COUNT_MAX: Final = (1 << 59) - 1
 """The largest COUNT of XAUTOCLAIM that Redis accepts."""
-
-
-class _Resumed(list[bytes]):
-    """The request of a client that has blocked. Redis has other errors for it."""
 
 
 @dataclass(slots=True)
@@ -78,7 +75,7 @@ async def xread(call: Call, request: Request) -> Reply:
     """The entries of streams after the given ids."""
     read, positions = _read_in(request), list[tuple[Stream | None, int]]()
     for key, word in zip(read.keys, request[-len(read.keys) :], strict=True):
-        is_gone = isinstance(request, _Resumed) and call.store.kind(key) is not Kind.STREAM
+        is_gone = isinstance(request, Resumed) and call.store.kind(key) is not Kind.STREAM
         stream = None if is_gone else Stream.find(call, key)
         if word == b">":
             raise CommandError(
@@ -97,7 +94,7 @@ async def xreadgroup(call: Call, request: Request) -> Reply:
     read, groups, positions = _read_in(request), dict[bytes, Group](), list[int | None]()
     assert read.group is not None
     for key, word in zip(read.keys, request[-len(read.keys) :], strict=True):
-        if isinstance(request, _Resumed):
+        if isinstance(request, Resumed):
             if call.store.kind(key) is not Kind.STREAM:
                 raise CommandError("UNBLOCKED the stream key no longer exists")
             if await Group.find(Stream.find(call, key), read.group) is None:
@@ -174,7 +171,7 @@ class _Results:
             return dict(self._streams) if self._call.session.protocol == 3 else [list(one) for one in self._streams]
         if read.timeout_ms is None or not self._call.may_block:
             return NO_LIST
-        return Blocked(self._call, read.keys, read.timeout_ms / 1000, _Resumed(request))
+        return Blocked(self._call, read.keys, read.timeout_ms / 1000, Resumed(request))
 
 
 async def xack(call: Call, request: Request) -> Reply:

@@ -66,11 +66,40 @@ async def test_a_list_of_many_runs_loses_and_leaks_no_element(gateway: MemoryGat
 
 
 async def test_a_sweep_spares_a_copy_that_replaces_the_trimmed_list(gateway: MemoryGateway) -> None:
-    with patch.multiple(lists, MOVES_MAX=0, DELETES_MAX=1):
+    with patch.multiple(lists, DELETES_MAX=1):
         await gateway("RPUSH l a b c", "COPY l m", "LTRIM l 0 0")
         await gateway("LPOP l", "COPY m l")
     await sweep(gateway.db)
     assert await ask(gateway, "LRANGE l 0 -1") == [b"a", b"b", b"c"]
+
+
+@pytest.mark.parametrize("command", ["COPY", "RENAME"])
+@pytest.mark.parametrize(
+    ("fill", "trim", "show", "stored"),
+    [
+        ([f"RPUSH k {numbers(3000)}"], ["LTRIM k 1000 1299"], "LRANGE {} 0 -1", 1 + 300),
+        (
+            [f"XADD k {at + 1} f v" for at in range(210)]
+            + [f"XGROUP CREATE k {group} 207" for group in "gh"]
+            + [f"XREADGROUP GROUP {group} c STREAMS k >" for group in "gh"],
+            ["XTRIM k MAXLEN 5", "XGROUP DESTROY k h"],
+            "XINFO STREAM {} FULL",
+            1 + 5 + (1 + 1 + 3),
+        ),
+    ],
+    ids=["list", "stream"],
+)
+async def test_a_copy_lacks_the_elements_that_wait_for_a_sweep(
+    gateway: MemoryGateway, command: str, fill: list[str], trim: list[str], show: str, stored: int
+) -> None:
+    await gateway(*fill)
+    await gateway(*trim)
+    before = await ask(gateway, show.format("k"))
+
+    await gateway(f"{command} k new")
+
+    assert await ask(gateway, show.format("new")) == before
+    assert len([pair async for pair in gateway.db.scan(b"new", b"o")]) == stored
 
 
 @pytest.mark.soak

@@ -6,6 +6,7 @@ from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Command, Request, Scope
+from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
@@ -14,6 +15,9 @@ from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
 from nokv.gateway.security.commands import check_keys
+from nokv.gateway.types import lists
+from nokv.gateway.types.streams.group import Group
+from nokv.gateway.types.streams.stream import Stream
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import KEY_BYTES_MAX
 
@@ -55,7 +59,7 @@ async def rename(call: Call, request: Request) -> Reply:
     if if_absent and tx.kind(destination) is not None:
         return 0
     if source != destination:
-        await tx.copy(source, destination)
+        await _copy(tx, source, destination)
         tx.delete(source)
     return 1 if if_absent else OK
 
@@ -69,8 +73,23 @@ async def copy(call: Call, request: Request) -> Reply:
     tx = call.store
     if tx.kind(source) is None or (not replace and tx.kind(destination) is not None):
         return 0
-    await tx.copy(source, destination)
+    await _copy(tx, source, destination)
     return 1
+
+
+async def _copy(tx: Keyspace, source: bytes, destination: bytes) -> None:
+    """Like `Keyspace.copy`, without the elements of lists and streams that wait for a sweep."""
+    value = tx.value(source)
+    if not isinstance(value, Collection) or value.kind not in (Kind.LIST, Kind.STREAM):
+        await tx.copy(source, destination)
+        return
+    ranges = lists.used_ranges(value) if value.kind is Kind.LIST else await Group.used_ranges(Stream(value))
+    created = tx.create(destination, value.kind)
+    created.length, created.state, created.expire_ms = value.length, value.state, value.expire_ms
+    for start, end in ranges:
+        async for page in value.pages(start, end):
+            for subkey, element in page:
+                created.put(subkey, element)
 
 
 async def move(call: Call, request: Request) -> Reply:

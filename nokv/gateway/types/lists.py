@@ -103,6 +103,11 @@ def _between(items: Collection, first: int, last: int) -> range:
     return range(items.length)[first : last + 1 or None]
 
 
+def used_ranges(items: Collection) -> list[tuple[bytes, bytes]]:
+    """The ranges of subkeys that have the elements. Trimmed elements that wait for a sweep lie outside them."""
+    return [(run.subkey(0), run.subkey(run.length)) for run in _runs(items, 0, items.length)]
+
+
 async def read(items: Collection, indexes: range) -> list[bytes]:
     """The elements at consecutive indexes that exist, in either direction."""
     if len(indexes) <= PAGE_PAIRS_MAX:
@@ -293,13 +298,7 @@ async def ltrim(call: Call, request: Request) -> Reply:
     if (items := call.store.find(request[1], Kind.LIST)) is None:
         return OK
     kept = _between(items, first, last) or range(0)
-    if items.length - len(kept) <= DELETES_MAX or len(kept) > MOVES_MAX:
-        await _trim(call, items, kept.start, kept.stop)
-    else:  # a new generation, so that COPY and RENAME do not meet elements that wait for the sweep
-        values = await read(items, kept)
-        trimmed = call.store.create(request[1], Kind.LIST)
-        trimmed.expire_ms = items.expire_ms
-        await extend(call, trimmed, values)
+    await _trim(call, items, kept.start, kept.stop)
     return OK
 
 

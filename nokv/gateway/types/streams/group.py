@@ -91,6 +91,15 @@ class Group:
         pairs = await stream.collection.scan(b"g", b"h", limit=stream.state.groups)
         return sorted((cls(stream, _decode_group(record)) for _, record in pairs), key=lambda one: one.state.name)
 
+    @classmethod
+    async def used_ranges(cls, stream: Stream) -> list[tuple[bytes, bytes]]:
+        """The ranges of subkeys that have the entries and groups of a stream. Trimmed entries and destroyed groups that
+        wait for a sweep lie outside them."""
+        state, groups = stream.state, await cls.all_of(stream)
+        ranges = [(stream.subkey(state.first), stream.subkey(state.last) + b"\0")] if stream.length else []
+        ranges += [(one.subkey, one.subkey + b"\0") for one in groups]
+        return ranges + [(one._prefix, one._prefix + END) for one in groups if one.state.consumers]
+
     def save(self) -> None:
         """Write the state."""
         self._collection.put(self.subkey, msgspec.json.encode(self.state))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.gateway.data.layout import RECORDS
+from nokv.gateway.data.layout import RECORDS, SWEEPS
 from nokv.gateway.data.sweeper import sweep
 from nokv.gateway.resp import OK
 from tests.gateway.memory_gateway import MemoryGateway
@@ -43,6 +43,18 @@ async def test_a_sweep_follows_a_prolonged_life(gateway):
         gateway.clock.advance(2)
         await sweep(gateway.db)
         assert len(await stored(gateway)) == keys
+
+
+@pytest.mark.parametrize("line", ["DBSIZE", "SCAN 0", "DEL h"])
+async def test_a_restored_collection_without_a_sweep_is_removed_when_a_command_finds_it_expired(gateway, line):
+    await gateway("EXPIRE h 1")
+    await gateway.db.delete_range(SWEEPS, SWEEPS + b"\xff")
+    gateway.clock.advance(100)
+
+    await gateway(line)
+    await sweep(gateway.db)
+
+    assert await stored(gateway) == []
 
 
 async def test_a_string_of_the_python_client_hides_a_collection_until_both_are_deleted(gateway):

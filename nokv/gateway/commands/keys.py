@@ -261,7 +261,7 @@ async def _listed(call: Call, start: bytes, end: bytes | None, expected: int = P
             names = current_names(call.keyspace, start, end)
         else:
             snapshot = await stack.enter_async_context(call.services.db.snapshot())
-            names = stored_names(snapshot, start, end, physical_ms(Ts(snapshot.ts)), expected)
+            names = stored_names(snapshot, start, end, physical_ms(Ts(snapshot.ts)), expected, call.services.db)
         async for found in names:
             if time_slice.is_over:
                 await time_slice.pause()

@@ -1,13 +1,17 @@
 """Lists the names in a range of stored keys. The elements of a large collection are skipped, not read."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-from nokv import AsyncSnapshot, AsyncTxn
+import nokv
+from nokv import AsyncClient, AsyncSnapshot, AsyncTxn
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.layout import END, MARK, Kind, decode_metadata
+from nokv.gateway.data.layout import END, MARK, Kind, Sweep, decode_metadata, encode
 
 PAGE_KEYS: Final = 512
+OVERDUE_MS: Final = 60_000
+"""A collection that is still stored this long after its expiry probably lacks its Sweep."""
 
 
 class Listed(NamedTuple):
@@ -19,15 +23,27 @@ class Listed(NamedTuple):
 
 
 async def stored_names(
-    source: AsyncSnapshot | AsyncTxn, start: bytes, end: bytes | None, now_ms: int, expected: int = PAGE_KEYS
+    source: AsyncSnapshot | AsyncTxn,
+    start: bytes,
+    end: bytes | None,
+    now_ms: int,
+    expected: int = PAGE_KEYS,
+    db: AsyncClient | None = None,
 ) -> AsyncIterator[Listed]:
-    """The names whose stored keys lie in a range. `expected`: how many of them the caller probably takes."""
+    """The names whose stored keys lie in a range.
+
+    Args:
+        expected: how many of them the caller probably takes.
+        db: writes the missing sweeps of expired collections.
+    """
     limit = min(expected, PAGE_KEYS)
     while end is None or start < end:
         keys = [pair.key async for pair in source.scan(start, end, limit=limit, keys_only=True)]
         parts = [key.partition(MARK) for key in keys]
         names = [name for name, mark, rest in parts if name and mark and not rest]
         found = await source.get_many([name + MARK for name in names]) if names else {}
+        if db is not None:
+            await _plan_overdue_sweeps(db, found, now_ms)
         strings = {*keys, *await source.get_many([name for name in names if name < start])} if names else set()
         for key, (name, mark, _rest) in zip(keys, parts, strict=True):
             if not mark:
@@ -39,6 +55,18 @@ async def stored_names(
             return
         name, mark, _rest = parts[-1]
         start, limit = name + (MARK + END if mark else b"\0"), min(4 * limit, PAGE_KEYS)
+
+
+async def _plan_overdue_sweeps(db: AsyncClient, records: Mapping[bytes, bytes], now_ms: int) -> None:
+    """A backup of a prefix contains its collections, but not their sweeps. A Sweep that exists is only overwritten."""
+    sweeps = {}
+    for key, record in records.items():
+        if (metadata := decode_metadata(record)).has_expired(now_ms - OVERDUE_MS):
+            sweep = Sweep(key.removesuffix(MARK), metadata.generation)
+            sweeps[sweep.key(metadata.sweep_ms)] = encode(sweep)
+    if sweeps:
+        with suppress(nokv.NokvError):  # the next listing tries again
+            await db.put_many(sweeps)
 
 
 async def current_names(store: Keyspace, start: bytes, end: bytes | None) -> AsyncIterator[Listed]:

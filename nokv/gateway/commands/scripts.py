@@ -218,8 +218,10 @@ class _Run:
 
 def _has_block_option(request: Request) -> bool:
     at, lengths = 1, {b"GROUP": 3, b"COUNT": 2, b"NOACK": 1}
-    while at < len(request) and request[at].upper() in lengths:
-        at += lengths[request[at].upper()]
+    while at + 1 < len(request) and (option := request[at].upper()) in lengths:
+        if option == b"COUNT":
+            number_in(request[at + 1])  # Redis reports the first invalid option
+        at += lengths[option]
     return at + 1 < len(request) and request[at].upper() == b"BLOCK"
 
 

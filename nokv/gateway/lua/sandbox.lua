@@ -66,6 +66,7 @@ function globals.unpack(list, first, last)
   first = sandbox.argument(first or 1, "number", 2, "unpack")
   last = sandbox.argument(last or #list, "number", 3, "unpack")
   if first > last then return end
+  if first == 1 and last == #list and last < 8000 then return unpack(list) end -- arguments count for the limit
   if not (last - first < 7997 and first >= -2 ^ 31 and last < 2 ^ 31) then sandbox.fail("too many results to unpack") end
   return unpack(list, first, last)
 end

@@ -10,6 +10,7 @@ from nokv.client.hooks import Hooks
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.execution import Commands
+from nokv.gateway.lua.cache import Script
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import error_reply
 from nokv.gateway.request_timer import RequestTimer
@@ -21,6 +22,21 @@ from tests.gateway.memory_gateway import MemoryGateway, answers
 
 def test_every_command_is_described_to_clients() -> None:
     assert COMMANDS.keys() <= COMMAND_INFO.keys()
+
+
+@pytest.mark.parametrize("words", ["maxmemory 1", "notify-keyspace-events KEA", "list-compress-depth x", "nonsense 1"])
+async def test_config_set_refuses_a_change_that_programs_would_rely_on(words: str) -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        [reply] = await gateway(f"CONFIG SET timeout 0 {words}")
+    assert str(reply).endswith(f"cannot set '{words.split()[0]}'")
+
+
+async def test_info_counts_the_loaded_scripts() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        gateway.commands.services.scripts.add(gateway.session.login.name, Script(b"return 1"))
+        assert "number_of_cached_scripts:1" in str(await gateway("INFO memory"))
 
 
 # ---- expiry ---------------------------------------------------------------------------------------------------------

@@ -63,6 +63,17 @@ async def test_a_string_of_the_python_client_hides_a_collection_until_both_are_d
     assert await gateway("EXISTS h", "SET a 1") == [0, OK]
 
 
+@pytest.mark.parametrize("line", ["SET k value", "RPUSH k {}", "HSET k {}", "SADD k {}", "ZADD k {}", "XADD k * {}"])
+async def test_memory_usage_tells_the_stored_bytes(gateway, line):
+    await gateway(line.format(" ".join(map(str, range(100, 200)))))
+    size_bytes = sum([len(key) + len(value) async for key, value in gateway.db.scan(b"k", b"l")])
+
+    exact, estimate = await gateway("MEMORY USAGE k SAMPLES 0", "MEMORY USAGE k")
+
+    assert exact == size_bytes
+    assert estimate == pytest.approx(size_bytes, rel=0.5)
+
+
 async def test_commands_cannot_name_the_keys_of_elements(gateway):
     for line in (r'SET "h\x00\xffnokv" 1', r'GET "\xff\xffdb.sweep:"'):
         assert "which the gateway reserves" in (await gateway(line))[0]

@@ -3,22 +3,40 @@ them."""
 
 import re
 from collections.abc import Collection, Iterable, Mapping
+from itertools import product
 from typing import Final
 
 import nokv
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
+from nokv.gateway.commands import sort
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import ARGUMENT_BYTES_MAX, NO_LIST, OK, ErrorReply, Reply, Status, Text
+from nokv.gateway.types.counts import chunks
+from nokv.gateway.types.streams.stream import BLOCK_ENTRIES
 from nokv.proto.kv import integer_of
 
 REDIS_VERSION: Final = "7.0.0"
 """The version whose commands and replies the gateway follows. Client libraries choose their commands according to the
 version of Redis that a server reports."""
+LAYOUT_SETTINGS: Final = {
+    **{
+        b"%b-max-%b-%b" % words: b"0"
+        for words in product((b"hash", b"zset"), (b"listpack", b"ziplist"), (b"entries", b"value"))
+    },
+    b"list-compress-depth": b"0",
+    b"list-max-listpack-size": b"1",
+    b"list-max-ziplist-size": b"1",
+    b"set-max-intset-entries": b"0",
+    b"stream-node-max-entries": b"%d" % BLOCK_ENTRIES,
+}
+"""Settings that tell Redis how to pack elements in memory. The gateway stores each element separately, so CONFIG SET
+ignores them."""
 SETTINGS: Final = {
+    **LAYOUT_SETTINGS,
     b"appendonly": b"yes",
     b"databases": b"%d" % DATABASES,
     b"maxmemory": b"0",
@@ -62,20 +80,51 @@ async def unwatch(_call: Call, _request: Request) -> Reply:
 
 
 async def config(call: Call, request: Request) -> Reply:
-    """CONFIG GET. CONFIG SET is refused."""
-    if request[1].upper() == b"HELP":
-        return _help(request)
-    if request[1].upper() != b"GET":
-        raise CommandError("ERR unknown command 'CONFIG' with these arguments: only CONFIG GET is supported")
-    if len(request) == 2:
-        raise _wrong_number(request)
+    """CONFIG GET, and a CONFIG SET that needs no change."""
+    match request[1].upper(), request[2:]:
+        case b"GET", [_, *_] as patterns:
+            return await _settings(call, patterns)
+        case b"SET", [_, _, *_] as words:
+            await _check_settings(call, words)
+            return OK
+        case b"HELP", []:
+            return _help(request)
+        case b"GET" | b"SET" | b"HELP", _:
+            raise _wrong_number(request)
+    raise _unknown_subcommand(request)
+
+
+async def _check_settings(call: Call, words: Request) -> None:
+    if len(words) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    async for [word, value] in chunks(call, words, 2):
+        name = word.lower()
+        if SETTINGS.get(name) != value.lower() and not (name in LAYOUT_SETTINGS and integer_of(value) is not None):
+            # Libraries know "unknown command" from hosted servers that disable CONFIG
+            shown = word[:128].decode(errors="replace")
+            raise CommandError(f"ERR unknown command 'CONFIG' with these arguments: the gateway cannot set '{shown}'")
+
+
+async def _settings(call: Call, patterns: Request) -> Reply:
     found: set[bytes] = set()
     time_slice = call.session.share.time_slice()
-    for word in request[2:]:
+    for word in patterns:
         if time_slice.is_over:
             await time_slice.pause()
         found.update(filter(pattern_of(word.lower(), _NAME_BYTES_MAX).fullmatch, SETTINGS))
     return {name: value for name, value in SETTINGS.items() if name in found}
+
+
+async def function(_call: Call, request: Request) -> Reply:
+    """FUNCTION FLUSH and LIST, with which programs reset and inspect a server. No function can be loaded."""
+    match [word.upper() for word in request[1:4]]:
+        case [b"FLUSH"] | [b"FLUSH", b"SYNC" | b"ASYNC"]:
+            return OK
+        case [b"LIST", *_]:
+            return []
+        case [b"HELP"]:
+            return _help(request)
+    raise CommandError("ERR unknown command 'FUNCTION' with these arguments: functions are not supported; use EVAL")
 
 
 async def acl(call: Call, request: Request) -> Reply:
@@ -222,7 +271,7 @@ async def command(_call: Call, request: Request) -> Reply:
                 raise CommandError("ERR Invalid number of arguments specified for command")
             if not (found := entry.keys_of(request[2:])) and "movablekeys" not in entry.flags:
                 raise CommandError("ERR The command has no key arguments")
-            return list(found)
+            return [*found, *(sort.destinations(request[2:]) if name == b"SORT" else ())]
         case b"COUNT" | b"GETKEYS" | b"HELP", _:
             raise _wrong_number(request)
     raise _unknown_subcommand(request)
@@ -257,7 +306,11 @@ async def info(call: Call, request: Request) -> Reply:
             "uptime_in_days": uptime_s // 86_400,
         },
         "Clients": {"connected_clients": metrics.active, "blocked_clients": metrics.blocked},
-        "Memory": {"maxmemory": 0, "maxmemory_policy": "noeviction"},
+        "Memory": {
+            "number_of_cached_scripts": call.services.scripts.count(session.login.name),
+            "maxmemory": 0,
+            "maxmemory_policy": "noeviction",
+        },
         "Persistence": {"loading": 0, "aof_enabled": 1},
         "Stats": {
             "total_connections_received": metrics.accepted,
@@ -293,7 +346,8 @@ SUBCOMMANDS: Final = {
         "UNBLOCK id [TIMEOUT | ERROR]",
     ),
     b"COMMAND": ("COUNT", "GETKEYS command ...", "INFO [command ...]", "LIST [FILTERBY ACLCAT | PATTERN word]"),
-    b"CONFIG": ("GET pattern ...",),
+    b"CONFIG": ("GET pattern ...", "SET name value ..."),
+    b"FUNCTION": ("FLUSH [ASYNC | SYNC]", "LIST"),
 }
 """The subcommands that HELP names."""
 
@@ -323,5 +377,6 @@ COMMANDS: Final = {
     b"INFO": Command(info, scope=Scope.LOCAL),
     b"COMMAND": Command(command, scope=Scope.LOCAL),
     b"CONFIG": Command(config, scope=Scope.LOCAL),
+    b"FUNCTION": Command(function, scope=Scope.LOCAL),
     b"TIME": Command(time, scope=Scope.LOCAL),
 }

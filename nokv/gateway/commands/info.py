@@ -15,6 +15,8 @@ _NOTES: Final = {
     b"GETEX": b"RW and UPDATE because it changes the TTL",
 }
 _SUBCOMMAND_WORDS: Final = {
+    b"MEMORY": {b"USAGE": -3, b"HELP": 2},
+    b"OBJECT": {b"REFCOUNT": 3, b"HELP": 2},
     b"XGROUP": {b"CREATE": -5, b"CREATECONSUMER": 5, b"DELCONSUMER": 5, b"DESTROY": 4, b"SETID": -5, b"HELP": 2},
     b"XINFO": {b"CONSUMERS": 4, b"GROUPS": 3, b"STREAM": -3, b"HELP": 2},
 }

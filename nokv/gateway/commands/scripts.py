@@ -22,7 +22,7 @@ from nokv.gateway.security.commands import PermissionRefusedError
 TRACED_WORDS_MAX: Final = 64
 """Number of words of an EVAL request that a trace can refer to."""
 
-_FORBIDDEN: Final = {b"ACL", b"CLIENT", b"CONFIG", b"SCRIPT"} | {
+_FORBIDDEN: Final = {b"ACL", b"CLIENT", b"CONFIG", b"FUNCTION", b"SCRIPT"} | {
     name for name, info in COMMAND_INFO.items() if "noscript" in info.flags
 }
 _HELP: Final = (

@@ -59,6 +59,15 @@ def _options_in(request: Request) -> _Options:
     return options
 
 
+def destinations(request: Request) -> list[bytes]:
+    """The key that SORT writes, if any. An invalid request writes none."""
+    try:
+        store = _options_in(request).store
+    except CommandError:
+        return []
+    return [] if store is None else [store]
+
+
 async def sort(call: Call, request: Request) -> Reply:
     options = _options_in(request)
     if options.store is None:

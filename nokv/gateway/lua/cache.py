@@ -90,6 +90,10 @@ class ScriptCache:
             [(largest, _)] = self._bytes.most_common(1)
             self._bytes[largest] -= self._scripts[largest].popitem(last=False)[1].size_bytes
 
+    def count(self, user: str) -> int:
+        """The number of scripts of a user."""
+        return len(self._scripts.get(user, ()))
+
     def flush(self, user: str) -> None:
         """Forget the scripts of a user."""
         self._scripts.pop(user, None)

@@ -105,4 +105,4 @@ def test_random_commands_have_the_same_replies_and_effects_as_in_redis(redis_pat
 
 def test_the_grammar_has_all_commands_that_read_or_write_data() -> None:
     names = {name.decode() for name, info in COMMAND_INFO.items() if {"readonly", "write"} & set(info.flags)}
-    assert names - set(re.findall(r"\w+", GRAMMAR)) <= {"FLUSHALL", "EVALSHA_RO"}
+    assert names - set(re.findall(r"\w+", GRAMMAR)) <= {"FLUSHALL", "EVALSHA_RO", "MEMORY", "OBJECT"}

@@ -35,6 +35,8 @@ READS = {
     **examples("SDIFF SINTER SUNION", "app/k {r}"),
     **examples("ZDIFF ZINTER ZUNION ZINTERCARD SINTERCARD", "2 app/k {r}"),
     **examples("XREAD", "STREAMS app/k {r} 0 0"),
+    **examples("MEMORY", "USAGE {r}"),
+    **examples("OBJECT", "REFCOUNT {r}"),
     **examples("XINFO", "STREAM {r}"),
     **examples("EVAL_RO EVALSHA_RO", "text 1 {r}"),
     **dict.fromkeys(("GET", "STRLEN", "TYPE", "TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME"), ("{r}",)),
@@ -86,7 +88,8 @@ WITHOUT_KEYS = {
     "ECHO": ("a",),
     "SELECT": ("1",),
     "CLIENT": ("LIST", "LIST ID 1 2 3", "LIST TYPE normal", "INFO"),
-    "CONFIG": ("GET *",),
+    "CONFIG": ("GET *", "SET maxmemory 0"),
+    "FUNCTION": ("FLUSH", "LIST"),
     "ACL": ("WHOAMI", "LIST", "USERS", "GETUSER root"),
     "AUTH": ("app app-secret",),
 }

@@ -70,7 +70,9 @@ async def _block(
     due_s: float,
     attempt: Callable[[Request], Awaitable[Reply]],
 ) -> Reply:
-    now, waiter = asyncio.get_running_loop().time, Waiter(_want_of(blocked.request))
+    is_move = blocked.request[0].upper() in (b"BLMOVE", b"BRPOPLPUSH")
+    now = asyncio.get_running_loop().time
+    waiter = Waiter(_want_of(blocked.request), blocked.request[2:3] if is_move else ())
     reply: Reply = blocked
     last_reply: Reply = NO_LIST
     pause_s = RETRY_S_MIN
@@ -86,7 +88,7 @@ async def _block(
     try:
         with session.timer.blocked(waiter.awake.set):
             while isinstance(reply, Blocked) or _can_retry(reply):
-                waiter.awake.clear()
+                waiters.tried(waiter)
                 session.share.hold(Buffer.VALUES, 0)
                 if isinstance(reply, Blocked):
                     for at in range(0, len(reply.keys), PAGE_KEYS):

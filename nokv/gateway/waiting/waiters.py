@@ -4,11 +4,13 @@
 - The first commands of a queue are awake as long as the key has changed after the last read that found nothing. This is
   a comparison of timestamps, so the order in which reads and changes are reported does not matter.
 - A command keeps its place until it ends. If it ends without taking an element, the next command is woken.
+- Redis serves blocked commands before the command that follows a push. So a read can wait for woken commands.
 """
 
 import asyncio
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -22,6 +24,9 @@ ATTEMPTS_MAX: Final = 128
 """Attempts of one user that run at the same time. Thousands at once would all miss their deadlines, and be repeated."""
 AWAKE_MAX: Final = 64
 """Commands of one queue that run at the same time. They fit into one batch."""
+ROUNDS_MAX: Final = 3
+READ_DELAY_S_MAX: Final = 0.5
+"""A read waits this often and this long for woken commands. On a busy key, some are always awake."""
 
 
 class Want(NamedTuple):
@@ -35,14 +40,18 @@ class Want(NamedTuple):
 
 
 class Waiter:
-    """One blocked command."""
+    """One blocked command. `destinations`: the keys that it writes without waiting on them."""
 
-    __slots__ = ("awake", "keys", "want")
+    __slots__ = ("awake", "changing", "destinations", "has_tried", "keys", "want")
 
-    def __init__(self, want: Want) -> None:
+    def __init__(self, want: Want, destinations: Sequence[bytes]) -> None:
         self.want: Final = want
+        self.destinations: Final = destinations
         self.keys: Final[list[bytes]] = []
         self.awake: Final = asyncio.Event()
+        self.changing: set[bytes] = set()
+        """The keys whose readers wait for `has_tried`."""
+        self.has_tried: Final = asyncio.Event()
 
 
 class _Queue:
@@ -61,6 +70,7 @@ class Waiters:
 
     def __init__(self, db: AsyncClient) -> None:
         self._queues: Final[dict[bytes, dict[Want, _Queue]]] = {}
+        self._woken: Final[dict[bytes, set[Waiter]]] = {}
         self.admission: Final = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(ATTEMPTS_MAX))
         self.changes: Final = Changes(db, self._wake_all_queues)
 
@@ -81,6 +91,7 @@ class Waiters:
 
     def remove(self, waiter: Waiter, *, was_served: bool) -> None:
         """Remove a command that has ended."""
+        self.tried(waiter)
         for key in waiter.keys:
             queues = self._queues[key]
             queue = queues[waiter.want]
@@ -93,6 +104,26 @@ class Waiters:
             if not queues:
                 del self._queues[key]
                 self.changes.release(key)
+
+    def tried(self, waiter: Waiter) -> None:
+        """Record that the attempt of a command has ended."""
+        for key in waiter.changing:
+            self._woken[key].remove(waiter)
+            if not self._woken[key]:
+                del self._woken[key]
+        waiter.changing.clear()
+        waiter.awake.clear()
+        waiter.has_tried.set()
+
+    async def let_woken_run(self, keys: Sequence[bytes]) -> None:
+        """Wait for the attempts of woken commands that may change these keys, and of those that they wake."""
+        if not self._woken or self._woken.keys().isdisjoint(keys):
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(READ_DELAY_S_MAX):
+                for _ in range(ROUNDS_MAX):
+                    for waiter in {waiter for key in keys for waiter in self._woken.get(key, ())}:
+                        await waiter.has_tried.wait()
 
     def committed(self, store: Keyspace) -> None:
         """Learn of a commit of this gateway, before a watch reports it."""
@@ -116,4 +147,9 @@ class Waiters:
             return
         count = queue.served + 1 if content is None or want.kind is Kind.STREAM else content.length
         for waiter in islice(queue.waiters, min(count, AWAKE_MAX)):
+            if not waiter.awake.is_set() and (want.kind is not Kind.STREAM or want.is_group):  # XREAD changes nothing
+                waiter.changing = {key, *waiter.destinations}
+                waiter.has_tried.clear()
+                for changed in waiter.changing:
+                    self._woken.setdefault(changed, set()).add(waiter)
             waiter.awake.set()

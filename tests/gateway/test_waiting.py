@@ -128,6 +128,19 @@ async def test_a_waiter_skips_a_key_that_got_another_type(
     await waiter.gets(reply)
 
 
+async def test_a_read_after_a_push_sees_the_moves_of_the_waiters(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nokv.gateway.waiting.waiters.READ_DELAY_S_MAX", PATIENCE_S)
+    await gateways.blocked("BLMOVE a b LEFT LEFT 0")
+    await gateways.blocked("BRPOPLPUSH b c 0")
+    client = await gateways.connect()
+
+    await client.send("RPUSH a x; SELECT 0; LLEN a; SELECT 0; LLEN b; SELECT 0; LLEN c")  # SELECT separates batches
+
+    await client.gets(1, OK, 0, OK, 0, OK, 1)
+
+
 async def test_an_entry_reaches_all_readers_and_one_consumer_of_a_group(gateways: Gateways) -> None:
     writer = await gateways.connect(1)
     await writer.send("XGROUP CREATE log g $ MKSTREAM", OK)

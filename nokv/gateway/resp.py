@@ -29,6 +29,7 @@ OBJECT_BYTES: Final = 64
 SHORT_BYTES_MAX: Final = 4096
 """Number of bytes that `next_short` parses at once."""
 
+_BREAKS_TO_SPACES: Final = bytes.maketrans(b"\r\n", b"  ")
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 65)}
 _LENGTHS: Final = [b"$%d" % length for length in range(SHORT_BYTES_MAX + 1)]
 
@@ -291,7 +292,7 @@ def encode_parts(replies: Iterable[Reply], protocol: int) -> Iterator[bytes]:
             case Status():
                 yield b"+%b\r\n" % reply.encode()
             case ErrorReply():  # a line break would end the reply
-                yield b"-%b\r\n" % " ".join(reply.split()).encode()
+                yield b"-%b\r\n" % reply.encode().translate(_BREAKS_TO_SPACES).rstrip()
             case int():
                 yield b":%d\r\n" % reply
             case float():

@@ -100,7 +100,7 @@ def test_an_endless_request_is_refused_at_the_limit(monkeypatch: pytest.MonkeyPa
     [
         (OK, b"+OK\r\n", b"+OK\r\n"),
         (Status("PONG"), b"+PONG\r\n", b"+PONG\r\n"),
-        (ErrorReply("ERR a\r\nb"), b"-ERR a b\r\n", b"-ERR a b\r\n"),
+        (ErrorReply("ERR a\r\nb"), b"-ERR a  b\r\n", b"-ERR a  b\r\n"),
         (-7, b":-7\r\n", b":-7\r\n"),
         (b"a\r\nb", b"$4\r\na\r\nb\r\n", b"$4\r\na\r\nb\r\n"),
         (None, b"$-1\r\n", b"_\r\n"),

@@ -114,13 +114,13 @@ async def getdel(call: Call, request: Request) -> Reply:
 
 
 async def getex(call: Call, request: Request) -> Reply:
-    value = call.store.get(request[1])
     try:
         options = set_options(request[2:], call.now_ms, "getex")
     except CommandError as error:
-        if value is None and str(error) != SYNTAX_ERROR:  # Redis checks the number only if the key exists
+        if str(error) != SYNTAX_ERROR and call.store.get(request[1]) is None:  # Redis checks the number last
             return None
         raise
+    value = call.store.get(request[1])
     if value is not None and options.ttl_ms is not None:
         call.store.set_expiry(request[1], options.ttl_ms, is_time=options.is_time)
     elif options.persist and call.store.expire_ms(request[1]):

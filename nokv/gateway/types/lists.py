@@ -2,11 +2,11 @@
 of each index.
 
     state                       the _Runs in the order of the list, in MessagePack
-    lane position               an element; a lane is "l" and 8 random bytes, a position has 8 bytes
+    prefix position             an element; a prefix is "l" and 8 random bytes, a position has 8 bytes
 
 - A push reads no element. A pop reads only its own elements, and never scans those that earlier pops have deleted.
 - Near an end, LREM and LINSERT move the elements before that end. Elsewhere they split a run.
-- The runs of one lane are in the order of their positions, so the positions beyond the ends of the list are free.
+- The runs of one prefix are in the order of their positions, so the positions beyond the ends of the list are free.
 """
 
 import os
@@ -40,14 +40,14 @@ RUNS_MAX: Final = 512
 
 
 class _Run(NamedTuple):
-    lane: bytes
+    prefix: bytes
     first: int
     length: int
     may_grow: bool = True
     """False if a sweep may remove the neighbouring positions."""
 
     def subkey(self, offset: int) -> bytes:
-        return self.lane + (self.first + offset).to_bytes(8)
+        return self.prefix + (self.first + offset).to_bytes(8)
 
 
 _decode: Final = msgspec.msgpack.Decoder(list[_Run]).decode
@@ -60,9 +60,9 @@ def _new_run(length: int) -> _Run:
 def _runs(items: Collection, start: int, stop: int) -> list[_Run]:
     """The parts of runs that have the indexes from `start` to before `stop`."""
     parts = []
-    for lane, first, length, may_grow in _decode(items.state) if items.state else ():
+    for prefix, first, length, may_grow in _decode(items.state) if items.state else ():
         if (low := max(start, 0)) < (high := min(stop, length)):
-            parts.append(_Run(lane, first + low, high - low, may_grow))
+            parts.append(_Run(prefix, first + low, high - low, may_grow))
         start, stop = start - length, stop - length
     return parts
 
@@ -79,7 +79,7 @@ def _grow(items: Collection, count: int, *, left: bool) -> None:
     """Add indexes at an end, which the caller must write."""
     runs, end = _runs(items, 0, items.length), 0 if left else -1
     if runs and (run := runs[end]).may_grow:
-        runs[end] = _Run(run.lane, run.first - count if left else run.first, run.length + count)
+        runs[end] = _Run(run.prefix, run.first - count if left else run.first, run.length + count)
     else:
         runs.insert(0 if left else len(runs), _new_run(count))
     _set_runs(items, runs)

@@ -6,6 +6,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from nokv.gateway.commands import sort
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.collection import PAGE_PAIRS_MAX
 from nokv.gateway.data.keyspace import SMALL_LENGTH_MAX
@@ -130,7 +131,8 @@ def _is_comparable(request: Request) -> bool:
         return False  # pages and cursors differ
     if request[:2] == [b"ZADD", b"lexical"] and set(request[2::2]) != {b"0"}:
         return False  # see commands.txt
-    keys = request[3:5] if name.startswith(b"EVAL") else info.keys_of(request)
+    keys = request[3:5] if name.startswith(b"EVAL") else [*info.keys_of(request)]
+    keys += sort.destinations(request) if name == b"SORT" else ()
     return all(0 < len(key) < NAME_BYTES_MAX and key not in INVALID for key in keys)
 
 

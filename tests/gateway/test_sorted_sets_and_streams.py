@@ -84,6 +84,12 @@ async def test_long_members_with_a_common_prefix_are_in_order(gateway: MemoryGat
     assert await gateway("ZRANGE z 0 -2") == [[member.encode() for member in members[1:]]]
 
 
+async def test_removals_between_the_ends_need_no_scan(gateway: MemoryGateway, scans: Scans) -> None:
+    await gateway(zadd(range(160)))
+    assert await gateway("ZREM z " + " ".join(f"m{number}" for number in range(1, 159))) == [158]
+    assert not scans
+
+
 async def test_a_range_of_ranks_is_read_from_the_nearer_end(gateway: MemoryGateway, scans: Scans) -> None:
     await gateway(zadd(range(400)))
     assert await gateway("ZRANGE z 398 398", "ZCOUNT z -inf +inf") == [[b"m398"], 400]

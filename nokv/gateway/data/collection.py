@@ -42,7 +42,8 @@ class Collection:
         self.changes: Final[dict[bytes, bytes | None]] = {}
         self.discarded: Final[list[tuple[bytes, bytes]]] = []
 
-        self._present: Final = SortedDict()
+        self._present: dict[bytes, bytes] = {}
+        """The first scan makes it a SortedDict, whose changes take ten times as long."""
         self._is_stored: Final[dict[bytes, bool]] = {}  # for the subkeys that were read
         self._scanned: Final[list[tuple[bytes, bytes]]] = [] if metadata.version else [(b"", END)]
         self._scanned_pairs = 0
@@ -59,7 +60,7 @@ class Collection:
 
     async def get(self, subkey: bytes) -> bytes | None:
         """The value of an element."""
-        return (await self.get_many((subkey,)))[0]
+        return self._present.get(subkey) or (await self.get_many((subkey,)))[0]
 
     async def get_many(self, subkeys: Sequence[bytes]) -> list[bytes | None]:
         """The values of elements, in the order of the subkeys."""
@@ -69,8 +70,8 @@ class Collection:
 
     def unread(self, subkeys: Iterable[bytes]) -> list[bytes]:
         """The stored keys of those elements whose values are not known."""
-        unknown = (one for one in dict.fromkeys(subkeys) if one not in self._is_stored and one not in self.changes)
-        return [self.prefix + subkey for subkey in unknown if not self._was_scanned(subkey)]
+        unknown = {one: None for one in subkeys if one not in self._is_stored and one not in self.changes}
+        return [self.prefix + subkey for subkey in unknown if not self._was_scanned(subkey)] if unknown else []
 
     def learn(self, keys: Iterable[bytes], values: dict[bytes, bytes | None]) -> None:
         """Keep the stored values of keys."""
@@ -92,6 +93,8 @@ class Collection:
             else:
                 wanted = PAGE_PAIRS_MAX if limit is None else limit - len(found)
                 low, high = await self._read_page(start, end, wanted, reverse=reverse)
+            if not isinstance(self._present, SortedDict):
+                self._present = SortedDict(self._present)
             for subkey in self._present.irange(max(low, start), min(high, end), (True, False), reverse):
                 found.append((subkey, self._present[subkey]))
                 if len(found) == limit:
@@ -126,7 +129,7 @@ class Collection:
         return start, end
 
     def _was_scanned(self, subkey: bytes) -> bool:
-        return any(low <= subkey < high for low, high in self._scanned)
+        return bool(self._scanned) and any(low <= subkey < high for low, high in self._scanned)
 
     # ---- changes ----------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """The range of subkeys in which an ordered index has its elements. A scan of the store passes deleted keys until
 garbage collection removes them, so an index that serves as a queue must not be scanned from its beginning."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -21,7 +22,7 @@ class Bounds(Struct, array_like=True):
     """A range without elements. It separates urgent elements from the rest of a queue, across the earlier pops."""
     removals: int = 0
     slack: int = 0
-    """Removals after which the bounds were not moved."""
+    """Removals since an element at a bound was removed without moving the bound."""
     pops_high: bool = False
     """The end of the last pop, which is the urgent end."""
 
@@ -35,10 +36,11 @@ class Bounds(Struct, array_like=True):
             self.gap = (start, end) if start < end else None
         self.low, self.high = min(self.low, subkey), max(self.high, after)
 
-    async def removed(self, collection: Collection, count: int) -> None:
+    async def removed(self, collection: Collection, subkeys: Sequence[bytes]) -> None:
         """Record removals at any position."""
-        self.removals += count
-        self.slack += count
+        self.removals += len(subkeys)
+        if self.slack or self.low in subkeys or self.high[:-1] in subkeys:
+            self.slack += len(subkeys)
         if self.slack >= SLACK_KEYS:
             self.slack = 0
             await self._tighten(collection, reverse=False)

@@ -150,6 +150,14 @@ async def extend(call: Call, items: Collection, values: Sequence[bytes], *, left
 
 
 async def _take(call: Call, items: Collection, count: int, *, left: bool) -> list[bytes]:
+    runs, end = _decode(items.state), 0 if left else -1
+    if count == 1 < (run := runs[end]).length:  # the usual pop (ops/bench/compare_redis.py)
+        value = await items.get(subkey := run.subkey(0 if left else run.length - 1))
+        assert value is not None, "the list lacks an element"
+        items.delete(subkey)
+        runs[end] = _Run(run.prefix, run.first + left, run.length - 1, run.may_grow)
+        _set_runs(items, runs)
+        return [value]
     values = await read(items, _from_end(items, left=left)[:count])
     start, stop = (len(values), items.length) if left else (0, items.length - len(values))
     await _trim(call, items, start, stop)

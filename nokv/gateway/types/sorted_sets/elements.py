@@ -45,6 +45,12 @@ async def zadd(call: Call, request: Request) -> Reply:
     """ZADD and ZINCRBY."""
     options, words = _split_add(request)
     _check_add(options, words)
+    if len(words) == 2 and not options:  # the usual request (ops/bench/compare_redis.py)
+        item, zset = Item(score_in(words[0]), words[1]), SortedSet(call.store.open(request[1], Kind.ZSET))
+        [current] = await zset.scores(words[1:])
+        if current != item.score:
+            await zset.put(call, (item,), {item.member: current})
+        return int(current is None)
     scores, members = [score_in(word) async for chunk in chunks(call, words[::2]) for word in chunk], words[1::2]
     zset = SortedSet(call.store.open(request[1], Kind.ZSET))
     old, new, count = dict(zip(members, await zset.scores(members), strict=True)), dict[bytes, float](), 0

@@ -184,7 +184,7 @@ class SortedSet:
 
     async def put(self, call: Call, items: Iterable[Item], old: Mapping[bytes, float | None]) -> None:
         """Add or move distinct members. `old` has the scores of those that exist."""
-        collection, moved, time_slice = self.collection, 0, call.session.share.time_slice()
+        collection, moved, time_slice = self.collection, list[bytes](), call.session.share.time_slice()
         changes: list[Change] = []
         for item in items:
             rest = item.member[HEAD_BYTES:]
@@ -194,7 +194,7 @@ class SortedSet:
             else:
                 collection.delete(position := self.position(Item(old_score, item.member)))
                 changes.append((position, -1))
-                moved += 1
+                moved.append(position)
             collection.put(position := self.position(item), rest, is_new=True)
             collection.put(member_subkey(item.member), position)
             self._bounds.include(position)
@@ -208,7 +208,7 @@ class SortedSet:
     async def remove(self, call: Call, items: Sequence[Item]) -> None:
         """Remove distinct items that exist."""
         if await self._delete(call, items):
-            await self._bounds.removed(self.collection, len(items))
+            await self._bounds.removed(self.collection, list(map(self.position, items)))
             self.collection.state = encode(self._state)
 
     async def pop(self, call: Call, count: int, *, reverse: bool) -> list[Item]:

@@ -213,7 +213,7 @@ class Group:
             self._collection.delete(self.delivery_subkey(entry_id))
         await self._count(old.values(), -1)
         if self.state.pending:
-            await self.state.bounds.removed(self._collection, len(old))
+            await self.state.bounds.removed(self._collection, list(map(self.delivery_subkey, old)))
         else:
             self.state.bounds = Bounds()
         return len(old)

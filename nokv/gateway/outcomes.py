@@ -51,14 +51,16 @@ def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorRepl
     ERR, unless repeating it has the same result (`can_repeat`).
     """
     unknown = error.outcome == "unknown"
-    text = f"{error}{MAY_BE_APPLIED if unknown else ''}"
+    cause = error if error.__cause__ is None else error.__cause__
+    text = f"{cause if is_disk_full(error) else error}{MAY_BE_APPLIED if unknown else ''}"
+    if isinstance(error, nokv.LimitError) and error.what == "txn_keys_max":  # commands stop at the first key too many
+        return ErrorReply(f"ERR {text} or more: change fewer elements in one command, MULTI block or script")
     if isinstance(error, nokv.PermissionDeniedError) and not unknown:  # the gateway has just lost a right
         return ErrorReply("NOPERM the gateway's own user has no permissions for this command")
     if isinstance(error, nokv.QuotaExceededError) and not unknown:
         return ErrorReply(f"OOM {text}")
     if not error.retryable:
         return ErrorReply(f"ERR {text}")
-    cause = error if error.__cause__ is None else error.__cause__
     if is_disk_full(error):
         code = "OOM"
     elif unknown and not can_repeat:

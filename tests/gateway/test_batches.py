@@ -28,7 +28,7 @@ def together(gateway, lines):
 
 
 @asynccontextmanager
-async def hanging(gateway, keys, session=None):
+async def hanging(gateway, keys, session=None, name="UNLINK"):
     """A write of these keys hangs during the block."""
     started, released = asyncio.Event(), asyncio.Event()
 
@@ -37,8 +37,8 @@ async def hanging(gateway, keys, session=None):
         await released.wait()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(COMMANDS, b"UNLINK", Command(hang))
-        task = asyncio.create_task(gateway(f"UNLINK {keys}", session=session or gateway.connect()))
+        patch.setitem(COMMANDS, name.encode(), Command(hang))
+        task = asyncio.create_task(gateway(f"{name} {keys}", session=session or gateway.connect()))
         await started.wait()
         yield
         released.set()
@@ -156,3 +156,19 @@ async def test_without_serializable_commits_the_keys_that_were_only_read_are_loc
         monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
         assert (await gateway(*lines))[-1] in (1, [OK])
         assert locked[0] in (b"k", b"missing")
+
+
+async def test_after_a_refusal_by_a_full_disk_pops_do_not_wait_for_pushes(monkeypatch):
+    gateway = MemoryGateway()
+
+    async def refuse(_function):
+        raise nokv.TimeoutError("no answer") from nokv.BusyError("the disk is full", code="disk_full")
+
+    monkeypatch.setattr(queues, "PATIENCE_S", 3600)
+    async with gateway.db:
+        await gateway("RPUSH k a b")
+        with monkeypatch.context() as patch:
+            patch.setattr(gateway.db, "run", refuse)
+            assert await gateway("RPUSH k c") == ["OOM the disk is full"]
+        async with hanging(gateway, "k c", name="RPUSH"):
+            assert await gateway("LPOP k") == [b"a"]

@@ -55,8 +55,9 @@ class Job:
 
     @property
     def adds_data(self) -> bool:
-        """Whether the job has a command that Redis refuses when its memory is full."""
-        return any("denyoom" in COMMAND_INFO[request[0].upper()].flags for request in self.requests)
+        """Whether the job has PUBLISH, or a command that Redis refuses when its memory is full."""
+        names = (request[0].upper() for request in self.requests)
+        return any(name == b"PUBLISH" or "denyoom" in COMMAND_INFO[name].flags for name in names)
 
     def fail(self, error: Exception) -> None:
         """End the job with an error."""

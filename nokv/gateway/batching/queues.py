@@ -4,6 +4,7 @@ transactions (data/keyspace.py).
 - A job waits while a batch of its user writes one of its keys. Reads wait only for reads of the same keys.
 - Under load, jobs with different keys share a transaction too. If its first read is slow, for example because of a lock
   or a region without a leader, they continue separately.
+- On a full disk, jobs that add data have their own queues and batches, so that pops do not wait for their refusal.
 """
 
 import asyncio
@@ -74,10 +75,12 @@ class Queues:
 
     def _start_arrived(self) -> None:
         jobs, self._arrived = self._arrived, []
-        unrelated: dict[tuple[str, bool], list[_Batch]] = {}
+        unrelated: dict[tuple[str, bool, bool], list[_Batch]] = {}
+        is_disk_full = self._transactions.is_disk_full
         for batch in self._form(jobs):
             if batch.is_small and all(job.access is not Access.SCRIPT for job in batch.jobs):
-                unrelated.setdefault((batch.jobs[0].user, batch.jobs[0].only_reads), []).append(batch)
+                first = batch.jobs[0]
+                unrelated.setdefault((first.user, first.only_reads, is_disk_full and first.adds_data), []).append(batch)
             else:
                 self._start([batch])
         for batches in unrelated.values():
@@ -88,10 +91,11 @@ class Queues:
     def _form(self, jobs: Iterable[Job]) -> list[_Batch]:
         """Put each job into a new batch, or behind a batch that has one of its keys. That batch also gets the other
         keys of the job, so that later jobs cannot pass it for ever."""
-        owners, formed = self._owners, []
+        owners, formed, is_disk_full = self._owners, [], self._transactions.is_disk_full
         for job in jobs:
+            owner = (job.user,) if is_disk_full and job.adds_data else job.user
             queues: list[Hashable] = (
-                [(job.user, None, *job.keys)] if job.only_reads else [(job.user, key) for key in job.keys]
+                [(owner, None, *job.keys)] if job.only_reads else [(owner, key) for key in job.keys]
             )
             found = [owners[queue] for queue in queues if queue in owners]
             if not found:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from random import Random
+from time import monotonic
 from typing import Final
 
 import nokv
@@ -31,6 +32,8 @@ SHARED_READ_S: Final = 0.25
 """Time for the first read of jobs with different keys."""
 RETRY_S: Final = 0.05
 """Pause after a failure of the cluster."""
+FULL_DISK_S: Final = 30.0
+"""The disk counts as full for this long after a refusal. The client waits up to 10 s before it reports the next."""
 EXPIRY_DELAY_MS_MAX: Final = 1000
 """A longer delay comes from a failure, and says nothing about the next commit."""
 
@@ -66,6 +69,12 @@ class Transactions:
         self._cache: Final = MetadataCache()
         self._expiry_delay_ms = 0
         """The `expiry_delay_ms` of the last transaction that wrote expiry times, as an estimate for the next one."""
+        self._refused_s = -inf
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether jobs that add data will probably wait, and then fail."""
+        return monotonic() - self._refused_s < FULL_DISK_S
 
     async def execute(self, jobs: list[Job]) -> None:
         """Give each job its result or its own error."""
@@ -113,6 +122,8 @@ class Transactions:
                 transact = partial(self._transact, jobs, keys, are_unrelated=are_unrelated)
                 results = await share.resources.run(share.user, demand, left_s, transact)
         except nokv.NokvError as error:
+            if is_disk_full(error):
+                self._refused_s = monotonic()
             if error.outcome != "unknown":
                 raise
             for job in jobs:

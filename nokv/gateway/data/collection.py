@@ -93,9 +93,7 @@ class Collection:
             else:
                 wanted = PAGE_PAIRS_MAX if limit is None else limit - len(found)
                 low, high = await self._read_page(start, end, wanted, reverse=reverse)
-            if not isinstance(self._present, SortedDict):
-                self._present = SortedDict(self._present)
-            for subkey in self._present.irange(max(low, start), min(high, end), (True, False), reverse):
+            for subkey in self._ordered().irange(max(low, start), min(high, end), (True, False), reverse):
                 found.append((subkey, self._present[subkey]))
                 if len(found) == limit:
                     break
@@ -127,6 +125,10 @@ class Collection:
             start, end = min(low, start), max(high, end)
         self._scanned.append((start, end))
         return start, end
+
+    def _ordered(self) -> SortedDict:
+        self._present = ordered = self._present if type(self._present) is SortedDict else SortedDict(self._present)
+        return ordered
 
     def _was_scanned(self, subkey: bytes) -> bool:
         return bool(self._scanned) and any(low <= subkey < high for low, high in self._scanned)

@@ -118,7 +118,9 @@ class Session(SessionState):
             elif name in _SESSION_COMMANDS and (self._queue is None or name != b"UNWATCH"):
                 yield [await self._execute(name, requests[at])]
             elif self._queue is not None:
-                yield [self._enqueue(requests[at])]
+                while end < len(requests) and requests[end][0].upper() not in _SESSION_COMMANDS:
+                    end += 1
+                yield list(map(self._enqueue, requests[at:end]))  # in one write
             else:
                 if at >= alone_until and end < len(requests) and _can_join(requests[at]):
                     while end < len(requests) and _can_join(requests[end]):

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, TypeAlias
 from nokv import AsyncClient
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace, KeyState
+from nokv.gateway.data.layout import Kind
 from nokv.gateway.databases import DEFAULT, Cursors, Database
 from nokv.gateway.fairness.share import Share
 from nokv.gateway.lua.cache import ScriptCache
@@ -150,15 +151,23 @@ class Call(NamedTuple):
         assert self.keyspace is not None, "the command needs a transaction"
         return self.keyspace
 
+    def keys_to_try(self, request: Request, keys: Sequence[bytes], kind: Kind) -> Sequence[bytes]:
+        """The keys of a request, without those that got another type while it was blocked."""
+        return [key for key in keys if self.store.kind(key) is kind] if isinstance(request, Resumed) else keys
+
+
+class Resumed(list[bytes]):
+    """The request of a client that has blocked. Redis checks the types of its keys only before it blocks."""
+
 
 class Blocked(NoList):
     """The result of a blocking command that has found nothing. The session waits until one of the keys changes, and
     then executes `request`. After `timeout_s` (0: never), the reply is a missing array."""
 
-    def __init__(self, call: Call, keys: Sequence[bytes], timeout_s: float, request: Request) -> None:
+    def __init__(self, keys: Sequence[bytes], timeout_s: float, request: Request) -> None:
         self.keys: Final = keys
         self.timeout_s: Final = timeout_s
-        self.request: Final = request
+        self.request: Final = Resumed(request)
         self.read_ts = 0
         """The snapshot in which the command has found nothing. It is set when the command has returned."""
 

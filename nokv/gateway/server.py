@@ -356,8 +356,7 @@ class Connection(asyncio.Protocol):
         if self._messages:  # they must precede the confirmation of UNSUBSCRIBE
             self._send_messages()
         if (short := encode_short(replies)) is not None:
-            if not self._write(short):
-                await self._wait_for_reader()
+            await self._write([short])
             return
         self._is_replying = True
         chunk: list[bytes] = []
@@ -365,26 +364,24 @@ class Connection(asyncio.Protocol):
         time_slice = self._share.time_slice()
         for part in encode_parts(replies, self._session.protocol):
             if chunk_bytes >= CHUNK_BYTES:
-                if not self._write(b"".join(chunk)):
-                    await self._wait_for_reader()
+                await self._write(chunk)
                 self._timer.resumed()
                 chunk, chunk_bytes = [], 0
             if time_slice.is_over:
                 await time_slice.pause()
             chunk.append(part)
             chunk_bytes += len(part)
-        if not self._write(b"".join(chunk)):
-            await self._wait_for_reader()
+        await self._write(chunk)
         self._is_replying = False
         if self._messages or self._unsent_bytes:
             self._send_messages()
 
-    def _write(self, data: bytes) -> bool:
-        """Returns whether more data may follow at once."""
+    async def _write(self, parts: list[bytes]) -> None:
         if self._is_lost:
             raise ConnectionError("the client has disconnected")
-        self._transport.write(data)
-        return self._can_write
+        self._transport.write(b"".join(parts))
+        if not self._can_write:
+            await self._wait_for_reader()
 
     async def _take(self, batch: list[list[bytes]]) -> str:
         """Add the next complete requests to a batch. Returns the error in the data that follows them.

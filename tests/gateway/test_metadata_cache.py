@@ -4,7 +4,7 @@ import pytest
 
 from nokv.client.hooks import Hooks
 from nokv.gateway.data import metadata_cache
-from nokv.gateway.data.metadata_cache import DOUBTS_AFTER_MISS, MetadataCache, MetadataChange
+from nokv.gateway.data.metadata_cache import HITS_NEEDED_AFTER_MISS, MetadataCache, MetadataChange
 from tests.gateway.memory_gateway import MemoryGateway
 
 
@@ -77,8 +77,8 @@ def test_a_name_is_expected_again_when_its_entry_was_right_several_times():
     cache, same = MetadataCache(), [MetadataChange(b"k", b"1", b"1", True)]
     cache.learn(same * 2)
     assert (cache.expected([b"k"]), cache.expected([b"k", b"unknown"])) == ({b"k": b"1"}, {})
-    cache.distrust([b"k"])
-    cache.learn(same * (DOUBTS_AFTER_MISS - 1))
+    cache.record_miss([b"k"])
+    cache.learn(same * (HITS_NEEDED_AFTER_MISS - 1))
     assert cache.expected([b"k"]) == {}
     cache.learn(same)
     assert cache.expected([b"k"]) == {b"k": b"1"}

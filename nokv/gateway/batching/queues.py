@@ -63,7 +63,7 @@ class Queues:
         self._transactions: Final = transactions
         self._arrived: list[Job] = []
         self._owners: Final[dict[Hashable, _Batch]] = {}
-        """A queue, which is a user with a written key or with all keys of a read -> the batch at its head."""
+        """The first batch of each queue. A user has a queue for each written key, and one for the keys of each read."""
         self._tasks: Final[set[asyncio.Task[None]]] = set()
 
     def submit(self, job: Job) -> Awaitable[list[Reply]]:
@@ -93,9 +93,9 @@ class Queues:
         keys of the job, so that later jobs cannot pass it for ever."""
         owners, formed, is_disk_full = self._owners, [], self._transactions.is_disk_full
         for job in jobs:
-            owner = (job.user,) if is_disk_full and job.adds_data else job.user
+            group = job.user, is_disk_full and job.adds_data
             queues: list[Hashable] = (
-                [(owner, None, *job.keys)] if job.only_reads else [(owner, key) for key in job.keys]
+                [(group, None, *job.keys)] if job.only_reads else [(group, key) for key in job.keys]
             )
             found = [owners[queue] for queue in queues if queue in owners]
             if not found:

@@ -185,7 +185,7 @@ class Transactions:
                 raise
             return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=True)
         except OutdatedError:
-            self._cache.distrust(keys)
+            self._cache.record_miss(keys)
             raise
         if not jobs[0].only_reads:
             self._cache.learn(store.metadata_changes())

@@ -8,7 +8,7 @@ from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions
 from nokv.gateway.call import Call, Command, Request, Scope
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.layout import Kind
+from nokv.gateway.data.layout import END, Kind
 from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
 from nokv.gateway.databases import DATABASES, Database, copy_options, database_of
 from nokv.gateway.fairness.share import Buffer
@@ -59,7 +59,7 @@ async def rename(call: Call, request: Request) -> Reply:
     if if_absent and tx.kind(destination) is not None:
         return 0
     if source != destination:
-        await _copy(tx, source, destination)
+        await tx.copy(source, destination, await _used_ranges(tx.value(source)))
         tx.delete(source)
     return 1 if if_absent else OK
 
@@ -73,23 +73,17 @@ async def copy(call: Call, request: Request) -> Reply:
     tx = call.store
     if tx.kind(source) is None or (not replace and tx.kind(destination) is not None):
         return 0
-    await _copy(tx, source, destination)
+    await tx.copy(source, destination, await _used_ranges(tx.value(source)))
     return 1
 
 
-async def _copy(tx: Keyspace, source: bytes, destination: bytes) -> None:
-    """Like `Keyspace.copy`, without the elements of lists and streams that wait for a sweep."""
-    value = tx.value(source)
-    if not isinstance(value, Collection) or value.kind not in (Kind.LIST, Kind.STREAM):
-        await tx.copy(source, destination)
-        return
-    ranges = lists.used_ranges(value) if value.kind is Kind.LIST else await Group.used_ranges(Stream(value))
-    created = tx.create(destination, value.kind)
-    created.length, created.state, created.expire_ms = value.length, value.state, value.expire_ms
-    for start, end in ranges:
-        async for page in value.pages(start, end):
-            for subkey, element in page:
-                created.put(subkey, element)
+async def _used_ranges(value: bytes | Collection | None) -> list[tuple[bytes, bytes]]:
+    """The ranges of subkeys of a value, without the elements of lists and streams that wait for a sweep."""
+    if isinstance(value, Collection) and value.kind is Kind.LIST:
+        return lists.used_ranges(value)
+    if isinstance(value, Collection) and value.kind is Kind.STREAM:
+        return await Group.used_ranges(Stream(value))
+    return [(b"", END)]
 
 
 async def move(call: Call, request: Request) -> Reply:

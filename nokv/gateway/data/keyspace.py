@@ -249,17 +249,19 @@ class Keyspace:
             self._set(name, None, 0, _Expiry.TTL)
         return exists
 
-    async def copy(self, source: bytes, destination: bytes) -> None:
-        """Give `destination` the value and the expiry of another name that exists."""
+    async def copy(self, source: bytes, destination: bytes, ranges: Iterable[tuple[bytes, bytes]]) -> None:
+        """Give `destination` the value and the expiry of another name that exists. Of a collection, only the elements
+        in these ranges of subkeys are copied."""
         slot = self._slots[source]
         if not isinstance(value := slot.live, Collection):
             self._set(destination, value, slot.expire_ms, slot.change or _Expiry.TIME)
             return
         copy = self.create(destination, value.kind)
         copy.length, copy.state, copy.expire_ms = value.length, value.state, value.expire_ms
-        async for page in value.pages():
-            for subkey, element in page:
-                copy.put(subkey, element)
+        for start, end in ranges:
+            async for page in value.pages(start, end):
+                for subkey, element in page:
+                    copy.put(subkey, element)
 
     # ---- strings ----------------------------------------------------------------------------------------------------
 
@@ -345,7 +347,7 @@ class Keyspace:
         `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
         """
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
-        protected = await self._pass_assumptions() if self._assumed else ()
+        protected = await self._expect_assumed() if self._assumed else ()
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
@@ -366,7 +368,7 @@ class Keyspace:
         if only_read and tx.size_bytes:
             await (tx.lock(*only_read) if locks_reads else tx.lookup(Query(only_read), isolation="serializable"))
 
-    async def _pass_assumptions(self) -> list[bytes]:
+    async def _expect_assumed(self) -> list[bytes]:
         """Let the commit check the assumptions. Returns the unchanged names, on which it now depends."""
         changed = [key for name, slot in self._slots.items() if slot.is_changed for key in stored_keys(name)]
         unchanged = [name for name, slot in self._slots.items() if not slot.is_changed]
@@ -382,7 +384,8 @@ class Keyspace:
         """What the transaction has done to the metadata of its names. REQUIRES: `write` has returned."""
         for name, slot in self._slots.items():
             is_string = isinstance(slot.live, bytes)
-            has_expiry = slot.new_record is not None and (slot.live is None or self.expire_ms(name) > 0)
+            has_expired = slot.new_record is not None and slot.live is None
+            has_expiry = has_expired or self.expire_ms(name) > 0
             yield MetadataChange(name, slot.record, slot.new_record, not is_string and not has_expiry)
 
     async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None, delay_ms: int) -> None:

@@ -14,8 +14,8 @@ RECORD_BYTES_MAX: Final = 512
 """With these two, the cache takes less than 10 MiB."""
 EXPECTED_MAX: Final = 32
 """A transaction with more names reads them, because a wrong entry would repeat much work."""
-DOUBTS_AT_FIRST: Final = 1
-DOUBTS_AFTER_MISS: Final = 4
+HITS_NEEDED_AT_FIRST: Final = 1
+HITS_NEEDED_AFTER_MISS: Final = 4
 
 
 class MetadataChange(NamedTuple):
@@ -30,7 +30,7 @@ class MetadataChange(NamedTuple):
 
 class _Entry(NamedTuple):
     record: bytes | None
-    doubts: int
+    hits_needed: int
     """How often the entry must still be right before it is expected."""
 
 
@@ -44,7 +44,7 @@ class MetadataCache:
         """The probable records of all names. Empty if one of them must be read, because that read can include all."""
         if len(names) > EXPECTED_MAX:
             return {}
-        found = {name: entry.record for name in names if (entry := self._entries.get(name)) and not entry.doubts}
+        found = {name: entry.record for name in names if (entry := self._entries.get(name)) and not entry.hits_needed}
         return found if len(found) == len(names) else {}
 
     def learn(self, changes: Iterable[MetadataChange]) -> None:
@@ -55,14 +55,14 @@ class MetadataCache:
             if not is_predictable or len(after or b"") > RECORD_BYTES_MAX:
                 continue
             if entry is None:
-                doubts = DOUBTS_AT_FIRST
+                hits_needed = HITS_NEEDED_AT_FIRST
             else:
-                doubts = max(0, entry.doubts - 1) if entry.record == before else DOUBTS_AFTER_MISS
-            entries[name] = _Entry(after, doubts)
+                hits_needed = max(0, entry.hits_needed - 1) if entry.record == before else HITS_NEEDED_AFTER_MISS
+            entries[name] = _Entry(after, hits_needed)
             if len(entries) > NAMES_MAX:
                 entries.popitem(last=False)
 
-    def distrust(self, names: Iterable[bytes]) -> None:
+    def record_miss(self, names: Iterable[bytes]) -> None:
         """Record that the entry of one of these names was wrong."""
         for name in filter(self._entries.__contains__, names):
-            self._entries[name] = self._entries[name]._replace(doubts=DOUBTS_AFTER_MISS)
+            self._entries[name] = self._entries[name]._replace(hits_needed=HITS_NEEDED_AFTER_MISS)

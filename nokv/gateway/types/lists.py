@@ -24,7 +24,6 @@ from nokv.gateway.data.collection import PAGE_PAIRS_MAX, Collection
 from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.resp import NO_LIST, OK, Reply
 from nokv.gateway.types.counts import NO_KEYS, chunks, count_in
-from nokv.gateway.types.resumed import Resumed, keys_to_try
 
 ORIGIN: Final = 1 << 63
 NEAR_ELEMENTS: Final = 16
@@ -208,20 +207,20 @@ async def pop(call: Call, request: Request) -> Reply:
 async def blocking_pop(call: Call, request: Request) -> Reply:
     """BLPOP and BRPOP."""
     keys, timeout_s = request[1:-1], timeout_in(request[-1])
-    for key in keys_to_try(call, request, keys, Kind.LIST):
+    for key in call.keys_to_try(request, keys, Kind.LIST):
         if (items := call.store.find(key, Kind.LIST)) is not None:
             return [call.database.name_of(key), *await _take(call, items, 1, left=request[0].upper() == b"BLPOP")]
-    return Blocked(call, keys, timeout_s, Resumed(request)) if call.may_block else NO_LIST
+    return Blocked(keys, timeout_s, request) if call.may_block else NO_LIST
 
 
 async def lmpop(call: Call, request: Request) -> Reply:
     """LMPOP and BLMPOP."""
     keys, left, count = _lmpop_arguments(request)
     timeout_s = timeout_in(request[1]) if request[0].upper() == b"BLMPOP" else None
-    for key in keys_to_try(call, request, keys, Kind.LIST):
+    for key in call.keys_to_try(request, keys, Kind.LIST):
         if (items := call.store.find(key, Kind.LIST)) is not None:
             return [call.database.name_of(key), await _take(call, items, count, left=left)]
-    return Blocked(call, keys, timeout_s, Resumed(request)) if call.may_block and timeout_s is not None else NO_LIST
+    return Blocked(keys, timeout_s, request) if call.may_block and timeout_s is not None else NO_LIST
 
 
 async def lmove(call: Call, request: Request) -> Reply:
@@ -230,8 +229,8 @@ async def lmove(call: Call, request: Request) -> Reply:
     from_left, to_left = map(_is_left, request[3:5]) if name.endswith(b"MOVE") else (False, True)
     timeout_s = timeout_in(request[-1]) if name.startswith(b"B") else None
     keys = request[1:2]
-    if not keys_to_try(call, request, keys, Kind.LIST) or (source := call.store.find(request[1], Kind.LIST)) is None:
-        return Blocked(call, keys, timeout_s, Resumed(request)) if call.may_block and timeout_s is not None else None
+    if not call.keys_to_try(request, keys, Kind.LIST) or (source := call.store.find(request[1], Kind.LIST)) is None:
+        return Blocked(keys, timeout_s, request) if call.may_block and timeout_s is not None else None
     destination = call.store.open(request[2], Kind.LIST)
     values = await _take(call, source, 1, left=from_left)
     await extend(call, destination, values, left=to_left)

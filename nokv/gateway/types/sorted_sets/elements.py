@@ -19,7 +19,6 @@ from nokv.gateway.types.counts import (
     random_indexes,
     signed_count_in,
 )
-from nokv.gateway.types.resumed import Resumed, keys_to_try
 from nokv.gateway.types.sorted_sets.scores import score_in
 from nokv.gateway.types.sorted_sets.sorted_set import (
     MEMBERS,
@@ -145,11 +144,11 @@ async def zpop(call: Call, request: Request) -> Reply:
 async def bzpop(call: Call, request: Request) -> Reply:
     """BZPOPMIN and BZPOPMAX."""
     keys, timeout_s = request[1:-1], timeout_in(request[-1])
-    for key in keys_to_try(call, request, keys, Kind.ZSET):
+    for key in call.keys_to_try(request, keys, Kind.ZSET):
         if (zset := SortedSet.find(call, key)) is not None:
             [item] = await zset.pop(call, 1, reverse=request[0].upper() == b"BZPOPMAX")
             return [call.database.name_of(key), item.member, item.score]
-    return Blocked(call, keys, timeout_s, Resumed(request)) if call.may_block else NO_LIST
+    return Blocked(keys, timeout_s, request) if call.may_block else NO_LIST
 
 
 async def zmpop(call: Call, request: Request) -> Reply:
@@ -165,11 +164,11 @@ async def zmpop(call: Call, request: Request) -> Reply:
     if options:
         raise CommandError(SYNTAX_ERROR)
     timeout_s = timeout_in(request[1]) if blocks else 0
-    for key in keys_to_try(call, request, keys, Kind.ZSET):
+    for key in call.keys_to_try(request, keys, Kind.ZSET):
         if (zset := SortedSet.find(call, key)) is not None:
             items = await zset.pop(call, count, reverse=end == b"MAX")
             return [call.database.name_of(key), [[member, score] for score, member in items]]
-    return Blocked(call, keys, timeout_s, Resumed(request)) if blocks and call.may_block else NO_LIST
+    return Blocked(keys, timeout_s, request) if blocks and call.may_block else NO_LIST
 
 
 async def zrandmember(call: Call, request: Request) -> Reply:

@@ -8,13 +8,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
-from nokv.gateway.call import Blocked, Call, Command, Request
+from nokv.gateway.call import Blocked, Call, Command, Request, Resumed
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.resp import NO_LIST, Reply, size_of
-from nokv.gateway.types.resumed import Resumed
 from nokv.gateway.types.streams.group import Delivery, Group
 from nokv.gateway.types.streams.ids import ID_MAX, first_in, id_in, id_of, last_in, text_of
 from nokv.gateway.types.streams.stream import Entry, Stream, replies_of
@@ -171,7 +170,7 @@ class _Results:
             return dict(self._streams) if self._call.session.protocol == 3 else [list(one) for one in self._streams]
         if read.timeout_ms is None or not self._call.may_block:
             return NO_LIST
-        return Blocked(self._call, read.keys, read.timeout_ms / 1000, Resumed(request))
+        return Blocked(read.keys, read.timeout_ms / 1000, request)
 
 
 async def xack(call: Call, request: Request) -> Reply:

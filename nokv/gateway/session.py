@@ -106,7 +106,7 @@ class Session(SessionState):
         """The requests before this position could not be executed together."""
         self._time_slice = self.share.time_slice()
         while at < len(requests) and not self.is_closing:
-            if self._time_slice.is_over:
+            if at and self._time_slice.is_over:  # the first request has used no time, so it keeps its place
                 await self._time_slice.pause()
             self.timer.check()
             end = at + 1

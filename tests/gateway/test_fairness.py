@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 import redis.asyncio
@@ -113,6 +114,18 @@ async def test_bulk_work_waits_for_small_commands_and_users_take_turns(monkeypat
     answered.set()
     await waiting
     assert "".join(order) == "ababaa"
+
+
+@pytest.mark.parametrize("line", ["PING", "GET k", "INCR k", "LPUSH k a"])
+async def test_a_small_command_waits_for_no_turn_even_if_the_process_was_paused(
+    line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "SLICE_S", 0)
+    monkeypatch.setattr(Turns, "wait", wait := AsyncMock(return_value=0.0))
+    gateway = MemoryGateway()
+    async with gateway.db:
+        await gateway(line)
+    wait.assert_not_called()
 
 
 def test_a_pool_grants_four_fifths_of_the_rest_and_loses_nothing() -> None:

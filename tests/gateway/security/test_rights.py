@@ -250,6 +250,11 @@ async def test_a_key_that_may_only_be_read_is_protected_without_a_lock_or_reserv
     assert locked == []
     assert await gateway("COPY shared/k app/c", "MGET app/k app/c", session=app) == [1, [b"1", b"changed"]]
 
+    await gateway.db.put(b"shared/k", b"old")
+    script = "return redis.call('set', KEYS[1], redis.call('get', 'shared/k'))"  # it does not declare this key
+    assert await gateway(f'EVAL "{script}" 1 app/s', "GET app/s", session=app) == ["OK", b"changed"]
+    assert locked == []
+
 
 async def test_the_hot_keys_of_one_user_are_not_reserved_for_another() -> None:
     gateway = await prepared()

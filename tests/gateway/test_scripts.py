@@ -139,6 +139,22 @@ async def test_a_script_beyond_a_limit_has_no_effect_despite_pcall(
     assert other == [1]
 
 
+async def test_a_script_can_return_12_mb_that_it_has_read(gateway: MemoryGateway) -> None:
+    values = [b"%0500000d" % number for number in range(24)]
+    for value in values:
+        await answers(gateway.session, [[b"RPUSH", b"l", value]])
+    assert await gateway("""EVAL "return {redis.call('lrange', KEYS[1], 0, -1)}" 1 l""") == [[values]]
+
+
+@pytest.mark.parametrize("count", [9, 4096])
+async def test_a_reply_that_repeats_a_string_must_fit_into_the_memory(
+    gateway: MemoryGateway, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    monkeypatch.setattr(pool, "MEMORY_BYTES_MAX", 8 << 20)
+    line = f"""EVAL "local s, t = ('x'):rep(2 ^ 20), {{}} for i = 1, {count} do t[i] = s end return t" 0"""
+    assert "script_memory_bytes_max" in str(await gateway(line))
+
+
 async def test_the_run_after_a_stopped_run_reads_its_keys_together(gateway: MemoryGateway) -> None:
     await gateway(*(f"HSET job{number} f 1" for number in range(20)))
     line = """EVAL "for i = 0, 19 do redis.call('hget', 'job' .. i, 'f') end return redis.call('get', ARGV[1])" 0 """

@@ -7,12 +7,7 @@ local GARBAGE_KB_MAX = 16384 -- Lua 5.1 does not collect garbage when an allocat
 
 -- ---- messages --------------------------------------------------------------------------------------------------------
 
-local function framed(message)
-  local data = replies.encode(message, protocol)
-  return numbers.pack_integer(#data, 4), data
-end
-
-local OUT_OF_MEMORY = table.concat({framed({"memory"})})
+local OUT_OF_MEMORY = table.concat(replies.encode({"memory"}))
 
 local function exit_without_memory()
   io.write(OUT_OF_MEMORY)
@@ -20,7 +15,7 @@ local function exit_without_memory()
 end
 
 local function exchange(message)
-  io.write(framed(message))
+  for _, part in ipairs(replies.encode(message, protocol)) do io.write(part) end
   io.flush()
   return (replies.decode(io.read(numbers.unpack_integer(io.read(4) or os.exit(0))), 1))
 end

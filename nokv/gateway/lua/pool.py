@@ -137,9 +137,11 @@ class _Process:
             await loop.sock_sendall(self._socket, message)
         await asyncio.sleep(0)  # receiving does not yield if the child is fast
         with suppress(ConnectionError):
-            while len(received) <= MEMORY_BYTES_MAX and (chunk := await loop.sock_recv(self._socket, RECEIVE_BYTES)):
+            while chunk := await loop.sock_recv(self._socket, RECEIVE_BYTES):
                 received += chunk
-                if len(received) >= 4 + int.from_bytes(received[:4]):
+                if (size_bytes := int.from_bytes(received[:4])) > MEMORY_BYTES_MAX:  # it may repeat one string
+                    raise _out_of_memory()
+                if len(received) >= 4 + size_bytes:
                     try:
                         return msgspec.msgpack.decode(memoryview(received)[4:], ext_hook=_extension)
                     except (msgspec.DecodeError, TypeError) as error:  # such as a map that is the key of a map

@@ -120,7 +120,19 @@ async def function(_call: Call, request: Request) -> Reply:
     match [word.upper() for word in request[1:4]]:
         case [b"FLUSH"] | [b"FLUSH", b"SYNC" | b"ASYNC"]:
             return OK
+        case [b"FLUSH", _]:
+            raise CommandError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
+        case [b"FLUSH", *_]:
+            name = request[1].decode()
+            raise CommandError(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.")
         case [b"LIST", *_]:
+            unused, words = {b"WITHCODE", b"LIBRARYNAME"}, iter(request[2:])
+            for word in words:
+                if (option := word.upper()) not in unused:
+                    raise CommandError(f"ERR Unknown argument {word[:128].decode(errors='replace')}")
+                if option == b"LIBRARYNAME" and next(words, None) is None:
+                    raise CommandError("ERR library name argument was not given")
+                unused.remove(option)
             return []
         case [b"HELP"]:
             return _help(request)

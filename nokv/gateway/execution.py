@@ -23,7 +23,6 @@ from nokv.gateway.lua.cache import ScriptCache
 from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.outcomes import error_reply
-from nokv.gateway.request_timer import QUEUE_REQUEST_S
 from nokv.gateway.requests import can_repeat, check_words
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
 from nokv.gateway.waiting.channels import Channels
@@ -38,11 +37,6 @@ REPLY_BYTES_MAX: Final = 128 << 20
 _METRIC_NAMES: Final = {name: name.decode().lower() for name in COMMAND_INFO}
 _READS: Final = frozenset(
     name for name, command in COMMANDS.items() if command.scope is Scope.LOCAL or "readonly" in COMMAND_INFO[name].flags
-)
-_OF_QUEUES: Final = frozenset(
-    name
-    for name, info in COMMAND_INFO.items()
-    if {"hash", "list", "set", "sortedset", "stream", "pubsub"} & {*info.categories}
 )
 _ON_ELEMENTS: Final = frozenset(
     name for name, info in COMMAND_INFO.items() if {"hash", "list", "set", "sortedset"} & {*info.categories}
@@ -228,8 +222,7 @@ def _needs(
     for request in requests:
         names.add(name := request[0].upper())
         keys += COMMAND_INFO[name].keys_of(request)
-    if not names.isdisjoint(_OF_QUEUES):
-        session.timer.limit_s = QUEUE_REQUEST_S
+    session.timer.allow_time_for(names)
     if not names.isdisjoint(_SCRIPTS):
         access = Access.SCRIPT
     elif names <= _READS:
@@ -260,8 +253,7 @@ async def _prefetch(store: Keyspace, requests: Iterable[Request]) -> None:
 async def _load_and_run(call: Call, request: Request) -> Reply:
     """See Services.run."""
     name = request[0].upper()
-    if name in _OF_QUEUES:
-        call.session.timer.limit_s = QUEUE_REQUEST_S
+    call.session.timer.allow_time_for((name,))
     await call.store.load(COMMAND_INFO[name].keys_of(request))
     try:
         return await COMMANDS[name].run(call, request)

@@ -4,13 +4,14 @@ Client libraries wait for some seconds (redis-py: 5) and then repeat the request
 executed a request after the client has repeated it, the request would take effect twice. So all requests that arrive
 together have one deadline: REQUEST_S after their arrival, or after the last reply that was not a failure of the
 cluster. Requests that have not started by the deadline are refused, and no request starts after the client has
-disconnected. execution.py raises the limit of a connection to QUEUE_REQUEST_S when it uses a collection or a channel.
+disconnected. The limit of a connection rises to QUEUE_REQUEST_S when it uses a collection or a channel.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.resp import ClusterError, Reply
 
 REQUEST_S: Final = 3.0
@@ -20,6 +21,12 @@ their workers exit, and Celery loses the job that it has just popped. So their r
 CLOSED_S: Final = 0.25
 """A client may close its side right after its last request and still read the replies (`cat commands | nc`). If a
 client closes its side long after its last request and reply, the client has probably given up."""
+
+_OF_QUEUES: Final = frozenset(
+    name
+    for name, info in COMMAND_INFO.items()
+    if {"hash", "list", "set", "sortedset", "stream", "pubsub"} & {*info.categories}
+)
 
 
 class RequestTimer:
@@ -47,6 +54,11 @@ class RequestTimer:
             yield
         finally:
             self._wake = None
+
+    def allow_time_for(self, names: Iterable[bytes]) -> None:
+        """Raise the limit if one of these commands uses a collection or a channel."""
+        if not _OF_QUEUES.isdisjoint(names):
+            self.limit_s = QUEUE_REQUEST_S
 
     def received(self) -> None:
         """Record that bytes have arrived."""

@@ -224,6 +224,7 @@ class Session(SessionState):
     async def _wait_for_rate(self, requests: Sequence[Request]) -> ErrorReply | None:
         """Wait until the rates of the user's roles allow requests. Returns their reply if they cannot start."""
         if self.login.users.login_required:
+            self.timer.allow_time_for(request[0].upper() for request in requests)
             while self.login.users.is_outdated:
                 if not self.timer.may_wait:
                     return OUTDATED

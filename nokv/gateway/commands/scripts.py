@@ -7,6 +7,7 @@ Such a script is recognised by the SHA1 of its text, and has one key.
 from collections.abc import Awaitable, Callable, Mapping
 from copy import copy
 from functools import partial
+from time import monotonic
 from typing import Final, NamedTuple
 
 import nokv
@@ -119,6 +120,7 @@ class _Run:
         self._trace: Final[list[tuple[bytes | int, ...]]] = []
         self._executed: Final[list[Request]] = []
         self._trace_bytes = self._executed_bytes = 0
+        self._used_keys: Final[set[bytes]] = set()
 
     async def result(self, key_count: int) -> Reply:
         call, session, words = self._call, self._call.session, self._request[3:]
@@ -136,6 +138,9 @@ class _Run:
         except nokv.NokvError:
             call.services.scripts.keep_unfinished(identity, self._executed)
             raise
+        finally:  # the session has counted the declared keys
+            if undeclared := self._used_keys.difference(words[:key_count]):
+                session.login.charge_rate(len(undeclared), int(monotonic() * 1000))
         self._script.trace = self._trace
         return reply
 
@@ -194,6 +199,7 @@ class _Run:
             raise CommandError("ERR This Redis command is not allowed from script")
         if call.session.login.users.login_required:
             call.session.login.check(request, call.database)
+            self._used_keys.update(info.keys_of(request))
         if self._is_read_only and ("write" in info.flags or name.endswith(b"PUBLISH")):
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         if name in (b"XREAD", b"XREADGROUP") and _has_block_option(request):

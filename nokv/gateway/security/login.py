@@ -110,9 +110,14 @@ class Login:
         wait_s = max(rate.wait_ms(now_ms) for rate in account.rates) / 1000
         if wait_s > left_s / 2:
             raise BusyError("the user exceeds the max_rate of a role: the command was not executed")
-        for rate in account.rates:
-            rate.charge(min(max(1, keys), rate.per_s), now_ms)
+        self.charge_rate(max(1, keys), now_ms)
         return wait_s
+
+    def charge_rate(self, keys: int, now_ms: int) -> None:
+        """Count keys towards the rates of the user's roles. Later commands wait for them."""
+        if (account := self._account()) is not None:
+            for rate in account.rates:
+                rate.charge(min(keys, rate.per_s), now_ms)
 
     def log_out(self) -> None:
         """Become a connection that has not logged in."""

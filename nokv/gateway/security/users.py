@@ -50,7 +50,9 @@ class Users:
         self._always_required: Final = always_required
         self.login_required = always_required
         self.accounts: dict[str, Account] = {}
-        self._reply: AccessReply | None = None
+        self._applied: tuple[AccessPolicy, str] | None = None
+        """The policy and the gateway's own user. The rest of a reply is usage, which changes all the time."""
+        self._rates: dict[str, TokenBucket] = {}
         self._confirmed_s = now()
 
     @property
@@ -71,7 +73,7 @@ class Users:
         """
         asked_s = self._now()
         reply = await read()
-        if reply != self._reply:
+        if (reply.policy, reply.user) != self._applied:
             self._apply(reply)
         self._confirmed_s = asked_s
 
@@ -95,7 +97,7 @@ class Users:
         policy = reply.policy
         own = policy.user(reply.user) if policy.enabled else None  # the key of a node has no user and all rights
         limit = _ALL if own is None else _joined_role(policy, own)
-        rates = {role.name: TokenBucket(role.max_rate) for role in policy.roles if role.max_rate}
+        rates = self._updated_rates(policy)
         self.accounts = {
             user.name: Account(
                 user.name,
@@ -115,7 +117,16 @@ class Users:
             log.warning("no user has a password: set one with `nokv-node access user password`")
         if policy.enabled and own is None and any(role.max_bytes for role in policy.roles):
             log.warning("limits of bytes do not apply to a gateway with a node's key: give it a user (redis.key_file)")
-        self._reply = reply
+        self._applied = policy, reply.user
+
+    def _updated_rates(self, policy: AccessPolicy) -> dict[str, TokenBucket]:
+        """The buckets of the roles. A new bucket would be full, so the existing ones stay."""
+        old, self._rates = self._rates, {}
+        for role in policy.roles:
+            if role.max_rate:
+                bucket = self._rates[role.name] = old.get(role.name) or TokenBucket(role.max_rate)
+                bucket.per_s = role.max_rate
+        return self._rates
 
 
 def _joined_role(policy: AccessPolicy, user: User) -> Role:

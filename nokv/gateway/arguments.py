@@ -21,6 +21,12 @@ class CommandError(ValueError):
     """The command is refused and has no effect. The text of this exception is the error reply without its dash."""
 
 
+def subcommand_syntax_error(request: Sequence[bytes]) -> CommandError:
+    """The error for invalid arguments of a known subcommand."""
+    command, name = request[0].upper().decode(), request[1].decode()
+    return CommandError(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP.")
+
+
 class SetOptions(Struct, frozen=True):
     """The options of SET and GETEX.
 

@@ -7,7 +7,7 @@ from itertools import product
 from typing import Final
 
 import nokv
-from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.commands import sort
 from nokv.gateway.commands.info import COMMAND_INFO
@@ -123,8 +123,7 @@ async def function(_call: Call, request: Request) -> Reply:
         case [b"FLUSH", _]:
             raise CommandError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
         case [b"FLUSH", *_]:
-            name = request[1].decode()
-            raise CommandError(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.")
+            raise subcommand_syntax_error(request)
         case [b"LIST", *_]:
             unused, words = {b"WITHCODE", b"LIBRARYNAME"}, iter(request[2:])
             for word in words:

@@ -4,7 +4,7 @@ PUBSUB count only the subscribers of this gateway, as on a node of Redis Cluster
 from collections.abc import AsyncIterator
 from typing import Final
 
-from nokv.gateway.arguments import CommandError
+from nokv.gateway.arguments import CommandError, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import Push, Reply, Status
@@ -49,9 +49,10 @@ async def pubsub(call: Call, request: Request) -> Reply:
             return [Status(f"PUBSUB {usage}") for usage in ("CHANNELS [pattern]", "NUMPAT", "NUMSUB [channel ...]")]
         case b"NUMPAT" | b"HELP" as name, _:
             raise CommandError(f"ERR wrong number of arguments for 'pubsub|{name.decode().lower()}' command")
-    fault = " or wrong number of arguments for" if request[1].upper() == b"CHANNELS" else ""
+        case b"CHANNELS", _:
+            raise subcommand_syntax_error(request)
     shown = request[1][:128].decode("utf-8", "replace")
-    raise CommandError(f"ERR unknown subcommand{fault} '{shown}'. Try PUBSUB HELP.")
+    raise CommandError(f"ERR unknown subcommand '{shown}'. Try PUBSUB HELP.")
 
 
 async def answer_subscriber(session: SessionState, channels: Channels, request: Request) -> AsyncIterator[Reply]:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from nokv.gateway.arguments import CommandError, number_in
+from nokv.gateway.arguments import CommandError, number_in, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.resp import OK, Reply, Status
@@ -24,11 +24,6 @@ _USAGE: Final = {
     "XINFO": {"CONSUMERS": "<key> <group>", "GROUPS": "<key>", "STREAM": "<key> [FULL [COUNT count]]", "HELP": ""},
 }
 """The arguments of the subcommands, for HELP."""
-
-
-def _misuse(request: Request) -> CommandError:
-    command, name = request[0].upper().decode(), request[1].decode()
-    return CommandError(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP.")
 
 
 def _help(command: str) -> Reply:
@@ -53,7 +48,7 @@ async def xgroup(call: Call, request: Request) -> Reply:
         if name == "CREATE" and word.upper() == b"MKSTREAM":
             creates = True
         elif word.upper() != b"ENTRIESREAD" or (value := next(words, None)) is None:
-            raise _misuse(request)
+            raise subcommand_syntax_error(request)
         elif (read := number_in(value)) < UNKNOWN:
             raise CommandError("ERR value for ENTRIESREAD must be positive or -1")
     if not creates and call.store.find(request[2], Kind.STREAM) is None:
@@ -73,7 +68,7 @@ async def xgroup(call: Call, request: Request) -> Reply:
 
 async def _create(stream: Stream, request: Request, read: int) -> Reply:
     if len(request) > 8:
-        raise _misuse(request)
+        raise subcommand_syntax_error(request)
     last = stream.state.last if request[4] == b"$" else id_in(request[4])
     if await Group.find(stream, request[3]) is not None:
         raise CommandError("BUSYGROUP Consumer Group name already exists")
@@ -87,7 +82,7 @@ async def _change(call: Call, group: Group, request: Request, read: int) -> Repl
     name, argument = request[1].upper(), request[4]
     reply: Reply
     if len(request) > 7:
-        raise _misuse(request)
+        raise subcommand_syntax_error(request)
     if name == b"SETID":
         group.state.last = group.stream.state.last if argument == b"$" else position_in(argument)
         group.state.read, reply = read, OK
@@ -144,7 +139,7 @@ async def _describe_stream(call: Call, stream: Stream, request: Request) -> Repl
         case [b"FULL", b"COUNT", text]:
             count = FULL_COUNT if number_in(text) < 0 else number_in(text) or ID_MAX
         case _:
-            raise _misuse(request)
+            raise subcommand_syntax_error(request)
     reply[b"entries"] = await replies_of(call, await stream.scan(count))
     reply[b"groups"] = [await _describe_group(call, group, count) for group in await Group.all_of(stream)]
     return reply

@@ -91,7 +91,7 @@ class Commands:
         run = partial(self._run_all, session, requests, None)
         keys, access = _needs(session, requests)
         if access is Access.READ:
-            await self.waiters.let_woken_run(keys)
+            await self.waiters.wait_for_woken(keys)
         try:
             replies = await self._queues.submit(Job(session, requests, keys, access, check, run))
         except nokv.NokvError as error:
@@ -141,7 +141,7 @@ class Commands:
             check()
             if is_direct and not watched:
                 return [await self.execute_directly(session, request) for request in requests]
-            await self.waiters.let_woken_run(list(watched))
+            await self.waiters.wait_for_woken(list(watched))
             [reply] = await self._queues.submit(Job(session, requests, *_needs(session, requests, watched), check, run))
         except nokv.NokvError as error:
             self._metrics.errors += 1

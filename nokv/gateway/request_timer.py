@@ -22,7 +22,7 @@ CLOSED_S: Final = 0.25
 """A client may close its side right after its last request and still read the replies (`cat commands | nc`). If a
 client closes its side long after its last request and reply, the client has probably given up."""
 
-_OF_QUEUES: Final = frozenset(
+_COLLECTION_AND_CHANNEL_COMMANDS: Final = frozenset(
     name
     for name, info in COMMAND_INFO.items()
     if {"hash", "list", "set", "sortedset", "stream", "pubsub"} & {*info.categories}
@@ -57,7 +57,7 @@ class RequestTimer:
 
     def allow_time_for(self, names: Iterable[bytes]) -> None:
         """Raise the limit if one of these commands uses a collection or a channel."""
-        if not _OF_QUEUES.isdisjoint(names):
+        if not _COLLECTION_AND_CHANNEL_COMMANDS.isdisjoint(names):
             self.limit_s = QUEUE_REQUEST_S
 
     def received(self) -> None:

@@ -139,7 +139,8 @@ class _Process:
         with suppress(ConnectionError):
             while chunk := await loop.sock_recv(self._socket, RECEIVE_BYTES):
                 received += chunk
-                if (size_bytes := int.from_bytes(received[:4])) > MEMORY_BYTES_MAX:  # it may repeat one string
+                # Lua stores equal strings once, so a message can be larger than the memory of the script.
+                if (size_bytes := int.from_bytes(received[:4])) > MEMORY_BYTES_MAX:
                     raise _out_of_memory()
                 if len(received) >= 4 + size_bytes:
                     try:

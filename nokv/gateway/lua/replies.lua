@@ -38,8 +38,8 @@ local function field(value, name, kind)
   return type(found) == kind and found
 end
 
--- The encoding of a value that has no elements, in one or two parts. nil: it is an array, a map or a set.
-local function encode_single(value, depth, protocol)
+-- Encodes a scalar in one or two parts. Returns nil for an array, a map or a set.
+local function encode_scalar(value, depth, protocol)
   local kind = type(value)
   if kind == "string" then
     if #value < 256 then return char(0xC4, #value) .. value end
@@ -52,7 +52,7 @@ local function encode_single(value, depth, protocol)
   if field(value, "err", "string") then return extension("-", value.err) end
   if field(value, "ok", "string") then return extension("+", value.ok) end
   if field(value, "double", "number") then return "\203" .. numbers.pack_float(value.double, 8) end
-  if field(value, "big_number", "string") then return encode_single((value.big_number:gsub("[\r\n]", " "))) end
+  if field(value, "big_number", "string") then return encode_scalar((value.big_number:gsub("[\r\n]", " "))) end
   local verbatim = field(value, "verbatim_string", "table")
   if verbatim and field(verbatim, "string", "string") then return extension("=", verbatim.string) end
 end
@@ -65,7 +65,7 @@ local function encode(message, protocol)
     count, last = count + 1, last + 1
     if count > VALUES_MAX or size > BYTES_MAX then error("not enough memory", 0) end
     local at, size_before, length = last, size, 0
-    local head, tail = encode_single(value, depth, protocol)
+    local head, tail = encode_scalar(value, depth, protocol)
     parts[at] = head or "" -- a header is known only after its elements
     if head then
       if tail then last, size, parts[at + 1] = at + 1, size + #tail, tail end

@@ -115,7 +115,7 @@ class Waiters:
         waiter.awake.clear()
         waiter.has_tried.set()
 
-    async def let_woken_run(self, keys: Sequence[bytes]) -> None:
+    async def wait_for_woken(self, keys: Sequence[bytes]) -> None:
         """Wait for the attempts of woken commands that may change these keys, and of those that they wake."""
         if not self._woken or self._woken.keys().isdisjoint(keys):
             return

@@ -101,7 +101,7 @@ if TYPE_CHECKING:
     from nokv.tables.results import Difference as Difference
     from nokv.tables.results import Page as Page
 
-__version__ = "0.4.0.dev0"
+__version__ = "0.5.0.dev0"
 
 _HOMES: Final = {
     "nokv.client._async.client": ("AsyncClient",),

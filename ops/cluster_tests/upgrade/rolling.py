@@ -37,7 +37,7 @@ from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
 from ops.cluster_tests.upgrade import new_features
 
-LAST_RELEASE: Final = "9df431ee532ccb5e75a379a88a3fa9b4d03b13cb"
+LAST_RELEASE: Final = "74f2cbc868dd23819743861f65f6a756c533f58a"
 """The commit of version 0.3.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")

@@ -39,7 +39,6 @@ WORDS: Final = (
     (r"Awaitable[None]", "None"),
     (r"anext", "next"),
     (r"check_async", "check_blocking"),
-    (r"start_async", "start_blocking"),
     (r"AbstractAsyncContextManager", "AbstractContextManager"),
     (r"AsyncAccess", "Access"),
     (r"AsyncAttempt", "Attempt"),

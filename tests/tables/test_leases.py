@@ -109,7 +109,7 @@ def test_a_commit_that_arrives_after_the_lease_is_repeated_with_the_new_definiti
     sim.run(scenario())
 
 
-@pytest.mark.parametrize("max_attempts", [None, 5], ids=["with guesses", "with reads"])
+@pytest.mark.parametrize("max_attempts", [None, 5], ids=["any number of attempts", "five attempts"])
 def test_a_counter_beside_a_table_is_not_locked_between_two_leases(max_attempts: int | None) -> None:
     sim, numbers = simulation(), count()
 
@@ -154,5 +154,33 @@ def test_no_lease_begins_while_a_writer_waits_for_the_definition() -> None:
                 assert await table.find("a", 1).first() is None
                 await asyncio.sleep(0.02)
             assert (sim.cluster.count(Kind.KV_PREWRITE), sim.cluster.locks()) == (1, 0)
+
+    sim.run(scenario())
+
+
+@pytest.mark.parametrize("counters", [(), (b"stock",), (b"0", b"stock")], ids=["table", "one counter", "two regions"])
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_the_end_of_a_lease_repeats_a_function_only_if_the_definition_has_changed(counters, is_changed: bool) -> None:
+    sim = simulation()
+
+    async def scenario() -> None:
+        async with sim.client() as db, sim.client() as admin:
+            await (table := table_of(db, "a")).create()
+            await insert_for(table, count(), 10)
+            lease = db._txn_parts.leases.use(DEFINITION)
+            db._txn_parts.leases.use = lambda _key: lease  # as if the client's clock had stopped
+
+            async def order(tx: nokv.AsyncTxn) -> int:
+                await table.on(tx).insert({"id": 10, "a": 1, "b": 1})
+                for key in counters:
+                    await tx.add(key)
+                await asyncio.sleep(3)
+                if is_changed:
+                    await table_of(admin, "a", "b").create()
+                return tx.attempt
+
+            assert await db.run(order) == 1 + is_changed
+            assert await db.get_many(counters) == dict.fromkeys(counters, b"1")
+            assert set((await table.check()).entries.values()) == {11}
 
     sim.run(scenario())

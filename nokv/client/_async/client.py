@@ -15,7 +15,6 @@ from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeV
 
 from nokv.client._async.admin.access import AsyncAccess
 from nokv.client._async.admin.cluster import AsyncCluster
-from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.loader import AsyncLoader, LoaderParts
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
@@ -259,7 +258,7 @@ class AsyncClient:
             mode, staleness_ms = checked_read_mode(read_mode), 0
         else:
             mode, staleness_ms = ReadMode.FOLLOWER, checked_staleness(max_staleness, read_mode)
-        with await self._enter("get") as ctx:
+        with self._begin("get") as ctx:
             value = await self._reads.get_newest(ctx, key, mode, staleness_ms)
         return default if value is None else value
 
@@ -270,7 +269,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with await self._enter("exists") as ctx:
+        with self._begin("exists") as ctx:
             return await self._reads.get_newest(ctx, key) is not None
 
     async def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
@@ -282,7 +281,6 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         wanted = list(dict.fromkeys(map(checked_key, keys)))
-        await start_enclosing()
         return (await self._lookups.read(partial(self._begin, "get_many"), Query(wanted), LATEST)).present(wanted)
 
     async def lookup(self, query: Query) -> Found:
@@ -293,7 +291,6 @@ class AsyncClient:
         Raises:
             NokvError: a request has failed.
         """
-        await start_enclosing()
         return await self._lookups.read(partial(self._begin, "lookup"), query, LATEST)
 
     def scan(
@@ -411,7 +408,7 @@ class AsyncClient:
         Raises:
             NokvError: the request has failed.
         """
-        with await self._enter("now") as ctx:
+        with self._begin("now") as ctx:
             return self._reads.fences.give_out(await self._oracle.get_timestamp(ctx), self._oracle.origin)
 
     # ---- writes -----------------------------------------------------------------------------------------------------
@@ -432,7 +429,7 @@ class AsyncClient:
             await self._learn_limits((key,), (value,))
             key, value = checked_pair(key, value, self._session.limits)
         ttl_ms = checked_ttl(ttl)
-        with await self._enter("put") as ctx:
+        with self._begin("put") as ctx:
             await self._writes.write(ctx, Mutation(MutationOp.PUT, key, value, ttl_ms))
 
     async def delete(self, key: BytesLike) -> None:
@@ -442,7 +439,7 @@ class AsyncClient:
             NokvError: as for `put`.
         """
         key = checked_key(key)
-        with await self._enter("delete") as ctx:
+        with self._begin("delete") as ctx:
             await self._writes.write(ctx, Mutation(MutationOp.DELETE, key))
 
     async def put_many(
@@ -484,7 +481,7 @@ class AsyncClient:
         check_size(mutations, limits)
         if mutations:
             parts = -(-len(mutations) // limits.txn_keys_max)
-            with await self._enter(name, self._timeout_s * parts) as ctx:
+            with self._begin(name, self._timeout_s * parts) as ctx:
                 await self._writes.write_many(ctx, mutations)
 
     def loader(
@@ -541,7 +538,6 @@ class AsyncClient:
         wanted = scan_range(b"" if start is None else start, end, prefix)
         if wanted.is_empty:
             raise UsageError("the range is empty: no key satisfies all of start, end and prefix")
-        await start_enclosing()
         return await self._writes.delete_range(self._begin, wanted)
 
     def space(self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> AsyncSpace[K, V]:
@@ -597,6 +593,7 @@ class AsyncClient:
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
+        lazy: bool = False,
     ) -> AsyncAttempts:
         """Transactions to try until one has committed. Iterate over them, and use each in a `with` block.
 
@@ -614,6 +611,8 @@ class AsyncClient:
             max_attempts: the highest number of attempts (None: no limit but the time).
             on_retry: called before each retry with the error and the number of the attempt that failed.
             isolation: "snapshot" or "serializable" (None: the client's level).
+            lazy: take the snapshot with the first read or write, which saves a round trip. A change before that moment
+                is then no conflict, so the code before it must not fetch data from elsewhere.
 
         Raises:
             UsageError: `max_attempts` is below 1, or the client is closed. The block of the last attempt raises the
@@ -627,6 +626,7 @@ class AsyncClient:
             isolation=self._isolation(isolation),
             max_attempts=max_attempts,
             on_retry=on_retry,
+            lazy=lazy,
         )
 
     def _isolation(self, isolation: Isolation | None) -> Isolation:
@@ -655,7 +655,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with await self._enter("ttl") as ctx:
+        with self._begin("ttl") as ctx:
             ts = await self._oracle.get_timestamp(ctx)
             found = await self._reads.read_version(ctx, key, ts)
         if found.value is None:
@@ -670,7 +670,7 @@ class AsyncClient:
         """
         key = checked_key(key)
         ttl_ms = checked_ttl(ttl)
-        with await self._enter("touch") as ctx:
+        with self._begin("touch") as ctx:
             return (await self._writes.atomic(ctx, AtomicOp.TOUCH, key, None, ttl_ms=ttl_ms)).swapped
 
     # ---- operations evaluated by the store --------------------------------------------------------------------------
@@ -693,7 +693,7 @@ class AsyncClient:
         expected = None if expect is None else checked_value(expect, limits)
         value = None if new is None else checked_value(new, limits)
         ttl_ms = checked_ttl(ttl)
-        with await self._enter("cas") as ctx:
+        with self._begin("cas") as ctx:
             reply = await self._writes.atomic(ctx, AtomicOp.COMPARE_AND_SET, key, value, expected, ttl_ms=ttl_ms)
         return CasResult(reply.swapped, reply.current)
 
@@ -736,7 +736,7 @@ class AsyncClient:
         """
         await self._learn_limits((key,), (suffix,))
         key, suffix = checked_pair(key, suffix, self._session.limits)
-        with await self._enter("append") as ctx:
+        with self._begin("append") as ctx:
             reply = await self._writes.atomic(ctx, AtomicOp.APPEND, key, suffix)
         return len(reply.current or b"")
 
@@ -744,7 +744,7 @@ class AsyncClient:
         await self._learn_limits((key,), ())
         key = checked_key(key, self._session.limits.key_bytes_max)
         operand = checked_integer(operand)
-        with await self._enter(name) as ctx:
+        with self._begin(name) as ctx:
             reply = await self._writes.atomic(ctx, operation, key, b"%d" % operand)
             if reply.current is None:
                 raise ctx.failed(ProtocolError("the node's reply lacks the resulting number"))
@@ -764,7 +764,7 @@ class AsyncClient:
         """
         began_s, outcome = self._net.check(), "unknown"
         try:
-            with await self._enter("commit") as ctx:
+            with self._begin("commit") as ctx:
                 commit_ts = await self._writes.write_if(ctx, write, conditions)
             outcome = "committed" if commit_ts else "rolled_back"
             return commit_ts or None
@@ -804,7 +804,7 @@ class AsyncClient:
         size_bytes = sum(len(prefix) + len(suffix) + len(checked_value(value, limits)) for suffix, value in items)
         if len(items) >= limits.txn_keys_max or not fits_one_phase(len(items), size_bytes):
             return False
-        with await self._enter("enqueue") as ctx:
+        with self._begin("enqueue") as ctx:
             request = SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, tuple(items))
             return await self._writes.sequence(ctx, request) is not None
 
@@ -817,7 +817,7 @@ class AsyncClient:
         Raises:
             NokvError: the request has failed.
         """
-        with await self._enter("claim") as ctx:
+        with self._begin("claim") as ctx:
             return await self._writes.sequence(ctx, SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, claim=claim))
 
     # ---- calls ------------------------------------------------------------------------------------------------------
@@ -834,11 +834,6 @@ class AsyncClient:
             or (limits.key_bytes_max < KEY_BYTES_MAX and any(len(checked_key(k)) > limits.key_bytes_max for k in keys))
         ):
             await self._sender.refresh_limits()
-
-    async def _enter(self, name: str, timeout: float | None = None) -> CallContext:
-        """Begin a call that reads or writes."""
-        await start_enclosing()
-        return self._begin(name, timeout)
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).

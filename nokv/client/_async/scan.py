@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
 from functools import partial
 
-from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.protected_timestamps import Holds
 from nokv.client._async.reads import Reads
 from nokv.client._async.transactions.txn_view import TxnView
@@ -84,7 +83,6 @@ class AsyncScan(AsyncIterator[KV]):
         try:
             with self._begin("scan") as ctx:
                 if self._ts is None:
-                    await start_enclosing()
                     self._ts = await self._oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)

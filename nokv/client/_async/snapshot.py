@@ -10,7 +10,6 @@ from functools import partial
 from types import TracebackType
 from typing import TypeVar, overload
 
-from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import Holds
 from nokv.client._async.reads import Reads
@@ -77,7 +76,6 @@ class AsyncSnapshot:
             SnapshotTooOldError: the cluster did not exist then.
             NokvError: the oracle does not answer.
         """
-        await start_enclosing()
         with self._begin("snapshot") as ctx:
             given, now = self._ts or self._at, await self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)

@@ -18,7 +18,6 @@ from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeV
 
 from nokv.client._sync.admin.access import Access
 from nokv.client._sync.admin.cluster import Cluster
-from nokv.client._sync.enclosing import start_enclosing
 from nokv.client._sync.loader import Loader, LoaderParts
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
@@ -262,7 +261,7 @@ class Client:
             mode, staleness_ms = checked_read_mode(read_mode), 0
         else:
             mode, staleness_ms = ReadMode.FOLLOWER, checked_staleness(max_staleness, read_mode)
-        with self._enter("get") as ctx:
+        with self._begin("get") as ctx:
             value = self._reads.get_newest(ctx, key, mode, staleness_ms)
         return default if value is None else value
 
@@ -273,7 +272,7 @@ class Client:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with self._enter("exists") as ctx:
+        with self._begin("exists") as ctx:
             return self._reads.get_newest(ctx, key) is not None
 
     def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
@@ -285,7 +284,6 @@ class Client:
             NokvError: the request has failed.
         """
         wanted = list(dict.fromkeys(map(checked_key, keys)))
-        start_enclosing()
         return (self._lookups.read(partial(self._begin, "get_many"), Query(wanted), LATEST)).present(wanted)
 
     def lookup(self, query: Query) -> Found:
@@ -296,7 +294,6 @@ class Client:
         Raises:
             NokvError: a request has failed.
         """
-        start_enclosing()
         return self._lookups.read(partial(self._begin, "lookup"), query, LATEST)
 
     def scan(
@@ -414,7 +411,7 @@ class Client:
         Raises:
             NokvError: the request has failed.
         """
-        with self._enter("now") as ctx:
+        with self._begin("now") as ctx:
             return self._reads.fences.give_out(self._oracle.get_timestamp(ctx), self._oracle.origin)
 
     # ---- writes -----------------------------------------------------------------------------------------------------
@@ -435,7 +432,7 @@ class Client:
             self._learn_limits((key,), (value,))
             key, value = checked_pair(key, value, self._session.limits)
         ttl_ms = checked_ttl(ttl)
-        with self._enter("put") as ctx:
+        with self._begin("put") as ctx:
             self._writes.write(ctx, Mutation(MutationOp.PUT, key, value, ttl_ms))
 
     def delete(self, key: BytesLike) -> None:
@@ -445,7 +442,7 @@ class Client:
             NokvError: as for `put`.
         """
         key = checked_key(key)
-        with self._enter("delete") as ctx:
+        with self._begin("delete") as ctx:
             self._writes.write(ctx, Mutation(MutationOp.DELETE, key))
 
     def put_many(
@@ -487,7 +484,7 @@ class Client:
         check_size(mutations, limits)
         if mutations:
             parts = -(-len(mutations) // limits.txn_keys_max)
-            with self._enter(name, self._timeout_s * parts) as ctx:
+            with self._begin(name, self._timeout_s * parts) as ctx:
                 self._writes.write_many(ctx, mutations)
 
     def loader(
@@ -544,7 +541,6 @@ class Client:
         wanted = scan_range(b"" if start is None else start, end, prefix)
         if wanted.is_empty:
             raise UsageError("the range is empty: no key satisfies all of start, end and prefix")
-        start_enclosing()
         return self._writes.delete_range(self._begin, wanted)
 
     def space(self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> Space[K, V]:
@@ -600,6 +596,7 @@ class Client:
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
+        lazy: bool = False,
     ) -> Attempts:
         """Transactions to try until one has committed. Iterate over them, and use each in a `with` block.
 
@@ -617,6 +614,8 @@ class Client:
             max_attempts: the highest number of attempts (None: no limit but the time).
             on_retry: called before each retry with the error and the number of the attempt that failed.
             isolation: "snapshot" or "serializable" (None: the client's level).
+            lazy: take the snapshot with the first read or write, which saves a round trip. A change before that moment
+                is then no conflict, so the code before it must not fetch data from elsewhere.
 
         Raises:
             UsageError: `max_attempts` is below 1, or the client is closed. The block of the last attempt raises the
@@ -630,6 +629,7 @@ class Client:
             isolation=self._isolation(isolation),
             max_attempts=max_attempts,
             on_retry=on_retry,
+            lazy=lazy,
         )
 
     def _isolation(self, isolation: Isolation | None) -> Isolation:
@@ -658,7 +658,7 @@ class Client:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with self._enter("ttl") as ctx:
+        with self._begin("ttl") as ctx:
             ts = self._oracle.get_timestamp(ctx)
             found = self._reads.read_version(ctx, key, ts)
         if found.value is None:
@@ -673,7 +673,7 @@ class Client:
         """
         key = checked_key(key)
         ttl_ms = checked_ttl(ttl)
-        with self._enter("touch") as ctx:
+        with self._begin("touch") as ctx:
             return (self._writes.atomic(ctx, AtomicOp.TOUCH, key, None, ttl_ms=ttl_ms)).swapped
 
     # ---- operations evaluated by the store --------------------------------------------------------------------------
@@ -696,7 +696,7 @@ class Client:
         expected = None if expect is None else checked_value(expect, limits)
         value = None if new is None else checked_value(new, limits)
         ttl_ms = checked_ttl(ttl)
-        with self._enter("cas") as ctx:
+        with self._begin("cas") as ctx:
             reply = self._writes.atomic(ctx, AtomicOp.COMPARE_AND_SET, key, value, expected, ttl_ms=ttl_ms)
         return CasResult(reply.swapped, reply.current)
 
@@ -739,7 +739,7 @@ class Client:
         """
         self._learn_limits((key,), (suffix,))
         key, suffix = checked_pair(key, suffix, self._session.limits)
-        with self._enter("append") as ctx:
+        with self._begin("append") as ctx:
             reply = self._writes.atomic(ctx, AtomicOp.APPEND, key, suffix)
         return len(reply.current or b"")
 
@@ -747,7 +747,7 @@ class Client:
         self._learn_limits((key,), ())
         key = checked_key(key, self._session.limits.key_bytes_max)
         operand = checked_integer(operand)
-        with self._enter(name) as ctx:
+        with self._begin(name) as ctx:
             reply = self._writes.atomic(ctx, operation, key, b"%d" % operand)
             if reply.current is None:
                 raise ctx.failed(ProtocolError("the node's reply lacks the resulting number"))
@@ -767,7 +767,7 @@ class Client:
         """
         began_s, outcome = self._net.check(), "unknown"
         try:
-            with self._enter("commit") as ctx:
+            with self._begin("commit") as ctx:
                 commit_ts = self._writes.write_if(ctx, write, conditions)
             outcome = "committed" if commit_ts else "rolled_back"
             return commit_ts or None
@@ -807,7 +807,7 @@ class Client:
         size_bytes = sum(len(prefix) + len(suffix) + len(checked_value(value, limits)) for suffix, value in items)
         if len(items) >= limits.txn_keys_max or not fits_one_phase(len(items), size_bytes):
             return False
-        with self._enter("enqueue") as ctx:
+        with self._begin("enqueue") as ctx:
             request = SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, tuple(items))
             return self._writes.sequence(ctx, request) is not None
 
@@ -820,7 +820,7 @@ class Client:
         Raises:
             NokvError: the request has failed.
         """
-        with self._enter("claim") as ctx:
+        with self._begin("claim") as ctx:
             return self._writes.sequence(ctx, SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, claim=claim))
 
     # ---- calls ------------------------------------------------------------------------------------------------------
@@ -837,11 +837,6 @@ class Client:
             or (limits.key_bytes_max < KEY_BYTES_MAX and any(len(checked_key(k)) > limits.key_bytes_max for k in keys))
         ):
             self._sender.refresh_limits()
-
-    def _enter(self, name: str, timeout: float | None = None) -> CallContext:
-        """Begin a call that reads or writes."""
-        start_enclosing()
-        return self._begin(name, timeout)
 
     def _begin(self, name: str, timeout: float | None = None, until: float | None = None) -> CallContext:
         """Begin a call that must end at `until`, or else may take `timeout` seconds (None: the client's timeout).

@@ -58,7 +58,9 @@ class Lookups:
 
     def _first_step(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> Found:
         is_new = ts in (NEW, LATEST)
-        if (not cursor.done or (is_new and self._are_together(query))) and self._sender.older_nodes.allows(_LOOKUP):
+        if (
+            not cursor.done or ((is_new or query.stable) and self._are_together(query))
+        ) and self._sender.older_nodes.allows(_LOOKUP):
             with suppress(UnsupportedError):
                 return self._ask_leader(ctx, query, cursor, ts)
         return Found(self._reads.new_timestamp(ctx) if is_new else ts, [], {}, {})

@@ -15,7 +15,6 @@ from collections.abc import Iterator, Awaitable, Callable
 from copy import copy
 from functools import partial
 
-from nokv.client._sync.enclosing import start_enclosing
 from nokv.client._sync.protected_timestamps import Holds
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.transactions.txn_view import TxnView
@@ -87,7 +86,6 @@ class Scan(Iterator[KV]):
         try:
             with self._begin("scan") as ctx:
                 if self._ts is None:
-                    start_enclosing()
                     self._ts = self._oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)

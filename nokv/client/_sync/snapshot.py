@@ -13,7 +13,6 @@ from functools import partial
 from types import TracebackType
 from typing import TypeVar, overload
 
-from nokv.client._sync.enclosing import start_enclosing
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import Holds
 from nokv.client._sync.reads import Reads
@@ -80,7 +79,6 @@ class Snapshot:
             SnapshotTooOldError: the cluster did not exist then.
             NokvError: the oracle does not answer.
         """
-        start_enclosing()
         with self._begin("snapshot") as ctx:
             given, now = self._ts or self._at, self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)

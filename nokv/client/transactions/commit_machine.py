@@ -206,6 +206,8 @@ class CommitTerms(NamedTuple):
     """The commit timestamp is below this one. 0: no limit."""
     blind: bool = False
     """The transaction has no snapshot, and its start_ts only identifies it."""
+    leased: tuple[bytes, ...] = ()
+    """The keys that cannot change below `commit_before`. A later commit in two phases refreshes them."""
 
     @property
     def need_one_request(self) -> bool:
@@ -639,12 +641,17 @@ class CommitMachine:
                 self.phase = Phase.REFRESH
             elif self._first_expiry is not None and physical_ms(self.commit_ts) >= self._first_expiry[0]:
                 self._fail(ReadConflict(self._first_expiry[1], self.start_ts))
-            elif self._reads is not None and self._reads.spans:
-                self.phase, self._refresh = Phase.REFRESH, RefreshProgress(self._reads.spans)
+            elif spans := self._spans_to_refresh():
+                self.phase, self._refresh = Phase.REFRESH, RefreshProgress(spans)
         elif self.phase is Phase.COMMIT and not self.may_be_committed:
             self.commit_ts = self._min_commit_ts
-        if 0 < self.terms.commit_before <= self.commit_ts and self.is_open:
-            self._fail(ReadConflict(self.primary, self.start_ts))
+            if 0 < self.terms.commit_before <= self.commit_ts:
+                self.phase = Phase.TIMESTAMP
+
+    def _spans_to_refresh(self) -> list[Span]:
+        spans, ranges = ((), []) if self._reads is None else (self._reads.spans, self._reads.ranges())
+        leased = self.terms.leased if self.terms.commit_before <= self.commit_ts else ()
+        return list(dict.fromkeys((*spans, *((key, None) for key in leased if range_with(ranges, key) is None))))
 
     def sent(self, request: RegionRequest) -> None:
         """Record that the request is being sent and may have an effect from now on."""

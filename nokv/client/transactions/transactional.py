@@ -57,6 +57,7 @@ class Transactional(Protocol):
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
+        lazy: bool = False,
     ) -> "Transactional": ...
 
 
@@ -88,6 +89,7 @@ class TransactionalAsync(Protocol):
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
+        lazy: bool = False,
     ) -> "TransactionalAsync": ...
 
 
@@ -104,6 +106,7 @@ else:
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
+        lazy: bool = False,
     ) -> Callable[..., Any]:
         """Run a function of (tx, ...) as a transaction. Call it with a client or an open transaction in place of tx.
 
@@ -125,7 +128,7 @@ else:
                 if db is None:
                     return body(*args, **kwargs)
                 attempts = db.attempts(
-                    timeout=timeout, max_attempts=max_attempts, on_retry=on_retry, isolation=isolation
+                    timeout=timeout, max_attempts=max_attempts, on_retry=on_retry, isolation=isolation, lazy=lazy
                 )
                 return attempts.run(_bound(body, args, place, kwargs))
 
@@ -141,6 +144,7 @@ else:
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation | None = None,
+        lazy: bool = False,
     ) -> Callable[..., Any]:
         """The same for `async def` functions, AsyncClient, AsyncTxn, AsyncSpace and AsyncTable.
 
@@ -158,7 +162,7 @@ else:
                 if db is None:
                     return await body(*args, **kwargs)
                 attempts = db.attempts(
-                    timeout=timeout, max_attempts=max_attempts, on_retry=on_retry, isolation=isolation
+                    timeout=timeout, max_attempts=max_attempts, on_retry=on_retry, isolation=isolation, lazy=lazy
                 )
                 return await attempts.run(_bound(body, args, place, kwargs))
 

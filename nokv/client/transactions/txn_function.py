@@ -1,4 +1,4 @@
-"""Checks that a function can run as a transaction, and whether it needs `start_ts` before its first read.
+"""Checks that a function can run as a transaction.
 
 A generator, or a coroutine that is not awaited, would run after its transaction has ended. Its writes would be lost
 without an error.
@@ -6,9 +6,7 @@ without an error.
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Hashable
-from contextlib import suppress
-from itertools import islice
+from collections.abc import Callable
 from types import CodeType, FunctionType
 from typing import Final
 
@@ -16,53 +14,6 @@ from nokv.client.errors import UsageError
 from nokv.client.transactions.read_set import ISOLATIONS, Isolation, checked_isolation
 
 _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-ARGUMENTS_MAX: Final = 32
-FUNCTIONS_MAX: Final = 1024
-_users_of_start_ts: Final[set[Hashable]] = set()
-
-
-class StartTsNeeded(BaseException):
-    """Ends an attempt whose async function has used `start_ts` before its first read. A property cannot wait for the
-    oracle, so the attempt is repeated with a snapshot from the beginning."""
-
-
-def start_blocking(start: Callable[[], None]) -> None:
-    """Take the snapshot for `start_ts`."""
-    start()
-
-
-def start_async(_start: Callable[[], Awaitable[None]]) -> None:
-    """The twin of `start_blocking`. Raises StartTsNeeded."""
-    raise StartTsNeeded
-
-
-def needs_start_ts(function: Callable[..., object], identity: Hashable) -> bool:
-    """Whether the function names `start_ts`, or has raised StartTsNeeded."""
-    code = _code(function)
-    return identity in _users_of_start_ts or (code is not None and "start_ts" in code.co_names)
-
-
-def has_iterators(function: Callable[..., object], *arguments: object) -> bool:
-    """Whether a call gets an iterator as an argument or from its closure. A second call would find it used up."""
-    if isinstance(function, functools.partial):
-        return has_iterators(function.func, *arguments, *function.args, *function.keywords.values())
-    wrapped = getattr(function, "__wrapped__", None)
-    if wrapped is not None and has_iterators(wrapped):
-        return True
-    for cell in getattr(function, "__closure__", None) or ():
-        with suppress(ValueError):  # the variable has no value yet
-            held = cell.cell_contents
-            # A wrapper holds `*args` and `**kwargs`.
-            inner = held.values() if type(held) is dict else held if type(held) is tuple else (held,)
-            arguments += tuple(islice(inner, ARGUMENTS_MAX))
-    return any(hasattr(type(one), "__next__") or hasattr(type(one), "__anext__") for one in arguments)
-
-
-def note_start_ts(identity: Hashable) -> None:
-    """Remember that a function has raised StartTsNeeded."""
-    if len(_users_of_start_ts) >= FUNCTIONS_MAX:
-        _users_of_start_ts.clear()
-    _users_of_start_ts.add(identity)
 
 
 def check_blocking(function: Callable[..., object]) -> None:
@@ -107,15 +58,10 @@ def take_isolation(function: Callable[..., object], kwargs: dict[str, object]) -
 
 def _flags(function: Callable[..., object]) -> int:
     """The code flags of the function. 0 for callables without code."""
-    code = _code(function)
-    return 0 if code is None else code.co_flags
-
-
-def _code(function: Callable[..., object]) -> CodeType | None:
     while isinstance(function, functools.partial):
         function = function.func
     code = getattr(function, "__code__", None)
-    return code if isinstance(code, CodeType) else None
+    return code.co_flags if isinstance(code, CodeType) else 0
 
 
 def _refuse_generators(flags: int) -> None:

@@ -13,6 +13,7 @@ from typing import Final
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
+from nokv.client._async.transactions.attempts import speculate
 from nokv.client.routing.backoff import Backoff
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.batching.jobs import Access, Job
@@ -175,7 +176,7 @@ class Transactions:
 
         try:
             if _may_reserve(jobs, keys):
-                await db.run(attempt)
+                await speculate(db.attempts(), attempt)
             else:
                 await self._run_without_reserving(db, attempt, session)
         except nokv.CommitUnknownError as error:

@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable, SpaceCalls, View
+from nokv.client._sync.transactions.attempts import speculate
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
@@ -37,7 +38,7 @@ from nokv.tables.errors import RecordError
 from nokv.tables.indexes import Index
 from nokv.tables.records.versions import Migrations
 from nokv.tables.results import BuildProgress, CheckReport
-from nokv.tables.schema import Schema
+from nokv.tables.schema import NewRecord, Schema
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -355,12 +356,16 @@ class Table(View, Generic[K, R]):
         if not callable(function) or inspect.iscoroutinefunction(function):
             raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
 
+        schema, primary = self._schema, self._schema.key.encode(key)
+        changed: dict[bytes, NewRecord[R]] = {}
+
         def change(tx: Txn) -> R | None:
-            if (record := self.on(tx).get(key)) is None:
+            if (raw := (self.on(tx)._read({primary: key})).get(primary)) is None:
                 return None
-            result = function(record)
-            new = self._schema.encoded(record if result is None else result)
-            if new.stored.primary != self._schema.key.encode(key):
+            if (new := changed.get(raw)) is None:  # a wrong guess about the entries must not repeat the function
+                result = function(record := schema.decoded(primary, raw).typed)
+                new = changed[raw] = schema.encoded(record if result is None else result)
+            if new.stored.primary != primary:
                 text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
                 raise UsageError(f"the function of update {text}")
             write(tx, self._schema, {new.stored.primary: new}, (), None, "keep_ttl")
@@ -392,7 +397,7 @@ class Table(View, Generic[K, R]):
             return step(self._target)
         if not isinstance(self._target, Client):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        return self._target.attempts(isolation="snapshot").run(step)
+        return speculate(self._target.attempts(isolation="snapshot"), step)
 
     def _read(
         self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None
@@ -410,12 +415,13 @@ class Table(View, Generic[K, R]):
         if for_update:
             cast("Txn", target).lock(*stored)
         found: dict[bytes, bytes] = {}
-        if schema.hits >= TRUSTED_HITS:
+        is_trusted = schema.hits >= TRUSTED_HITS and not isinstance(target, Txn)  # a write needs the definition
+        if is_trusted:
             if len(stored) != 1:
                 found = target.get_many(stored, **options)
             elif (raw := target.get(stored[0], **options)) is not None:
                 found = {stored[0]: raw}
-        if schema.hits < TRUSTED_HITS or len(found) < len(stored):
+        if not is_trusted or len(found) < len(stored):
             query = Query([*stored, layout.definition], stable=layout.definition)
             result = cast("Txn", target).lookup(query, **options)
             schema.definition(result.values[layout.definition])

@@ -1,17 +1,18 @@
-"""`run` takes its snapshot late and guesses. The function cannot see that, except that it may run again."""
+"""The moment at which a transaction takes its snapshot, and the guesses of calls that own their transaction."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 
 import pytest
 
 import nokv
+from nokv.client._async.transactions import attempts
+from nokv.client._sync.transactions.attempts import speculate
 from nokv.client.lookup import Query
-from nokv.client.transactions import txn_function
 from nokv.proto.frame import Kind
-from nokv.testing import AsyncMemoryClient, MemoryClient
+from nokv.testing import MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.simulation import Simulation
 
@@ -21,6 +22,7 @@ REGIONS = pytest.mark.parametrize("splits", [(), (b"m",)], ids=["one region", "t
 @pytest.mark.parametrize(
     "call",
     [
+        lambda db: None,
         lambda db: db.get(b"x"),
         lambda db: db.get_many([b"x"]),
         lambda db: db.put(b"x", b""),
@@ -64,22 +66,18 @@ def test_start_ts_takes_the_snapshot() -> None:
         assert before < db.run(lambda tx: start_ts_of(tx)) < db.now()
 
 
-@pytest.mark.parametrize("catches", [False, True])
-async def test_an_async_function_that_needs_start_ts_first_begins_again_once(catches: bool, monkeypatch) -> None:
-    monkeypatch.setattr(txn_function, "_users_of_start_ts", set())
-    attempts = []
+def test_a_lazy_transaction_takes_its_snapshot_with_its_first_read() -> None:
+    @nokv.transactional(lazy=True)
+    def read(tx: nokv.Txn) -> list[bytes | None]:
+        with pytest.raises(nokv.UsageError, match="no snapshot yet"):
+            start_ts_of(tx)
+        db.put(b"a", b"before")
+        first = tx.get(b"a")
+        db.put(b"b", b"after")
+        return [first, tx.get(b"b")]
 
-    async def stamp(tx: nokv.AsyncTxn) -> None:
-        attempts.append(tx.attempt)
-        with suppress(BaseException) if catches else nullcontext():
-            await tx.put(b"ts", b"%d" % start_ts_of(tx))
-
-    async with AsyncMemoryClient() as db:
-        before = await db.now()
-        await db.run(stamp)
-        assert int(await db.get(b"ts")) > before
-        await db.run(stamp)
-    assert attempts == [1, 1, 1]
+    with MemoryClient() as db:
+        assert read(db) == [b"before", None]
 
 
 def test_a_key_is_read_once() -> None:
@@ -121,19 +119,19 @@ def test_only_a_right_guess_has_an_effect(splits, stored: bytes | None, guess: b
     with MemoryClient(splits=splits) as db:
         db.cas(b"a", None, stored)
         try:
-            result = db.run(copy)
+            result = speculate(db.attempts(), copy)
         except KeyError as error:
             (result,) = error.args
         assert result == (1 if stored == guess else 2, stored)
         assert db.get(b"z") == (stored or b"none" if end == "writes" else None)
 
 
-def test_a_transaction_that_cannot_be_repeated_does_not_guess() -> None:
+def test_a_transaction_of_a_program_does_not_guess() -> None:
     with MemoryClient() as db:
         db.put(b"a", b"stored")
         with db.begin() as tx:
             assert guessed(tx, b"a", None) == b"stored"
-        assert db.attempts(max_attempts=1).run(guessed, b"a", None) == b"stored"
+        assert db.run(guessed, b"a", None) == b"stored"
 
 
 @pytest.mark.parametrize("fault", Fault)
@@ -155,7 +153,7 @@ def test_a_blind_commit_takes_effect_once(fault: Fault, splits: bool) -> None:
         async with sim.client() as db:
             await db.connect()
             sim.cluster.fail_next(Kind.KV_CONDITIONAL_WRITE, fault)
-            await db.run(insert)
+            await attempts.speculate(db.attempts(), insert)
             await asyncio.sleep(1)
             return await db.get_many([b"a", b"z"])
 

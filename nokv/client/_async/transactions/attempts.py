@@ -3,21 +3,17 @@
 - An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied"), or if its
   block has exceeded a limit that the cluster has raised since.
 - After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
-- `run` can repeat its function at any time, so its attempts take their snapshot late, and the first one may guess
-  (txn_view.py). An attempt that has gone wrong only for these reasons is repeated at once.
+- The code of a program sees only values that were read. Only `speculate` lets a first attempt guess (txn_view.py).
 """
 
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
-from contextvars import Token
 from random import Random
-from threading import get_ident
 from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar
 
-from nokv.client._async.enclosing import late_start
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
 from nokv.client.call_context import CallContext
@@ -38,12 +34,7 @@ from nokv.client.routing.retry import txn_log
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
 from nokv.client.transactions.txn_function import (
-    StartTsNeeded,
     check_async,
-    has_iterators,
-    needs_start_ts,
-    note_start_ts,
-    start_async,
 )
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
@@ -73,6 +64,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         max_attempts: int | None = None,
         on_retry: OnRetry | None = None,
         isolation: Isolation = "snapshot",
+        lazy: bool = False,
     ) -> None:
         # Constant
         self._parts = parts
@@ -87,7 +79,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         # Volatile
         self._function: Hashable = LOOPS
         self._reservation: Reservation | None = None
-        self.starts_late = self.may_guess = False
+        self.starts_late, self.may_guess = lazy, False
         self._count = 0
         self._limits = parts.sender.session.limits
         """The limits with which the current attempt has begun."""
@@ -136,8 +128,6 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         """
         check_async(function)
         self._function = identity_of(function)
-        self.may_guess = self._max_attempts is None and not has_iterators(function, *args, *kwargs.values())
-        self.starts_late = self.may_guess and not needs_start_ts(function, self._function)
         try:
             async for attempt in self:
                 async with attempt as tx:
@@ -190,7 +180,6 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
     def repeat_with_start_ts(self) -> None:
         """Begin the current attempt again, with a snapshot from its beginning."""
         self._count, self._continues, self.starts_late = self._count - 1, True, False
-        note_start_ts(self._function)
 
     def repeat_without_guesses(self, wrong_guess: ConflictError) -> None:
         """Let the next attempt follow at once."""
@@ -246,6 +235,13 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
+async def speculate(attempts: AsyncAttempts, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+    """Like `run`, but the first attempt takes the `expected` values of its lookups without reading them. After a wrong
+    guess the function runs again, so it must pass no guessed value to the code of a program."""
+    attempts.starts_late = attempts.may_guess = True
+    return await attempts.run(function)
+
+
 class AsyncAttempt(AsyncTxn):
     """A transaction of `AsyncAttempts`."""
 
@@ -259,20 +255,6 @@ class AsyncAttempt(AsyncTxn):
         self._first_begun_s = attempts.begun_s
         self._view.may_guess = attempts.may_guess
         self._starts_late = attempts.starts_late and self._reservation is None
-        self._late_start: Token[Callable[[], Awaitable[None]] | None] | None = None
-        self._thread = 0
-        self._lacks_start_ts = False
-
-    @property
-    def start_ts(self) -> int:
-        """See the base class."""
-        if not self._view.ts and self._late_start is not None:
-            try:
-                start_async(self._view.start)
-            except StartTsNeeded:
-                self._lacks_start_ts = True
-                raise
-        return super().start_ts
 
     async def __aenter__(self) -> "AsyncTxn":
         if self._reservation is None:
@@ -294,9 +276,7 @@ class AsyncAttempt(AsyncTxn):
             reservation.is_in_use = False
         is_followed = False
         try:
-            if self._lacks_start_ts and error is None:
-                error = StartTsNeeded()  # the function has caught it
-            elif self._view.guesses and isinstance(error, Exception) and not isinstance(error, TransientError):
+            if self._view.guesses and isinstance(error, Exception) and not isinstance(error, TransientError):
                 with suppress(NokvError):  # a wrong guess may have caused the error
                     await self._view.check_guesses()
             await super().__aexit__(kind, error, trace)
@@ -310,27 +290,17 @@ class AsyncAttempt(AsyncTxn):
             elif (attempts := self._attempts()) is not None:
                 attempts.committed(written, self._net.now() - self._view.begun_s)
         finally:
-            if self._late_start is not None:
-                with suppress(ValueError):  # a coroutine that is garbage collected ends in another context
-                    late_start.reset(self._late_start)
-                self._late_start = None
             if reservation is not None and not is_followed:
                 self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
         return is_followed
 
     async def _begin(self) -> None:
         if self._starts_late:
-            self._thread, self._late_start = get_ident(), late_start.set(self._start_for_call)
             return
         with self._parts.begin("begin", self._deadline) as ctx:
             if self._reservation is not None and (attempts := self._attempts()) is not None:
                 await attempts.reserve(ctx, self._reservation)
             self._view.adopt(await self._parts.oracle.get_timestamp(ctx))
-
-    async def _start_for_call(self) -> None:
-        """See enclosing.py. Other threads and later tasks may have a copy of the context."""
-        if self._late_start is not None and not self._is_committing and self._thread == get_ident():
-            await self._view.start()
 
     def _prepare_commit(self, ctx: CallContext) -> None:
         if self._reservation is not None:
@@ -345,11 +315,7 @@ class AsyncAttempt(AsyncTxn):
         attempts = self._attempts()
         if attempts is None:
             return False
-        is_interrupted = not isinstance(error, Exception | BaseExceptionGroup | StartTsNeeded)
-        if self._lacks_start_ts and not is_interrupted:
-            attempts.repeat_with_start_ts()
-            return True
-        if self._view.wrong_guess is not None and not is_interrupted:
+        if self._view.wrong_guess is not None and isinstance(error, Exception):
             attempts.repeat_without_guesses(self._view.wrong_guess)
             return True
         if at_commit and not isinstance(error, TransientError):

@@ -9,14 +9,13 @@
   one of its reads has changed.
 - Atomic operations are evaluated by the store and do not conflict. If the transaction has read the key, before or after
   the operation, the client evaluates the operation and puts the result.
-- The snapshot is taken when the block is entered. `run` delays it until the first read or write (txn_view.py).
+- The snapshot is taken when the block is entered. A *lazy* attempt takes it with its first read or write.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import TracebackType
 from typing import Literal, TypeVar, overload
 
-from nokv.client._async.enclosing import start_enclosing
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView
 from nokv.client.batching.write_ids import is_stale
@@ -129,9 +128,11 @@ class AsyncTxn:
         """The timestamp of the snapshot that it reads.
 
         Raises:
-            UsageError: the block has not been entered yet.
+            UsageError: the block has not been entered yet, or a lazy transaction has no snapshot yet.
         """
         if not self._view.ts:
+            if self.was_entered:
+                raise UsageError("the lazy transaction has no snapshot yet: call start() first")
             raise UsageError("the transaction is not open: enter its with block first")
         return self._view.ts
 
@@ -173,7 +174,6 @@ class AsyncTxn:
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._owner = current_owner()
-        await start_enclosing()
         await self._begin()
         return self
 
@@ -221,7 +221,7 @@ class AsyncTxn:
         self._outcome = "rolled_back"
 
     async def start(self) -> None:
-        """Take the snapshot now. `run` otherwise takes it with the first read or write.
+        """Take the snapshot of a lazy transaction now. Other transactions have it from their beginning.
 
         Raises:
             NokvError: the oracle does not answer.
@@ -312,8 +312,7 @@ class AsyncTxn:
         """The client's `lookup`, with the transaction's own writes.
 
         Args:
-            expected: the values that some of the keys probably have (None: no value). `run` then does not read
-                them. Its commit checks the guess, and after a wrong guess the function runs again with real reads.
+            expected: the values that some of the keys probably have (None: no value). It does not change the result.
             isolation: as for `get`.
 
         Raises:
@@ -634,28 +633,18 @@ class AsyncTxn:
         if not len(self._buffer):
             self._outcome = "committed"
             return
-        parts, view, reads = self._parts, self._view, self._refreshed
+        parts, view = self._parts, self._view
         self._is_committing = True
-        machine = CommitMachine(
-            self._buffer.mutations(),
-            view.ts,
-            begun_s=view.begun_s,
-            yields=self._yields(),
-            reads=reads,
-            terms=terms,
-            stamp=Stamp.LEADER,
-        )
-        if self._expiry_ts:  # it is new, and a later timestamp would delay the expiry of the values
-            machine.set_timestamp(self._expiry_ts, self._net.now())
+        machine = self._machine(terms)
         try:
             with parts.begin("commit", self._deadline) as ctx:
                 self._check_age()
                 self._prepare_commit(ctx)
-                while not await self._try_commit(ctx, machine):
-                    start_ts = await parts.oracle.get_timestamp(ctx)
-                    machine = CommitMachine(self._buffer.mutations(), start_ts, begun_s=self._net.now())
+                while (repeated := await self._try_commit(ctx, machine)) is not None:
+                    machine = repeated
         except NokvError as error:
-            if view.guesses and machine.may_have_failed_for_terms:
+            reads = self._refreshed
+            if view.guesses and view.may_guess and machine.may_have_failed_for_terms:
                 view.refute(getattr(error, "key", machine.primary))
             if terms.blind and (isinstance(error, UnreachableError) or (machine.failure and is_stale(machine.failure))):
                 parts.oracle.write_ids.drop()
@@ -677,14 +666,14 @@ class AsyncTxn:
             await self._before_commit.pop(0)()
         if self._has_updates:
             await self._evaluate_read_updates()
-        may_lease = view.may_guess or (self._has_updates and self._yields())
-        view.add_stable_reads(self._refreshed_sets() if may_lease else ())
+        view.add_stable_reads(self._refreshed_sets())
         reads = self._spans_to_refresh() if len(buffer) else None
         guessed = len(view.guesses)
         if guessed and len(buffer) and not self._expiry_times:
             fits_entry = fits_one_phase(len(buffer), buffer.size_bytes) and (reads is None or reads.fits_entry)
             spans = () if reads is None else reads.spans
-            terms = await view.terms(buffer.keys(), spans, fits_entry=fits_entry, has_updates=self._has_updates)
+            updates = [update.key for update in buffer.updates()]
+            terms = await view.terms(buffer.keys(), spans, fits_entry=fits_entry, updates=updates)
         elif guessed:
             await view.check_guesses()
         await view.start(prefetched=terms.blind)
@@ -694,18 +683,41 @@ class AsyncTxn:
         self._refreshed = self._spans_to_refresh() if len(view.guesses) < guessed and len(buffer) else reads
         return terms
 
-    async def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> bool:
-        """Commit, or return False if the commit must be repeated at a new start timestamp. Updates alone do not depend
-        on the snapshot, so their only attempt does not fail because of other transactions."""
+    def _machine(self, terms: CommitTerms) -> CommitMachine:
+        machine = CommitMachine(
+            self._buffer.mutations(),
+            self._view.ts,
+            begun_s=self._view.begun_s,
+            yields=self._yields(),
+            reads=self._refreshed,
+            terms=terms,
+            stamp=Stamp.LEADER,
+        )
+        if self._expiry_ts:  # it is new, and a later timestamp would delay the expiry of the values
+            machine.set_timestamp(self._expiry_ts, self._net.now())
+        return machine
+
+    async def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> CommitMachine | None:
+        """Commit, or return the commit to try next if this one has failed for a reason that is no conflict."""
+        view = self._view
         try:
             await self._parts.commits.commit(ctx, machine)
         except (ConflictError, LockedError) as conflict:
+            if view.guesses and not view.may_guess and machine.may_have_failed_for_terms:
+                # A lease has ended, and start_ts is rolled back. The timestamp before it shows the same snapshot, and
+                # the oracle never issues it.
+                await view.check_guesses()
+                view.ts, self._refreshed = Ts(view.ts - 1), self._spans_to_refresh()
+                return self._machine(NO_TERMS)
             if machine.yields or not machine.has_only_updates:
                 raise
+            # Updates alone do not depend on the snapshot.
             delay_s = ctx.backoff()
             ctx.retrying(conflict, delay_s)
             await self._parts.sender.pause(ctx, delay_s)
-        return machine.committed
+            start_ts = await self._parts.oracle.get_timestamp(ctx)
+            return CommitMachine(self._buffer.mutations(), start_ts, begun_s=self._net.now())
+        return None
 
     async def _convert_expiry_times(self) -> None:
         """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""

@@ -2,7 +2,7 @@
 
 - The snapshot is taken by `start`, or by the leader that answers the first read.
 - A key is read only once, as long as the values fit into KNOWN_BYTES_MAX.
-- A *guess* replaces a read if the caller expects a certain result and the transaction can be repeated. The commit
+- A *guess* replaces a read in the first attempt of `speculate`, if the caller expects a result. The commit
   checks the guess: as a condition of its only request, by a lease, or else by reading the key after all.
 """
 
@@ -138,7 +138,7 @@ class TxnView:
 
     def add_stable_reads(self, guessed: Container[ReadSet]) -> None:
         """Add the stable keys that were read to their sets. For the sets in `guessed`, they become guesses instead, for
-        which a lease is enough. The end of a lease can make the commit fail, so the transaction must be repeatable."""
+        which a lease is enough."""
         for (key, reads), value in self._stable_reads.items():
             if reads not in guessed:
                 reads.add_key(key, 0)
@@ -172,7 +172,7 @@ class TxnView:
         return query.without(values), values
 
     async def terms(
-        self, written: Collection[bytes], spans: Iterable[Span], *, fits_entry: bool, has_updates: bool
+        self, written: Collection[bytes], spans: Collection[Span], *, fits_entry: bool, updates: list[bytes]
     ) -> CommitTerms:
         """The terms on which the guesses hold for a commit. Guesses that no term can cover are checked now.
 
@@ -195,7 +195,7 @@ class TxnView:
         for key, (condition, _reads, is_stable) in guesses.items():
             if is_stable and not (is_local and route.region.covers(key)):
                 lease = self._parts.leases.use(key)
-                if lease is None and has_updates:
+                if lease is None and updates and self._are_together(updates, spans):
                     lease = await self._parts.leases.wait_for(key, self._deadline)
                 if lease is not None and lease.value == condition.value:
                     leased[key] = lease.until
@@ -205,7 +205,15 @@ class TxnView:
         if not is_local:
             await self.check_guesses(others)
         conditions = tuple([guesses[key].condition for key in others]) if is_local else ()
-        return CommitTerms(conditions, min(leased.values(), default=Ts(0)), blind=is_local and not self.ts)
+        return CommitTerms(conditions, min(leased.values(), default=Ts(0)), is_local and not self.ts, tuple(leased))
+
+    def _are_together(self, keys: list[bytes], spans: Iterable[Span]) -> bool:
+        route = self._parts.sender.cache.lookup(keys[0])
+        return (
+            route is not None
+            and route.region.covers_all(keys)
+            and are_within(spans, route.region.start, route.region.end)
+        )
 
     async def check_guesses(self, keys: Iterable[bytes] | None = None) -> None:
         """Read what was guessed, by default all of it.

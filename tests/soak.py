@@ -188,8 +188,10 @@ def object_storage(rng: Random) -> Iterator[Command]:
 
 
 def redis_programs(rng: Random) -> Iterator[Command]:
-    """Run each program that was written for Redis while the leader is killed, and those with workers in an outage."""
+    """Run each program that was written for Redis while the leader is killed, and those with workers in an outage.
+    Celery also runs during planned restarts."""
     command = ".venv/bin/python", "-m", "ops.redis_programs"
+    yield *command, "--restarts=10", "celery-acks-late"
     # Programs for Node.js run apart, so that a machine without npm skips only them.
     for installer in ("pip", "npm"):
         names = [name for name, program in REDIS_PROGRAMS.items() if program.libraries.installer == installer]

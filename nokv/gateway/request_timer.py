@@ -43,6 +43,7 @@ class RequestTimer:
         """When bytes have last arrived, or requests have last made progress."""
         self._is_closed = False
         self._is_lost = False
+        self._may_block = True
         self._wake: Callable[[], None] | None = None
 
     @contextmanager
@@ -82,6 +83,12 @@ class RequestTimer:
         if self._wake is not None:
             self._wake()
 
+    def stop_blocking(self) -> None:
+        """Let blocking commands end as if the client had disconnected."""
+        self._may_block = False
+        if self._wake is not None:
+            self._wake()
+
     def lost(self) -> None:
         """Record that the connection was lost."""
         self._is_lost = True
@@ -100,7 +107,9 @@ class RequestTimer:
         """Check that the client is still connected.
 
         Raises:
-            ConnectionError: the client has disconnected.
+            ConnectionError: the client has disconnected, or a command blocks after `stop_blocking`.
         """
+        if self._wake is not None and not self._may_block:
+            raise ConnectionError("the gateway stops")
         if self._is_lost or (self._is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)):
             raise ConnectionError("the client has disconnected")

@@ -8,12 +8,17 @@
 - A connection that has to log in gets small limits, and is closed if it has not logged in after LOGIN_S.
 - A connection is closed if its requests or its state exceed the memory that its user may hold.
 - An error ends only its own connection.
+- A stopping server waits for workers that have just taken a job (waiting/handovers.py). Then it starts no new request,
+  delivers the replies of all started requests, and closes the connections.
 """
 
 import asyncio
+import fcntl
 import resource
+import termios
 import time
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from itertools import count
 from typing import Final, cast
 
@@ -23,8 +28,7 @@ from nokv.gateway.fairness.pools import EVERYBODY
 from nokv.gateway.fairness.share import COUNTED_BYTES_MIN, Buffer, Resources, Share
 from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
-from nokv.gateway.outcomes import OUTCOME_S
-from nokv.gateway.request_timer import REQUEST_S, RequestTimer
+from nokv.gateway.request_timer import CLOSED_S, REQUEST_S, RequestTimer
 from nokv.gateway.resp import (
     LINE_BYTES_MAX,
     OBJECT_BYTES,
@@ -67,7 +71,8 @@ WRITE_S: Final = 30.0
 """A client is disconnected if replies are waiting and it reads none for this long."""
 MESSAGES_BYTES_MAX: Final = 32 << 20
 """A subscriber with more unsent messages is disconnected, as in Redis."""
-CLOSE_S: Final = REQUEST_S + OUTCOME_S + 0.5
+CLOSE_S: Final = 15.0
+"""Time for started requests and their replies at a stop. Only an outage or a client that does not read needs it all."""
 
 
 class Server:
@@ -110,11 +115,14 @@ class Server:
         return await self._listener.start(self._host, self._port)
 
     async def close(self) -> None:
-        """Stop serving and close every connection. Running requests get CLOSE_S to finish."""
+        """Stop serving and close every connection. See the module for the order."""
+        await self._commands.waiters.handovers.close()
         await self._listener.close()
-        tasks = [connection.abort() for connection in self.connections.values()]
+        tasks = [connection.stop() for connection in self.connections.values()]
         if tasks:
             _ended, late = await asyncio.wait(tasks, timeout=CLOSE_S)
+            for connection in list(self.connections.values()):
+                connection.abort()
             for task in late:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -169,6 +177,7 @@ class Connection(asyncio.Protocol):
         """Whether bytes have arrived since the last requests were taken."""
         self._is_closed = False
         self._is_lost = False
+        self._is_stopping = False
         self._is_reading = True
         self._can_write = True
         self._is_replying = False
@@ -195,6 +204,9 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Keep received bytes for the task."""
+        if self._is_stopping:
+            self._wake()
+            return
         self._requests.feed(data)
         self._has_received = True
         self._timer.received()
@@ -259,9 +271,18 @@ class Connection(asyncio.Protocol):
             if self._can_write:
                 self._share.hold(Buffer.MESSAGES, 0)
 
-    def abort(self) -> "asyncio.Task[None]":
-        """Close the connection at once. Returns the task, which ends after its current request."""
+    def abort(self) -> None:
+        """Close the connection at once. The task ends after its current request."""
         self._transport.abort()
+
+    def stop(self) -> "asyncio.Task[None]":
+        """Start no further request. Returns the task, which ends when the client has all replies."""
+        self._is_stopping = self._session.is_closing = True
+        self._timer.stop_blocking()
+        if not self._is_reading and not self._transport.is_closing():  # a client may read only after it has sent all
+            self._is_reading = True
+            self._transport.resume_reading()
+        self._wake()
         return self._task
 
     # ---- the task ---------------------------------------------------------------------------------------------------
@@ -426,9 +447,35 @@ class Connection(asyncio.Protocol):
             await self._next_change(WRITE_S)
         self._timer.resumed()
 
+    async def _deliver_and_close(self) -> None:
+        """Close the connection when the client has received everything and is silent. A closed socket answers further
+        requests with a reset, which destroys the replies that are on their way."""
+        self._send_messages()
+        while not self._is_closed and not self._transport.is_closing():
+            was_delivered = self._is_delivered()
+            try:
+                await self._next_change(CLOSED_S)
+            except TimeoutError:
+                if was_delivered and not self._transport.is_closing() and self._is_delivered():
+                    self._transport.close()
+                    self._transport.abort()  # TLS would wait for an answer, which an idle client does not send
+
+    def _is_delivered(self) -> bool:
+        """Whether the client's machine has acknowledged all bytes. A TLS transport does not count all its buffers."""
+        with suppress(OSError, ValueError):  # the socket is closed
+            queued = fcntl.ioctl(self._transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
+            return not any(queued) and not self._transport.get_write_buffer_size()
+        return True
+
     async def _close(self) -> None:
         """Close the connection. Replies that are not sent within WRITE_S are dropped."""
-        self._session.commands.services.channels.remove(self._session.subscriber)
+        commands, subscriber = self._session.commands, self._session.subscriber
+        commands.waiters.handovers.end(self._session.id)
+        if self._is_stopping and not self._is_closed:
+            await commands.services.channels.catch_up(subscriber, REQUEST_S)
+        commands.services.channels.remove(subscriber)
+        if self._is_stopping:
+            await self._deliver_and_close()
         self._transport.close()
         deadline_s = self._loop.time() + WRITE_S
         server, session_id = self._server, self._session.id

@@ -2,7 +2,7 @@
 
 A program passes if every acknowledged job was executed, its results are correct, its worker still runs, and no call has
 failed. The first run installs the newest libraries with pip and npm. They have their default settings, except for one
-timeout of Django Channels and, with --outage-s, the timeouts of huey and dramatiq.
+timeout of Django Channels, those of celery-acks-late and, with --outage-s, the timeouts of huey and dramatiq.
 
 Exit code: 0 if all programs have passed, 3 if not, 77 if a tool is missing.
 """
@@ -36,6 +36,7 @@ def parse() -> argparse.Namespace:
     add = parser.add_mutually_exclusive_group().add_argument
     add("--redis-server", action="store_true", help="test the programs themselves: use Redis, and kill nothing")
     add("--outage-s", type=float, default=0, help="delay the election by suspending a second node; calls may then fail")
+    add("--restarts", type=int, default=0, metavar="N", help="restart a node with its gateway instead; calls may fail")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in PROGRAMS]:
         parser.error(f"there is no program {unknown[0]!r}; choose from {', '.join(PROGRAMS)}")
@@ -43,6 +44,8 @@ def parse() -> argparse.Namespace:
         parser.error(f"--together is {options.together}; use 1 to {DATABASES}, since each program needs a database")
     if options.outage_s < 0:
         parser.error(f"--outage-s is negative: {options.outage_s:g}")
+    if options.restarts < 0:
+        parser.error(f"--restarts is negative: {options.restarts}")
     return options
 
 
@@ -50,17 +53,22 @@ def run_together(names: list[str], options: argparse.Namespace) -> bool:
     """Run programs on one new server and print their results. Returns whether all have passed."""
     environments = {name: PROGRAMS[name].libraries.install(options.cache.absolute()) for name in names}
     directory = Path(tempfile.mkdtemp(prefix="nokv-programs-"))
-    passed = False
+    passed, calls_may_fail = False, bool(options.outage_s or options.restarts)
     try:
-        starting = servers.redis(directory) if options.redis_server else servers.cluster(directory, options.outage_s)
+        if options.redis_server:
+            starting = servers.redis(directory)
+        elif options.restarts:
+            starting = servers.restarting_node(directory, options.restarts)
+        else:
+            starting = servers.cluster(directory, options.outage_s)
         with starting as server:
             results = failover.run(environments, server, directory, options.timeout_s)
         for result in results:
-            print(result.text(calls_may_fail=options.outage_s > 0), flush=True)
+            print(result.text(calls_may_fail=calls_may_fail), flush=True)
         broken = [log.name for log in directory.glob("*.log") if b"Traceback" in log.read_bytes()]
         if broken:
             print(f"FAILED tracebacks in {', '.join(broken)}")
-        passed = not broken and all(result.passed(calls_may_fail=options.outage_s > 0) for result in results)
+        passed = not broken and all(result.passed(calls_may_fail=calls_may_fail) for result in results)
     finally:
         if passed:
             shutil.rmtree(directory)

@@ -27,6 +27,11 @@ class Program(Struct, frozen=True):
 
 PROGRAMS: Final = {
     "celery": Program(PYTHON, "python -m celery_jobs", "python -m celery -A celery_jobs worker --concurrency 2"),
+    "celery-acks-late": Program(
+        PYTHON,
+        "python -m celery_acks_late",
+        "python -m celery -A celery_acks_late worker --concurrency 4 --without-mingle",
+    ),
     "rq": Program(PYTHON, "python -m rq_jobs", "python -m rq.cli worker --with-scheduler --url {url}"),
     "huey": Program(PYTHON, "python -m huey_jobs", "python -m huey.bin.huey_consumer huey_jobs.huey"),
     "arq": Program(ARQ, "python -m arq_jobs", "python -m arq arq_jobs.WorkerSettings"),

@@ -1,6 +1,6 @@
-"""Runs programs while the leader is killed, and checks their journals. `programs/journal.py` describes the files.
+"""Runs programs while their server is interrupted, and checks their journals (`programs/journal.py`).
 
-Phases end by progress, not by time. So every program works before, during and after the kill, also on a slow machine.
+Phases end by progress, not by time. So every program works before, during and after each interruption.
 """
 
 import os
@@ -106,10 +106,14 @@ def run(environments: Mapping[str, dict[str, str]], server: Server, directory: P
 
         wait("the first step", lambda one: one.completed() > 0)
         (directory / "go").touch()
-        wait("steps before the kill", lambda one: one.completed() >= STEPS_BEFORE)
-        server.kill_leader()
+        before = dict.fromkeys(runs, 0)
+        for number in range(1, server.interruptions + 1):
+            wait(f"steps before interruption {number}", lambda one: one.completed() >= before[one] + STEPS_BEFORE)
+            server.interrupt()
+            before.update({one: one.completed() for one in runs})
+            (directory / "interruptions").write_text("." * number)
         before = {one: len(one.journal("acknowledged")) for one in runs}
-        wait("steps after the kill", lambda one: len(one.journal("acknowledged")) >= before[one] + STEPS_AFTER)
+        wait("further steps", lambda one: len(one.journal("acknowledged")) >= before[one] + STEPS_AFTER)
         (directory / "stop").touch()
         wait("the results", Run.has_finished)
         return [one.result() for one in runs]

@@ -1,4 +1,4 @@
-"""Starts the server of a run on loopback: three nodes with a separate gateway, or redis-server."""
+"""Starts the server on loopback: three nodes and a gateway, one node with its own gateway, or redis-server."""
 
 import os
 import shutil
@@ -28,8 +28,10 @@ class Server(Struct, frozen=True):
     """A server that accepts connections."""
 
     port: int
-    kill_leader: Callable[[], None]
+    interrupt: Callable[[], None]
+    """Kills the leader, or restarts the node."""
     has_outage: bool = False
+    interruptions: int = 1
 
 
 @contextmanager
@@ -41,13 +43,30 @@ def cluster(directory: Path, outage_s: float) -> Iterator[Server]:
 
 
 @contextmanager
+def restarting_node(directory: Path, restarts: int) -> Iterator[Server]:
+    """Run a node with its own gateway, which is stopped with SIGTERM and started again."""
+
+    def restart() -> None:
+        if code := nodes.nodes[0].stop():
+            raise ClusterError(f"the node has stopped with exit code {code}")
+        nodes.start()
+        nodes.wait_ready()
+
+    with closing(PortLease(1)) as lease:
+        port = lease.ports[0]
+        with LocalCluster(nodes=1, data_dir=directory, settings={"listen.redis": f"127.0.0.1:{port}"}) as nodes:
+            _wait_for_port(nodes.nodes[0].is_running, port)
+            yield Server(port, restart, interruptions=restarts)
+
+
+@contextmanager
 def gateway(url: str, directory: Path) -> Iterator[int]:
     """Run a gateway to the cluster at `url`, and yield its port."""
     with closing(PortLease(1)) as lease:
         port = lease.ports[0]
         command = [sys.executable, "-m", "nokv.cli.node", "redis", "--url", url, "--metrics-addr", ""]
         with running([*command, "--addr", f"127.0.0.1:{port}"], directory / "gateway.log") as server:
-            _wait_for_port(server, port)
+            _wait_for_port(lambda: server.poll() is None, port)
             yield port
 
 
@@ -60,7 +79,7 @@ def redis(directory: Path) -> Iterator[Server]:
         port = lease.ports[0]
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
         with running(command, directory / "redis.log") as server:
-            _wait_for_port(server, port)
+            _wait_for_port(lambda: server.poll() is None, port)
             yield Server(port, lambda: None)
 
 
@@ -105,10 +124,10 @@ def _kill_leader(nodes: LocalCluster, outage_s: float) -> None:
         time.sleep(outage_s)
 
 
-def _wait_for_port(server: subprocess.Popen[bytes], port: int) -> None:
+def _wait_for_port(is_running: Callable[[], bool], port: int) -> None:
     deadline = time.monotonic() + READY_TIMEOUT_S
-    while server.poll() is None and time.monotonic() < deadline:
+    while is_running() and time.monotonic() < deadline:
         with suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)):
             return
         time.sleep(POLL_S)
-    raise ClusterError(f"the server does not listen on port {port}; its exit code is {server.poll()}")
+    raise ClusterError(f"the server for port {port} {'does not listen' if is_running() else 'has ended'}")

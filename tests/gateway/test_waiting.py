@@ -11,7 +11,7 @@ from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.resp import NO_LIST, OK, Push, Reply, Status, encode
 from nokv.gateway.security.users import Users
-from nokv.gateway.waiting import changes
+from nokv.gateway.waiting import changes, handovers
 from nokv.proto.access import Role
 from nokv.testing import AsyncMemoryClient, MemoryStore
 from tests.gateway.security.policies import apply
@@ -41,6 +41,7 @@ class Gateways:
         self.stack, self.users = stack, Users(lambda: 0.0)
         self.metrics = GatewayMetrics()
         self.ports: list[int] = []
+        self.servers: list[server.Server] = []
 
     async def connect(self, gateway: int = 0) -> Client:
         client = Client(*await asyncio.open_connection("127.0.0.1", self.ports[gateway]))
@@ -61,7 +62,8 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.fixture
-async def gateways() -> AsyncIterator[Gateways]:
+async def gateways(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Gateways]:
+    monkeypatch.setattr(handovers, "HANDOVER_S", 0)
     store = MemoryStore(regions=3)
     async with AsyncExitStack() as clients, AsyncExitStack() as servers:
         both = Gateways(clients)
@@ -69,8 +71,10 @@ async def gateways() -> AsyncIterator[Gateways]:
             commands = Commands(await servers.enter_async_context(AsyncMemoryClient(store)), both.metrics, lambda: 0)
             one = server.Server("127.0.0.1", 0, commands, both.metrics, users=both.users)
             both.ports.append(await one.start())
+            both.servers.append(one)
             servers.push_async_callback(one.close)
         yield both
+        monkeypatch.setattr(server, "CLOSED_S", 0.001)
     assert both.metrics.blocked == both.metrics.active == 0
 
 
@@ -231,3 +235,35 @@ async def test_channels_and_waits_follow_the_current_rights(gateways: Gateways) 
     await admin.send("PUBLISH a:1 x; RPUSH a:jobs x", 0, 1)
     assert await subscriber.line() == b""
     assert (await waiter.line()).startswith(b"-NOPERM")
+
+
+async def test_a_stop_delivers_every_popped_element_to_a_client_that_still_sends(gateways: Gateways) -> None:
+    worker, other = await gateways.connect(), await gateways.connect(1)
+    await other.send("RPUSH jobs" + f" {'x' * 5000}" * 400, 400)
+    await worker.send("LPOP jobs;PING;" * 400 + "PING")
+    await until(lambda: gateways.metrics.commands.total() > 100)
+
+    stop = asyncio.create_task(gateways.servers[0].close())
+    worker.writer.write(b"PING\r\n" * 1_000_000)
+    await worker.writer.drain()
+    taken = (await worker.reader.read()).count(b"x\r\n")
+    await stop
+
+    assert 0 < taken < 400
+    await other.send("LLEN jobs", 400 - taken)
+
+
+async def test_a_stop_lets_a_worker_record_its_job_and_hands_out_no_other(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handovers, "HANDOVER_S", 600)
+    worker, idle = await gateways.connect(), await gateways.blocked("BLPOP later 0")
+    await worker.send("RPUSH jobs a b;BLPOP jobs 0", 2, [b"jobs", b"a"])
+
+    stop = asyncio.create_task(gateways.servers[0].close())
+    await (await gateways.connect()).send("HSET unacked a 1;RPUSH later c", 1, 1)
+    await worker.send("BLPOP jobs 0")
+    await asyncio.wait_for(stop, PATIENCE_S)
+
+    assert await worker.line() == await idle.line() == b""
+    await (await gateways.connect(1)).send("LPOP jobs;LPOP later", b"b", b"c")

@@ -3,5 +3,6 @@
 blocking   repeats a blocking command until it has a result
 waiters    the blocked commands of each key, and which of them a change wakes
 changes    learns of the changes of these keys from the cluster
+handovers  delays a stop until workers have recorded the jobs that they have just taken
 channels   publish/subscribe: writes messages to the store, and delivers them to subscribers
 """

@@ -2,7 +2,7 @@
 own check of the rights, and holds nothing in the cluster afterwards.
 
 - An attempt is never interrupted, because it may have taken an element. Its result wins over a timeout.
-- No attempt starts after the client has closed its side of the connection.
+- No attempt starts after the client has closed its side of the connection, or while the gateway stops.
 - An attempt that the cluster has certainly not applied is repeated until the timeout of the command.
 """
 
@@ -18,7 +18,7 @@ from nokv.gateway.call import Blocked, Request, SessionState
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer
-from nokv.gateway.resp import NO_LIST, ClusterError, Reply
+from nokv.gateway.resp import NO_LIST, ClusterError, ErrorReply, Reply
 from nokv.gateway.waiting.waiters import Waiter, Waiters, Want
 
 BLOCKING: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "blocking" in entry.flags)
@@ -36,7 +36,7 @@ async def execute_blocking(
     """Execute a command of BLOCKING whose keys have their prefix.
 
     Raises:
-        ConnectionError: the client has disconnected.
+        ConnectionError: the client has disconnected, or the gateway stops.
         LimitError: the user may not hold the memory for that many keys.
     """
     now, timeout_s = asyncio.get_running_loop().time, _timeout_s_of(request)
@@ -50,8 +50,20 @@ async def execute_blocking(
             session.timer.check()
             if has_to_wait:
                 session.timer.resumed()
-            return await execute(current)
+            if not handovers.is_closed:
+                handovers.begin(session.id)
+                result = await execute(current)
+                if isinstance(result, Blocked | ErrorReply):
+                    handovers.end(session.id)
+                else:
+                    handovers.served(session.id)
+                return result
+        with session.timer.blocked(ended.set):
+            await ended.wait()
+        raise ConnectionError("the gateway stops")
 
+    handovers = waiters.handovers
+    handovers.end(session.id)
     began_s, ended = now(), asyncio.Event()
     with session.timer.blocked(ended.set):
         reply, pause_s = await attempt(request), RETRY_S_MIN

@@ -19,6 +19,7 @@ from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import NAME_BYTES_MAX, Kind
 from nokv.gateway.waiting.changes import Changes, Content
+from nokv.gateway.waiting.handovers import Handovers
 
 ATTEMPTS_MAX: Final = 128
 """Attempts of one user that run at the same time. Thousands at once would all miss their deadlines, and be repeated."""
@@ -73,6 +74,7 @@ class Waiters:
         self._woken: Final[dict[bytes, set[Waiter]]] = {}
         self.admission: Final = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(ATTEMPTS_MAX))
         self.changes: Final = Changes(db, self._wake_all_queues)
+        self.handovers: Final = Handovers()
 
     def found_nothing(self, waiter: Waiter, keys: Iterable[bytes], read_ts: int) -> None:
         """Let a command wait for changes above `read_ts`. The first call gives it its place."""

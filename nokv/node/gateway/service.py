@@ -94,8 +94,13 @@ class GatewayService:
 
         async with db, bulk_db, AsyncExitStack() as stack:
             serving = asyncio.create_task(serve(stack))
+            ended = asyncio.Event()
+            serving.add_done_callback(lambda _task: ended.set())
             for number in (signal.SIGINT, signal.SIGTERM):
-                asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
+                asyncio.get_running_loop().add_signal_handler(number, ended.set)
+            await ended.wait()
+            await stack.aclose()  # the last requests need current users, so the tasks end after the servers
+            serving.cancel()
             with suppress(asyncio.CancelledError):
                 await serving
 

@@ -6,9 +6,9 @@ Signals:
 - SIGHUP reads the settings that can change at run time again.
 - SIGUSR1 prints the stacks of all processes.
 
-To drain, the supervisor stops the manifest first. The manifest tells the workers to transfer their leaderships, and
-ends when they are done. Then the supervisor stops the other processes. Processes that still run at the drain timeout
-are killed.
+Every stop begins with the Redis gateway, which needs the node for its last commands. To drain, the supervisor then
+stops the manifest. The manifest tells the workers to transfer their leaderships, and ends when they are done. Then the
+supervisor stops the other processes. Processes that still run at the drain timeout are killed.
 
 If a child has to start after other code was installed, the supervisor drains the node and returns CHILD_OTHER_CODE
 (code_changes.py).
@@ -49,6 +49,8 @@ MISSING_DATA_LOG_MS: Final = 60_000
 """Time between two messages about the same missing data."""
 STOP_MS: Final = 3000
 """Time that the children have to end after SIGTERM."""
+GATEWAY_SHARE: Final = 0.3
+"""Share of the time for a stop in which the other children wait for the gateway. The manifest needs up to 0.6."""
 
 _WATCHED: Final = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
@@ -116,6 +118,8 @@ class Supervisor:
         self._next_check_ms = self._began_ms
         self._next_warning_ms = self._began_ms + READY_WARNING_MS
         self._kill_at_ms = 0
+        self._gateway_due_ms: int | None = None
+        """Until when a stop waits for the end of the gateway. None: it does not wait."""
         self._waiting: set[str] = set()
         """Names of children that are not started because their data are missing."""
         self._last_reports: dict[str, int] = {}
@@ -169,13 +173,14 @@ class Supervisor:
             return
         if self.phase is Phase.DRAINING and not self._children.of_kind("manifest"):
             self._stop_children(self._exit_code, self._kill_at_ms)
+        self._stop_after_gateway(now_ms)
         if now_ms >= self._kill_at_ms:
             self._kill(now_ms)
 
     def _timeout_s(self) -> float | None:
         """Seconds until the next work is due; None: wait for events only."""
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
-            due: int | None = self._kill_at_ms
+            due: int | None = self._gateway_due_ms or self._kill_at_ms
         else:
             due = self._children.next_start_ms()
             if self.phase is Phase.STARTING:
@@ -343,26 +348,38 @@ class Supervisor:
 
     def _drain(self, exit_code: int, kill_at_ms: int) -> None:
         """Tell the gateway and the manifest to end. The other children follow when the manifest has ended."""
-        self.phase = Phase.DRAINING
-        self._exit_code = exit_code
-        self._kill_at_ms = kill_at_ms
-        self._children.cancel_starts()
-        for slot in (*self._children.of_kind("gateway"), *self._children.of_kind("manifest")):
-            assert slot.child is not None
-            slot.child.signal(signal.SIGTERM)
+        self._begin_stop(Phase.DRAINING, exit_code, kill_at_ms)
 
     def _stop_children(self, exit_code: int, kill_at_ms: int) -> None:
         """Tell every child to end."""
-        if self.phase is Phase.LEAVING:
-            return
-        self.phase = Phase.LEAVING
+        if self.phase is not Phase.LEAVING:
+            self._begin_stop(Phase.LEAVING, exit_code, kill_at_ms)
+
+    def _begin_stop(self, phase: Phase, exit_code: int, kill_at_ms: int) -> None:
+        self.phase = phase
         self._exit_code = exit_code
         self._kill_at_ms = kill_at_ms
         self._children.cancel_starts()
-        self._children.signal_all(signal.SIGTERM)
+        now_ms = clocks.monotonic_ms()
+        self._gateway_due_ms = now_ms + int((kill_at_ms - now_ms) * GATEWAY_SHARE)
+        _terminate(self._children.of_kind("gateway"))
+        self._stop_after_gateway(now_ms)
+
+    def _stop_after_gateway(self, now_ms: int) -> None:
+        """Tell the children of this phase to end, once the gateway has ended or has used its time."""
+        due_ms = self._gateway_due_ms
+        if due_ms is not None and (now_ms >= due_ms or not self._children.of_kind("gateway")):
+            self._gateway_due_ms = None
+            _terminate(self._children.of_kind("manifest") if self.phase is Phase.DRAINING else self._children.running())
 
     def _kill(self, now_ms: int) -> None:
         for slot in self._children.running():
             self._log("warning", f"{slot.spec.name} did not end in time: killed")
         self._children.signal_all(signal.SIGKILL)
         self._kill_at_ms = now_ms + STOP_MS
+
+
+def _terminate(slots: Sequence[ChildSlot]) -> None:
+    for slot in slots:
+        assert slot.child is not None
+        slot.child.signal(signal.SIGTERM)

@@ -7,6 +7,7 @@ The journals in the working directory have one line for each event:
     executed       the number of a job that a worker has executed
 
 The runner creates `../go` when all programs have completed their first step, and `../stop` to end the steps.
+`../interruptions` has one byte for each kill or restart so far.
 """
 
 import os

@@ -216,6 +216,25 @@ def test_children_that_ignore_the_drain_are_killed_after_its_timeout(runs: list[
         wait_gone(pid)
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+def test_the_node_serves_until_its_gateway_has_ended_or_has_used_its_time(runs: list[Run], hangs: bool) -> None:
+    gateway = LEAVES.replace("sys.exit(0)", "pass")
+    manifest = LEAVES.replace("tell('up'", "signal.signal(signal.SIGHUP, lambda n, f: tell('serving'))\ntell('up'")
+    run = Run([("gateway", "redis", gateway), ("manifest", "manifest", manifest)], drain_timeout_s=2 if hangs else 600)
+    runs.append(run)
+    manifest_pid, gateway_pid = map(pid_in, sorted(run.wait_line("] up") for _ in range(2)))
+
+    run.process.send_signal(signal.SIGTERM)
+    if not hangs:
+        run.wait_line("[redis] leaving")
+        os.kill(manifest_pid, signal.SIGHUP)
+        assert run.wait_line("[manifest]") == "[manifest] serving"
+        os.kill(gateway_pid, signal.SIGKILL)
+
+    assert run.end() == 0
+    assert "[manifest] leaving" in run.lines
+
+
 def test_a_second_sigint_stops_the_node_at_once(runs: list[Run]) -> None:
     run = Run([("manifest", "manifest", DEAF)], drain_timeout_s=600)
     runs.append(run)

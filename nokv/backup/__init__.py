@@ -22,6 +22,7 @@ Restore
 - The cluster creates and places the regions for the data before the first write (layout.py).
 - Each batch contains keys of one region, and several batches are written at once. An interrupted restore continues when
   it is repeated.
+- Sweeps of Redis gateways and drops of tables delete no restored key (restore_order.py).
 - A cluster that contains keys is refused unless `overwrite` or `replace` is set.
 - A value keeps its remaining life (clocks.py). Values that have expired are left out.
 - Timestamps after a restore are above that of the backup, so fencing tokens continue to rise.

@@ -3,7 +3,8 @@ once. Keys that the backup lacks are deleted last, so that they remain if the cl
 
 The cluster first creates and places the regions for the data (layout.py). The backup is read at several keys in turn,
 so that several regions are written at once. Batches follow the regions as they were at the start; a batch that a split
-divides is written as a transaction. The order of batches does not matter, because each key is in one batch.
+divides is written as a transaction. A few keys are also written before all batches (restore_order.py). The sweeps of
+Redis gateways follow after everything else, because an earlier sweep would miss garbage that is restored later.
 
 Keys with equal expiry times must stay equal, such as a record of a table and its index entries. A store counts a ttl
 from the commit, which is at the timestamp of the request unless the region has seen a later timestamp. So while a batch
@@ -27,10 +28,13 @@ from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, chain, verify_chain
 from nokv.backup.layout import prepared_regions
 from nokv.backup.renaming import UNCHANGED, Renaming
+from nokv.backup.restore_order import early_heads, fence_of
 from nokv.backup.restore_plan import LivePairs, Restored, RestorePlan, cluster_keys, plan_restore, timing_of
 from nokv.backup.selection import ALL, Selection, Warn
 from nokv.backup.setup_restore import change_policy, change_settings
 from nokv.client.limits import Limits
+from nokv.client.routing.key_range import prefix_end
+from nokv.proto.gateway_keys import SWEEPS
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import KEY_BYTES_MAX
 
@@ -116,33 +120,38 @@ async def carry_out(
     keys = value_bytes = expired_meanwhile = delayed = 0
     turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def work(source: Iterator[list[Pair]], borders: Sequence[bytes]) -> None:
+    async def work(source: Iterator[list[Pair]], *, counts: bool) -> None:
         nonlocal keys, value_bytes, expired_meanwhile, delayed
         for batch in source:
             expires = any(expire_ms for _key, _value, expire_ms in batch)
             async with turns[bisect_right(borders, batch[0][0])]:  # other batches only wait here
                 written, late = await _write_expiring(db, batch, shift_ms) if expires else (len(batch), 0)
             if not expires:  # a longer wait would move expiry times
-                with nokv.low_priority():
-                    await db.put_many({key: value for key, value, _expire_ms in batch})
+                await _write_lasting(db, batch)
+            if not counts:
+                continue
             delayed += late
             keys += written
             expired_meanwhile += len(batch) - written
             value_bytes += sum(len(key) + len(value) for key, value, _expire_ms in batch)
             report("restore", keys, value_bytes)
 
-    async with prepared_regions(db, live.between()):
-        borders = [route.region.start for route in await db.cluster.regions()]
-        live.expired = 0  # only the pass that writes counts
-        inside = [border for border in borders if any(wanted.has(border) for wanted in plan.ranges)]
-        starts = sorted({plan.ranges[0].start if plan.ranges else b"", *inside})
-        source = in_turn(batches(live.between(start, end), borders, db.limits) for start, end in lanes(starts, jobs))
+    async def write(source: Iterator[list[Pair]], *, counts: bool = True) -> None:
         async with asyncio.TaskGroup() as group:
             for _ in range(jobs):
-                group.create_task(work(source, borders))
+                group.create_task(work(source, counts=counts))
+
+    async with prepared_regions(db, live.between()):
+        borders = [route.region.start for route in await db.cluster.regions()]
+        limits = db.limits  # both passes need the same batches
+        for heads in await asyncio.to_thread(early_heads, _data_batches(live, borders, limits, jobs)):
+            await write(batches(iter(heads), borders, limits), counts=False)
+        live.expired = 0  # only the pass that writes counts
+        await write(_data_batches(live, borders, limits, jobs))
     expired = live.expired + expired_meanwhile
     with nokv.low_priority():
         deleted = await _delete_lacking(db, cluster_keys(db, live)) if plan.expected.deleted else 0
+    await write(batches(live.between(SWEEPS, prefix_end(SWEEPS)), borders, limits))
     await change_policy(db, plan.setup.after)
     return structs.replace(
         plan.expected,
@@ -153,6 +162,17 @@ async def carry_out(
         jump_ms=jump_ms,
         delayed=delayed,
     )
+
+
+def _fences(batch: Sequence[Pair]) -> dict[bytes, None]:
+    return {fence: None for key, _value, _expire_ms in batch if (fence := fence_of(key))}
+
+
+async def _write_lasting(db: "nokv.AsyncClient", batch: Sequence[Pair]) -> None:
+    """Write a batch without expiry times in one commit."""
+    values, fences = {key: value for key, value, _expire_ms in batch}, _fences(batch)
+    with nokv.low_priority():
+        await (db.run(lambda tx: tx.write_many({**values, **fences})) if fences else db.put_many(values))
 
 
 async def _write_expiring(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int) -> tuple[int, int]:
@@ -171,6 +191,7 @@ async def _write_expiring(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_m
                 await tx.delete(key)  # as if the value had been written in time
                 continue
             written += 1
+        await tx.delete_many(_fences(batch))
         return tx, written, expiring
 
     for _ in range(EXACT_ATTEMPTS):
@@ -205,6 +226,16 @@ async def _delete_lacking(db: "nokv.AsyncClient", keys: AsyncIterator[tuple["nok
 # ---- batches --------------------------------------------------------------------------------------------------------
 
 
+def _data_batches(live: LivePairs, borders: Sequence[bytes], limits: Limits, jobs: int) -> Iterator[list[Pair]]:
+    """All pairs except sweeps, from `jobs` regions in turn."""
+    inside = [border for border in borders if any(wanted.has(border) for wanted in live.ranges)]
+    starts = sorted({live.ranges[0].start if live.ranges else b"", *inside})
+    return in_turn(
+        batches((pair for pair in live.between(start, end) if not pair[0].startswith(SWEEPS)), borders, limits)
+        for start, end in lanes(starts, jobs)
+    )
+
+
 def lanes(borders: Sequence[bytes], count: int) -> list[tuple[bytes, bytes]]:
     """Divide the key space into at most `count` ranges (start, end) with about equally many regions."""
     starts = sorted({b"", *(borders[at * len(borders) // count] for at in range(count))})
@@ -222,18 +253,20 @@ def in_turn(sources: Iterable[Iterator[list[Pair]]]) -> Iterator[list[Pair]]:
 
 
 def batches(pairs: Iterator[Pair], borders: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
-    """Divide pairs in key order into batches, at region borders and at the limits."""
+    """Divide pairs in key order into batches, at region borders and at the limits, which include the fences."""
     batch: list[Pair] = []
-    batch_bytes, region = 0, -1
+    batch_keys, batch_bytes, region = 0, 0, -1
     keys_max, bytes_max = min(BATCH_KEYS, limits.txn_keys_max), min(BATCH_BYTES, limits.txn_bytes_max)
     for pair in pairs:
         home = bisect_right(borders, pair[0])
-        size = len(pair[0]) + len(pair[1])
-        if batch and (home != region or len(batch) >= keys_max or batch_bytes + size > bytes_max):
+        fence = fence_of(pair[0])
+        keys, size = 2 if fence else 1, len(pair[0]) + len(pair[1]) + len(fence)
+        if batch and (home != region or batch_keys + keys > keys_max or batch_bytes + size > bytes_max):
             yield batch
-            batch, batch_bytes = [], 0
+            batch, batch_keys, batch_bytes = [], 0, 0
         region = home
         batch.append(pair)
+        batch_keys += keys
         batch_bytes += size
     if batch:
         yield batch

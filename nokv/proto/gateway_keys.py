@@ -15,3 +15,8 @@ COUNTS: Final = b"#"
 """Begins the subkey of the counts of a node in the rank index of a sorted set. No other type uses this first byte."""
 NODE_NUMBER_BYTES: Final = 6
 """The rest of that subkey."""
+GROUPS: Final = b"g"
+"""Begins the subkey of a consumer group of a stream. No other type uses this first byte."""
+FENCE: Final = MARK + b"\0"
+"""Follows the name of a collection in a key that never has a value. Sweeps and restores delete this key in their
+commits, so they conflict with each other, but not with commands. Unlike a lock, a delete works on a full disk."""

@@ -6,18 +6,15 @@ from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Command, Request, Scope
-from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.layout import END, Kind
+from nokv.gateway.data.layout import Kind
 from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
+from nokv.gateway.data.usage import used_ranges
 from nokv.gateway.databases import DATABASES, Database, copy_options, database_of
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
 from nokv.gateway.security.commands import check_keys
-from nokv.gateway.types import lists
-from nokv.gateway.types.streams.group import Group
-from nokv.gateway.types.streams.stream import Stream
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import KEY_BYTES_MAX
 
@@ -59,7 +56,7 @@ async def rename(call: Call, request: Request) -> Reply:
     if if_absent and tx.kind(destination) is not None:
         return 0
     if source != destination:
-        await tx.copy(source, destination, await _used_ranges(tx.value(source)))
+        await tx.copy(source, destination, await used_ranges(tx.value(source)))
         tx.delete(source)
     return 1 if if_absent else OK
 
@@ -73,17 +70,8 @@ async def copy(call: Call, request: Request) -> Reply:
     tx = call.store
     if tx.kind(source) is None or (not replace and tx.kind(destination) is not None):
         return 0
-    await tx.copy(source, destination, await _used_ranges(tx.value(source)))
+    await tx.copy(source, destination, await used_ranges(tx.value(source)))
     return 1
-
-
-async def _used_ranges(value: bytes | Collection | None) -> list[tuple[bytes, bytes]]:
-    """The ranges of subkeys of a value, without the elements of lists and streams that wait for a sweep."""
-    if isinstance(value, Collection) and value.kind is Kind.LIST:
-        return lists.used_ranges(value)
-    if isinstance(value, Collection) and value.kind is Kind.STREAM:
-        return await Group.used_ranges(Stream(value))
-    return [(b"", END)]
 
 
 async def move(call: Call, request: Request) -> Reply:

@@ -5,5 +5,6 @@ keyspace         the strings and collections that the commands of one transactio
 collection       the elements of one collection, as an ordered map
 metadata_cache   lets a transaction skip its first read
 listing          the names of all keys of a range
+usage            which stored elements a collection uses
 sweeper          removes the elements of deleted and expired collections
 """

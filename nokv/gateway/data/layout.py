@@ -3,6 +3,7 @@
     name                                    a string: its raw bytes, shared with the Python client
     name MARK                               the Metadata of a collection
     name MARK generation subkey             an element of the collection; each type defines its subkeys
+    name FENCE                              never has a value; makes sweeps conflict with restores
     SWEEPS time generation digest           a Sweep: elements to remove from that time on
 
 - All keys of a collection begin with its name. So rights, quotas and backups of a prefix cover it.
@@ -64,7 +65,7 @@ class Metadata(Struct, array_like=True, frozen=True):
 
 
 class Sweep(Struct, array_like=True, frozen=True):
-    """Elements with `start <= subkey < end` that are to be removed. A whole generation stays if it is still in use."""
+    """Elements with `start <= subkey < end` that are to be removed, unless their collection uses them."""
 
     name: bytes
     generation: bytes

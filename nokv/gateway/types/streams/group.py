@@ -21,6 +21,7 @@ from nokv.gateway.data.layout import END, encode, shortened
 from nokv.gateway.types.bounds import Bounds
 from nokv.gateway.types.streams.ids import ID_BYTES, ID_MAX, id_at
 from nokv.gateway.types.streams.stream import UNKNOWN, Stream
+from nokv.proto.gateway_keys import GROUPS
 
 
 class GroupState(Struct, array_like=True):
@@ -68,7 +69,7 @@ class Group:
     def __init__(self, stream: Stream, state: GroupState) -> None:
         self.stream: Final = stream
         self.state: Final = state
-        self.subkey: Final = b"g" + shortened(state.name)
+        self.subkey: Final = GROUPS + shortened(state.name)
         self._collection: Final = stream.collection
         self._prefix: Final = b"m" + blake2b(state.name, digest_size=16).digest() + state.epoch.to_bytes(6)
 
@@ -82,13 +83,13 @@ class Group:
         """An existing group."""
         if stream is None or not stream.state.groups:
             return None
-        record = await stream.collection.get(b"g" + shortened(name))
+        record = await stream.collection.get(GROUPS + shortened(name))
         return None if record is None else cls(stream, _decode_group(record))
 
     @classmethod
     async def all_of(cls, stream: Stream) -> list[Self]:
         """The groups of a stream, ordered by name."""
-        pairs = await stream.collection.scan(b"g", b"h", limit=stream.state.groups)
+        pairs = await stream.collection.scan(GROUPS, b"h")  # during a restore, there may be more than `State.groups`
         return sorted((cls(stream, _decode_group(record)) for _, record in pairs), key=lambda one: one.state.name)
 
     @classmethod

@@ -1,0 +1,39 @@
+"""The keys that a restore must write early, so that work in the background does not delete what it has restored.
+
+A sweep of a Redis gateway deletes the elements that the metadata and the groups of their collection do not use. The
+drop of a table deletes keys while the definition says so. These deciding records are *heads*.
+
+- A key is written with its heads or after them. So a restored key is judged only by restored heads.
+- A commit that writes a head makes the deletions fail that rely on the former head: a drop has read the definition,
+  and a sweep has the same fence.
+- So a key that already has the backup's value is safe only after its heads are written. To skip such a key, read it in
+  the transaction of its batch, never earlier.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from nokv.backup.dump import Pair
+from nokv.proto.gateway_keys import FENCE, GENERATION_BYTES, GROUPS, MARK
+from nokv.tables.definition import TABLES
+
+
+def fence_of(key: bytes) -> bytes:
+    """The key that a commit must delete if it writes this key, or b""."""
+    name, mark, rest = key.partition(MARK)
+    return name + FENCE if mark and (not rest or rest.startswith(GROUPS, GENERATION_BYTES)) else b""
+
+
+def early_heads(batches: Iterable[Sequence[Pair]]) -> tuple[list[Pair], list[Pair]]:
+    """The heads to write before all batches, in two steps: definitions and metadata, then groups. A collection in the
+    middle of a batch needs no step, because one commit writes all its keys."""
+    first: list[Pair] = []
+    groups: list[Pair] = []
+    for batch in batches:
+        at_ends = tuple(pair[0].partition(MARK)[0] + MARK for pair in (batch[0], batch[-1]))
+        for pair in batch:
+            key = pair[0]
+            if key.startswith(at_ends) and fence_of(key):
+                (first if key in at_ends else groups).append(pair)
+            elif key.startswith(TABLES) and key.find(b"/", len(TABLES)) == len(key) - 1:
+                first.append(pair)
+    return sorted(first), sorted(groups)

@@ -1,5 +1,6 @@
 """`nokv-node doctor`: find problems of this machine, a cluster or a stopped node's data, and name the remedy."""
 
+import asyncio
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -8,6 +9,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+import nokv
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.hints import complete, given_place
@@ -30,6 +32,8 @@ from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE
 SCHEMA = "nokv.cli.doctor.v1"
 DEFAULT_CLIENT = NodeConfig().listen.client
 """The address that all commands ask by default."""
+READ_TIMEOUT_S = 10.0
+"""Reads of data have a low priority, so they may take longer than the usual --timeout."""
 
 
 @click.command("doctor")
@@ -56,6 +60,7 @@ DEFAULT_CLIENT = NodeConfig().listen.client
 )
 @click.option("--set", "sets", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a setting; may be repeated.")
 @click.option("--replicas", is_flag=True, help="Compare the data of all replicas; reads all data.")
+@click.option("--collections", is_flag=True, help="Find Redis collections that lack elements; reads all keys.")
 @click.option("--deep", is_flag=True, help="Read every record below --data-dir.")
 @click.option("--probe-disk", is_flag=True, help="Measure synced writes in a temporary file beside the data.")
 @click.option(
@@ -70,6 +75,7 @@ def doctor(
     config_path: str | None,
     sets: tuple[str, ...],
     replicas: bool,
+    collections: bool,
     deep: bool,
     probe_disk: bool,
     fix_script: bool,
@@ -85,10 +91,11 @@ def doctor(
     if not data_dirs:
         warn_of_ignored("without --data-dir", "--deep")
     elif not url and not topology:
-        warn_of_ignored("with --data-dir, unless you add --url", "--replicas")
+        warn_of_ignored("with --data-dir, unless you add --url", "--replicas", "--collections")
     cluster: ClusterFacts | None = None
     if url or topology or not data_dirs:
-        with Reach(url or f"nokv://{config.listen.client}", topology) as reach:
+        url = url or f"nokv://{config.listen.client}"
+        with Reach(url, topology) as reach:
             cluster = cluster_facts(
                 reach.admin,
                 () if topology else reach.seed_stores,
@@ -103,6 +110,11 @@ def doctor(
     findings += check_settings(own.warnings, cluster.settings if cluster is not None else {})
     if cluster is not None:
         findings += check_cluster(cluster)
+        if collections:
+            from nokv.cli.doctor.collection_checks import check_collections  # here, because it loads the gateway
+
+            db = nokv.AsyncClient(url, topology=topology or None, timeout=max(timeout, READ_TIMEOUT_S))
+            findings += asyncio.run(check_collections(db))
     if data_dirs:
         findings += check_data([data_facts(path, deep=deep) for path in data_dirs])
     place = given_place()

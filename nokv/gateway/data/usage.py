@@ -10,7 +10,7 @@ from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import END, MARK, Kind, decode_metadata
 from nokv.gateway.data.listing import stored_names
 from nokv.gateway.types import lists
-from nokv.gateway.types.sorted_sets.sorted_set import MEMBERS
+from nokv.gateway.types.sorted_sets.sorted_set import MEMBERS, SortedSet
 from nokv.gateway.types.streams.group import Group
 from nokv.gateway.types.streams.stream import Stream
 from nokv.proto.ids import Ts, physical_ms
@@ -52,6 +52,8 @@ async def _is_complete(snapshot: AsyncSnapshot, collection: Collection) -> bool:
     if collection.kind in (Kind.SET, Kind.ZSET):
         missing *= 2
     if collection.kind is Kind.ZSET:
+        if not await SortedSet(collection).index.has_all_nodes():
+            return False
         ranges = [(MEMBERS, END)]
     if collection.kind is Kind.STREAM:
         groups = await Group.all_of(stream := Stream(collection))

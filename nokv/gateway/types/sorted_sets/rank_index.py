@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, pairwise
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -122,6 +122,16 @@ class RankIndex:
             number, ranks = node.children[at], range(starts[at], starts[at + 1])
             low, high = node.range_of(at, low, high)
         return Bucket(low, high, ranks)
+
+    async def has_all_nodes(self) -> bool:
+        """Whether the records of all nodes exist."""
+        numbers = [self._tree.root]
+        for height in range(self._tree.height, 0, -1):
+            if None in await self._collection.get_many([subkey for one in numbers for subkey in _subkeys(one)]):
+                return False
+            nodes = [await self._node(number, height) for number in numbers]
+            numbers = [child for node in nodes for child in compress(node.children, node.counts)]
+        return True
 
     @cached_property
     def _nodes(self) -> dict[int, _Node]:

@@ -70,7 +70,7 @@ class SortedSet:
         self.collection: Final = collection
         self._state: Final = _decode_state(collection.state) if collection.state else State()
         self._bounds: Final = self._state.bounds
-        self._index: Final = RankIndex(collection, self._bounds, self._state.tree)
+        self.index: Final = RankIndex(collection, self._bounds, self._state.tree)
 
     @classmethod
     def find(cls, call: Call, key: bytes) -> Self | None:
@@ -147,7 +147,7 @@ class SortedSet:
         if min(start, self.length - stop) <= SKIPPED_ITEMS_MAX:
             low, high, ranks = Bucket(SCORES, SCORES_END, range(self.length))
         else:
-            low, high, ranks = await self._index.bucket_at(start)
+            low, high, ranks = await self.index.bucket_at(start)
         if 0 <= ranks.stop - stop < start - ranks.start:  # the upper end is nearer
             high, rank = await self._outside_ties(high, ranks.stop, upward=True)
             return (await self.first(SCORES, high, rank - start, reverse=True))[rank - stop :][::-1]
@@ -172,7 +172,7 @@ class SortedSet:
 
     async def count_below(self, position: bytes) -> int:
         """The number of items below a subkey that splits no tie."""
-        return await self._index.count_below(position)
+        return await self.index.count_below(position)
 
     async def rank(self, item: Item) -> int:
         """The number of items below an item, which need not exist."""
@@ -202,7 +202,7 @@ class SortedSet:
             if time_slice.is_over:
                 await time_slice.pause()
         await self._bounds.removed(collection, moved)
-        await self._index.update(changes)
+        await self.index.update(changes)
         collection.state = encode(self._state)
 
     async def remove(self, call: Call, items: Sequence[Item]) -> None:
@@ -236,7 +236,7 @@ class SortedSet:
             if time_slice.is_over:
                 await time_slice.pause()
         self.collection.length -= len(items)
-        await self._index.update(changes)
+        await self.index.update(changes)
         return self.length > 0
 
 

@@ -193,6 +193,11 @@ async def plan_restore(
     live = LivePairs(source.chain, ranges, source_ms, renaming)
     limits = setup.limits(db.limits)
     keys, value_bytes, collections = await asyncio.to_thread(_check_pairs, live.between(), rights.write, limits)
+    if source.gap:
+        text = f"follows a gap ({source.gap}): --at chooses a moment; the backup covers {source.choices}"
+        if not keys:
+            raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
+        warn(f"the newest moment {text}")
     expired, overwritten, lacking, first_deleted = live.expired, 0, 0, list[bytes]()
     async for found, is_in_backup in cluster_keys(db, live):
         if is_in_backup:

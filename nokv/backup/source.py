@@ -22,7 +22,7 @@ from nokv.proto.ids import Ts
 
 
 class Source(NamedTuple):
-    """The state to restore. Only a continuous backup has the last three fields."""
+    """The state to restore. Only a continuous backup has the last four fields."""
 
     chain: Chain
     newest: BackupIndex
@@ -36,6 +36,8 @@ class Source(NamedTuple):
     choices: str = ""
     """All restorable times, if the newest moment is no safe default for the cluster that it is from: a running
     follower has recorded the mistake that is to be undone, or the state before a gap may be the wanted one."""
+    gap: str = ""
+    """The reason for the gap before the newest moment, if that is the state and moments before the gap remain."""
 
 
 def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: KeySet) -> Source:
@@ -61,9 +63,10 @@ def _continuous(files: ExitStack, archive: Archive, at: Ts | None, keys: KeySet,
         (other.state for other in (span, *spans) if other.state.origin == state.origin), key=attrgetter("position")
     )
     newest = replace(found[-1][1], ts=last.position, made=last.time_at(last.position).made)
-    needs_choice = at is None and (sum(other.first is not None for other in spans) > 1 or archive.is_followed())
+    has_gap = at is None and sum(other.first is not None for other in spans) > 1
+    choices = covered(spans) if has_gap or (at is None and archive.is_followed()) else ""
     setup_directory = span.path if span.path.entries(SETUP_NAME).files else found[-2][0].path
-    return Source(found, newest, setup_directory, state.origin, state.lead_ms, covered(spans) if needs_choice else "")
+    return Source(found, newest, setup_directory, state.origin, state.lead_ms, choices, state.gap if has_gap else "")
 
 
 def _ordinary(directory: Directory, at: Ts | None, keys: KeySet) -> Source:

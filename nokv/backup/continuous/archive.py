@@ -30,7 +30,7 @@ from nokv.backup.continuous.locks import FOLLOW_LOCK, Locks
 from nokv.backup.continuous.log import Log, LogEnd, empty_segment
 from nokv.backup.continuous.moments import last_time_up_to, time_of
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError, WriteConflictError
-from nokv.backup.files import Chain, Directory, chain, numbered
+from nokv.backup.files import Chain, Directory, chain, check_sizes, numbered
 from nokv.backup.index import CONTINUOUS_FORMAT, BackupIndex
 from nokv.backup.locations.location import ABSENT, Location
 from nokv.proto.ids import LATEST, Ts, physical_ms
@@ -150,6 +150,19 @@ class Span:
         """Raises BackupDamagedError if the base that the last pruning has marked is missing."""
         if (mark := self.mark()) and self.first != mark:
             raise BackupDamagedError(f"{self.base_path(mark)} is missing")
+
+    def check_newest(self) -> bool:
+        """Whether the span has a base. Raises BackupDamagedError if the newest moment lacks a file. Reads no data."""
+        while bases := self.bases():
+            try:
+                with suppress(PermissionError):  # as in `_is_finished`
+                    check_sizes(self.base_for(max(bases)))
+                self.log.check_segments(max(bases), self.state.end)
+                return True
+            except BackupDamagedError:
+                if self.bases().keys() == bases.keys():  # otherwise a pruner may have replaced the files
+                    raise
+        return False
 
     def base_for(self, ts: int) -> Chain:
         """The newest base at or below a timestamp of the span, after the backups that it builds on."""

@@ -6,7 +6,7 @@ base does not delay the reads, and the leaders can answer them from memory.
 - Failures that can end, of the cluster or the disk, are repeated without limit. The lag shows them.
 - The hold outlives the process, so that the next follower finds the commits that it has missed. It is renewed only
   while the backup advances, so neither a dead follower nor a full disk stops garbage collection for long.
-- A new span begins if the commits after the position cannot be read any more.
+- A new span begins if the commits after the position cannot be read any more, or if the newest moment lacks a file.
 """
 
 import asyncio
@@ -282,7 +282,6 @@ class _SpanFollower:
 
     async def run(self) -> None:
         """Raises an ExceptionGroup, with _SpanEndedError if the next span must begin."""
-        self._metrics.has_base = bool(await self._follower.write(self._span.bases))
         self._follower.tell(f"following from {time_of(self._read_ts)} in {self._span.path}")
         with closing(self._tail):
             async with asyncio.TaskGroup() as group:
@@ -368,11 +367,13 @@ class _SpanFollower:
 
     async def _write_bases(self) -> NoReturn:
         span, write, pause_s = self._span, self._follower.write, RETRY_S
+        await self._check_files()
         await self._wait_for(lambda: self._complete_at > 0)  # the cluster has the history of this span
         while True:
             if not span.state.next_base:
                 while not await write(self._needs_base):
                     await asyncio.sleep(BASE_CHECK_S)
+                    await self._check_files()
                 async with self._state_turn:
                     await write(partial(span.write, replace(span.state, next_base=span.state.position)))
             try:
@@ -386,6 +387,17 @@ class _SpanFollower:
             async with self._state_turn:
                 await write(partial(span.write, replace(span.state, next_base=Ts(0))))
             await asyncio.sleep(pause_s)
+            await self._check_files()
+
+    async def _check_files(self) -> None:
+        check = partial(in_thread, self._span.check_newest)
+        try:
+            self._metrics.has_base = await self._follower.persist("checking the backup", check)
+        except BackupDamagedError as error:
+            self._metrics.has_base, found_at = False, time.monotonic()
+            self._follower.tell(f"the newest moments cannot be restored, so a new base follows: {error}")
+            await self._wait_for(lambda: self._metrics.complete_at >= found_at)  # the file may be put back
+            raise _SpanEndedError(f"the backup was damaged: {error}") from error
 
     def _needs_base(self) -> bool:
         if not (bases := self._span.bases()):

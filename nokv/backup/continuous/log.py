@@ -144,6 +144,8 @@ class Log:
 
     def __init__(self, path: Location) -> None:
         self.path: Final = path
+        self._first_needed: Final[dict[int, int]] = {}
+        """For a timestamp, that of its segment. So the repeated checks of a follower list only the end of the log."""
 
     def segments(self, since: int = 0) -> dict[Segment, int]:
         """The stored sizes of the segments that begin at or above a timestamp, the oldest first."""
@@ -151,9 +153,9 @@ class Log:
         names = filter(None, map(_NAME.fullmatch, sorted(files)))
         return {Segment(int(name[1]), int(name[2] or 0)): files[name[0]] for name in names}
 
-    def _needed(self, after: int, end: LogEnd) -> list[Segment]:
+    def _needed(self, after: int, end: LogEnd, since: int = 0) -> list[Segment]:
         """The segments that can have commits above `after`."""
-        segments = [*(segment for segment in self.segments() if segment.ts < end.segment), end.last]
+        segments = [*(segment for segment in self.segments(since) if segment.ts < end.segment), end.last]
         first = bisect_right(segments, after, key=lambda segment: segment.ts) - 1
         if first < 0:
             raise BackupDamagedError(f"{self.path}: the segment with the changes after timestamp {after} is missing")
@@ -188,7 +190,9 @@ class Log:
         """Raises BackupDamagedError if a segment with commits above `after` is missing. Reads few bytes."""
         if not end.is_empty and self.segments(end.segment).get(end.last, 0) < self.path.stored_size(end.offset):
             raise BackupDamagedError(f"{self.path / end.last.name} is missing or truncated")
-        for earlier, later in pairwise(self._needed(after, end)):
+        needed = self._needed(after, end, self._first_needed.get(after, 0))
+        self._first_needed[after] = needed[0].ts
+        for earlier, later in pairwise(needed):
             if not self._are_adjacent(earlier, later, end):
                 raise BackupDamagedError(f"{self.path / later.name}: {_BROKEN_CHAIN}")
 

@@ -25,7 +25,7 @@ class FollowerMetrics(Collector):
         """The metrics in the format of Prometheus."""
         lag_s = time.monotonic() - self.complete_at
         yield GaugeMetricFamily("nokv_backup_lag_seconds", "Age of the moment up to which the log is on disk.", lag_s)
-        yield GaugeMetricFamily("nokv_backup_restorable", "1 if the current span has a complete base.", self.has_base)
+        yield GaugeMetricFamily("nokv_backup_restorable", "1 if the newest moment has all its files.", self.has_base)
         yield CounterMetricFamily("nokv_backup_changes", "Puts and deletes written to the log.", self.changes)
         yield CounterMetricFamily("nokv_backup_gaps", "Spans begun because the log could not continue.", self.gaps)
         yield CounterMetricFamily("nokv_backup_failures", "Steps repeated after a failure.", self.failures)

@@ -260,6 +260,9 @@ async def test_a_new_history_leaves_a_named_gap_and_keeps_earlier_moments(tmp_pa
             await restored(tmp_path, ts_of(wall_ms() - 500_000))
         with pytest.raises(BackupRefusedError, match="choose a moment with --at"):
             await restore(db, Directory(tmp_path))
+    with pytest.raises(BackupRefusedError, match=r"no key to restore, and follows a gap \(the history.*--at"):
+        await restored(tmp_path)
+    assert await restored(tmp_path, moments[-1][0]) == {}
 
     prune(Archive(tmp_path), ts_of(wall_ms() - 500_000), wall_ms())
     assert len(Archive(tmp_path).spans()) == 1
@@ -278,6 +281,9 @@ async def test_a_cluster_that_starts_from_older_disks_leaves_a_gap(tmp_path: Pat
             assert state_at(tmp_path, await follower.caught_up()) == {b"a": b"1"}
         with pytest.raises(BackupRefusedError, match="choose a moment with --at"):
             await restore(older, Directory(tmp_path), replace=True)
+    async with AsyncMemoryClient() as new:
+        assert (await restore(new, Directory(tmp_path), warn=(warnings := []).append)).keys == 1
+    assert any("follows a gap (the cluster was rolled back" in text for text in warnings)
 
 
 async def test_timestamps_after_a_restore_exceed_those_after_a_gap(tmp_path: Path) -> None:
@@ -354,6 +360,23 @@ async def test_a_follower_reads_a_lost_end_of_the_log_again(db: AsyncMemoryClien
     moments = await history(db, tmp_path, 3)
     DAMAGE[name](tmp_path)
     assert_sound(tmp_path, moments + await history(db, tmp_path, 2))
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("pattern", ["span-*/log-*", "span-*/base-*/part-*"])
+async def test_a_follower_counts_a_gap_and_writes_a_new_base_after_the_loss_of_a_file(
+    db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str, is_running: bool
+) -> None:
+    await history(db, tmp_path, 4)
+    if is_running:
+        monkeypatch.setattr(follow, "BASE_CHECK_S", 0.005)
+    async with following(db, tmp_path, wait=is_running) as follower:
+        min(tmp_path.glob(pattern)).unlink()
+
+        await follower.until(lambda: follower.metrics.gaps)
+
+        assert state_at(tmp_path, await follower.caught_up()) == await state_of(db)
+        assert follower.metrics.gaps == 1
 
 
 @pytest.mark.parametrize("name", [name for name in DAMAGE if name not in ("base", "state")])

@@ -172,7 +172,10 @@ async def _write_lasting(db: "nokv.AsyncClient", batch: Sequence[Pair]) -> None:
     """Write a batch without expiry times in one commit."""
     values, fences = {key: value for key, value, _expire_ms in batch}, _fences(batch)
     with nokv.low_priority():
-        await (db.run(lambda tx: tx.write_many({**values, **fences})) if fences else db.put_many(values))
+        if fences:
+            await db.attempts(timeout=db.config.timeout).run(lambda tx: tx.write_many({**values, **fences}))
+        else:
+            await db.put_many(values)
 
 
 async def _write_expiring(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int) -> tuple[int, int]:

@@ -16,6 +16,7 @@ from nokv.tables._async.builder import entries_of, find_duplicates
 from nokv.tables._async.catalog import create, missing_indexes, try_migrations
 from nokv.tables._async.writes import write
 from nokv.tables.definition import Annex, BuildPosition, Definition
+from nokv.tables.errors import TableError
 from nokv.tables.schema import NewRecord, Schema
 
 R = TypeVar("R")
@@ -76,6 +77,9 @@ async def _convert_batch(tx: AsyncTxn, schema: Schema[Any, R], size: int) -> Rea
     layout, newest = schema.layout, schema.versions.newest
     found = await tx.get_many([layout.definition, layout.migration], isolation="serializable")
     definition = schema.definition(found.get(layout.definition))
+    if definition.version < newest:
+        text = f"has returned to version {definition.version}, probably by a restore: call migrate() again"
+        raise TableError(text, table=layout.name, code="version")
     if definition.oldest == newest:
         return Reached(None, True)
     batch = await next_batch(tx, layout, found.get(layout.migration), size)

@@ -19,6 +19,7 @@ from nokv.tables._sync.builder import entries_of, find_duplicates
 from nokv.tables._sync.catalog import create, missing_indexes, try_migrations
 from nokv.tables._sync.writes import write
 from nokv.tables.definition import Annex, BuildPosition, Definition
+from nokv.tables.errors import TableError
 from nokv.tables.schema import NewRecord, Schema
 
 R = TypeVar("R")
@@ -79,6 +80,9 @@ def _convert_batch(tx: Txn, schema: Schema[Any, R], size: int) -> Reached:
     layout, newest = schema.layout, schema.versions.newest
     found = tx.get_many([layout.definition, layout.migration], isolation="serializable")
     definition = schema.definition(found.get(layout.definition))
+    if definition.version < newest:
+        text = f"has returned to version {definition.version}, probably by a restore: call migrate() again"
+        raise TableError(text, table=layout.name, code="version")
     if definition.oldest == newest:
         return Reached(None, True)
     batch = next_batch(tx, layout, found.get(layout.migration), size)

@@ -130,6 +130,24 @@ async def test_a_sweep_that_has_begun_before_a_restore_deletes_nothing_after_it(
     assert await state_of(gateway.db) == saved
 
 
+@pytest.mark.parametrize("at_commit", [1, 2, 3])
+@pytest.mark.parametrize("mistake", ["DEL s", "XTRIM s MAXLEN 0", "XGROUP DESTROY s g"])
+async def test_a_sweep_deletes_nothing_of_batches_that_overtake_another_commit(
+    gateway: MemoryGateway, tmp_path: Path, mistake: str, at_commit: int
+) -> None:
+    await gateway(*["XADD s * f v"] * 9, "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >")
+    saved = await state_of(gateway.db)
+    await back_up(gateway.db, tmp_path)
+    await gateway(mistake)
+
+    async with paused(lambda: restore(gateway.db, Directory(tmp_path), replace=True), at_commit):
+        for _ in range(200):
+            await asyncio.sleep(0)
+        await sweep(gateway.db)
+
+    assert await state_of(gateway.db) == saved
+
+
 async def test_a_drop_that_has_begun_before_a_restore_deletes_nothing_after_it(tmp_path: Path) -> None:
     async with AsyncMemoryClient() as db:
         await (table := table_in(db)).create()

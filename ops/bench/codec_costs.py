@@ -1,4 +1,4 @@
-"""The CPU time that `Json` needs to encode a record with four fields, including the check that it is read back equal.
+"""The CPU time that `Json` needs to encode a record with four fields, including the check that it loses no data.
 
 Usage: `python ops/bench/codec_costs.py`. It needs pydantic, and no node.
 """

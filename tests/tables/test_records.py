@@ -204,7 +204,7 @@ def test_a_key_or_indexed_field_that_the_codec_does_not_keep_is_refused(db: Memo
     cases: list[tuple[Any, nokv.Index[Any], object, str]] = [
         (Model, nokv.Index("fixed"), Model(id=1, fixed="x"), "the field 'fixed' would not be read"),
         (Model, nokv.Index(lambda _model: uuid4()), Model(id=1), "different each time"),
-        (dict, nokv.Index("at"), {"id": 1, "at": datetime(2030, 1, 1, tzinfo=UTC)}, "'at' .* from datetime to str"),
+        (dict, nokv.Index("at"), {"id": 1, "at": datetime(2030, 1, 1, tzinfo=UTC)}, "read back as '2030"),
         (Event, nokv.Index("at"), Event(uuid4(), time_text), "read back as datetime"),
         (Event, nokv.Index("at"), Event(id_text), "primary key: '0000"),
     ]

@@ -10,15 +10,17 @@ Arguments are checked before anything is sent.
 from collections.abc import Iterator, Callable, Iterable, Mapping
 from copy import copy
 from datetime import datetime
-from functools import partial
-from typing import Any, Generic, Literal, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Final, Generic, Literal, Protocol, Self, TypeVar, cast, overload
 
 from nokv.client._sync.loader import Loader
+from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.limits import BytesLike, ReadModeName, as_bytes, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
+from nokv.client.routing.key_range import KeyRange
 from nokv.client.routing.scan_range import scan_range
+from nokv.client.spaces.bounds import Bounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler, keeps_order
 from nokv.client.spaces.round_trip import difference
 from nokv.client.transactions.read_set import Isolation
@@ -30,6 +32,9 @@ K = TypeVar("K")
 V = TypeVar("V")
 D = TypeVar("D")
 T = TypeVar("T")
+
+BATCH_KEYS: Final = 256
+"""If the client applies the bounds: the keys in a commit of `delete_range`, and in a page of a short scan."""
 
 
 class Readable(Protocol):
@@ -83,6 +88,30 @@ class Store(Writable, Protocol):
         progress: bool,
         batches: Literal[False],
     ) -> Watch[Change[bytes, bytes]]: ...
+
+
+class _BoundedScan(Iterator[KV]):
+    """The pairs of several ranges that are within bounds, from one snapshot. It can continue after an error."""
+
+    def __init__(self, target: Any, bounds: Bounds, ranges: list[KeyRange], options: Mapping[str, Any]) -> None:
+        self._target, self._bounds, self._options = target, bounds, options
+        self._ranges = ranges if options["reverse"] else ranges[::-1]
+        self._snapshot: Snapshot | None = None
+        self._pairs: Iterator[KV] | None = None
+
+    def __next__(self) -> KV:
+        if len(self._ranges) > 1 and hasattr(self._target, "snapshot"):
+            self._target = self._snapshot = self._target.snapshot().__enter__()
+        while self._ranges:
+            if self._pairs is None:
+                self._pairs = self._target.scan(self._ranges[-1].start, self._ranges[-1].end or None, **self._options)
+            for pair in self._pairs:
+                if self._bounds.has(pair.key):
+                    return pair
+            self._pairs, self._ranges = None, self._ranges[:-1]
+        if self._snapshot is not None:
+            self._snapshot.__exit__(None, None, None)
+        raise StopIteration
 
 
 class _DecodedScan(Iterator[T]):
@@ -275,11 +304,11 @@ class SpaceCalls(View, Generic[K, V]):
             isolation: as for `get`.
 
         Raises:
-            UsageError: an argument is invalid, or there is a bound although the codec does not keep the order of the
-                keys. While iterating: CodecError, NokvError.
+            UsageError: an argument is invalid. While iterating: CodecError, NokvError.
         """
-        wanted = self._range(start, end, prefix, after, reverse=reverse)
-        pairs = self._stored_pairs(wanted, errors, limit, reverse=reverse, page=page, isolation=isolation)
+        pairs = self._stored_pairs(
+            start, end, prefix, after, errors, limit, reverse=reverse, page=page, isolation=isolation
+        )
         return SpaceScan(pairs, self._decoded_pair, errors, limit)
 
     def scan_keys(
@@ -296,9 +325,8 @@ class SpaceCalls(View, Generic[K, V]):
         isolation: Isolation | None = None,
     ) -> KeyScan[K]:
         """The keys of `scan`. The values are not fetched."""
-        wanted = self._range(start, end, prefix, after, reverse=reverse)
         pairs = self._stored_pairs(
-            wanted, errors, limit, reverse=reverse, page=page, isolation=isolation, keys_only=True
+            start, end, prefix, after, errors, limit, reverse=reverse, page=page, isolation=isolation, keys_only=True
         )
         return KeyScan(pairs, lambda pair: self.decoded_key(pair.key), errors, limit)
 
@@ -352,18 +380,17 @@ class SpaceCalls(View, Generic[K, V]):
                 CodecError, WatchCompactedError, NokvError.
         """
         is_key = start is not None and end is None and not prefix
-        if not is_key:
-            self._check_bounds(start, end)
+        bounds = None if is_key else self._bounds(start, end)
         changes = self._store().watch(
-            None if start is None else self.raw_key(start),
-            None if end is None else self.raw_key(end),
+            None if start is None or bounds else self.raw_key(start),
+            None if end is None or bounds else self.raw_key(end),
             prefix=None if is_key else self.prefix + prefix,
             since=since,
             previous=previous,
             progress=progress,
             batches=cast("Literal[False]", batches),
         )
-        return changes.decoded(self._change_decoder(errors))
+        return changes.decoded(self._change_decoder(errors, bounds))
 
     def count(self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"") -> int:
         """The number of keys with values. This reads all of them.
@@ -371,9 +398,8 @@ class SpaceCalls(View, Generic[K, V]):
         Raises:
             NokvError: as the client's `scan`.
         """
-        low, high = self._range(start, end, prefix)
         found = 0
-        for _ in self._target.scan(low, high, keys_only=True):
+        for _ in self._stored_pairs(start, end, prefix, keys_only=True):
             found += 1
         return found
 
@@ -433,8 +459,14 @@ class SpaceCalls(View, Generic[K, V]):
         Raises:
             UsageError: this is a space on a transaction or a snapshot. NokvError.
         """
-        low, high = self._range(start, end, prefix)
-        return self._store().delete_range(low, high)
+        store, removed = self._store(), 0
+        if self._bounds(start, end) is None:
+            return store.delete_range(*self._range(start, end, prefix))
+        pairs = self._stored_pairs(start, end, prefix, keys_only=True)
+        while keys := [key for key in KeyScan(pairs, lambda pair: pair.key, "strict", BATCH_KEYS)]:
+            store.delete_many(keys)
+            removed += len(keys)
+        return removed
 
     def cas(self, key: K, expect: V | None, new: V | None, *, ttl: float | None = None) -> SpaceCas[V]:
         """Set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
@@ -547,13 +579,15 @@ class SpaceCalls(View, Generic[K, V]):
         except ValueError as error:  # includes errors of custom codecs, e.g. JSONDecodeError
             raise CodecError(str(error), key=raw_key) from error
 
-    def _change_decoder(self, errors: OnCodecError) -> Decode:
+    def _change_decoder(self, errors: OnCodecError, bounds: Bounds | None) -> Decode:
         on_error = codec_error_handler(errors)
 
         def decode(change: Change[bytes, bytes]) -> Change[K | None, V] | None:
             raw, value, previous = change.key, change.value, change.previous
             if change.kind == "progress":
                 return Change(change.kind, None, None, change.commit_ts)
+            if bounds is not None and not bounds.has(raw):
+                return None
             try:
                 return Change(
                     change.kind,
@@ -574,7 +608,6 @@ class SpaceCalls(View, Generic[K, V]):
     def _range(
         self, start: K | None, end: K | None, prefix: bytes, after: K | None = None, *, reverse: bool = False
     ) -> tuple[bytes, bytes | None]:
-        self._check_bounds(start, end)
         wanted = scan_range(
             b"" if start is None else self.raw_key(start),
             None if end is None else self.raw_key(end),
@@ -585,31 +618,43 @@ class SpaceCalls(View, Generic[K, V]):
         )
         return wanted.start, wanted.end or None
 
-    def _check_bounds(self, start: K | None, end: K | None) -> None:
-        if (start is not None or end is not None) and not keeps_order(self._key):
+    def _bounds(self, start: K | None, end: K | None) -> Bounds | None:
+        """The bounds that the client must apply. None: the order of the bytes selects the right keys."""
+        if (start is None and end is None) or keeps_order(self._key):
+            return None
+        if getattr(self._key, "strict", False):
             raise UsageError(
-                f"the codec {type(self._key).__name__} does not store the keys of this space in their order, so start "
-                "and end would select other keys: scan without bounds, or use Raw, Utf8, Int or a Tuple of these"
+                f"the codec {type(self._key).__name__} does not store the keys of this space in their order, and is "
+                "strict: scan without bounds, or use Raw, Utf8, Int or a Tuple of these"
             )
+        return Bounds(self.prefix, self._key, start, end)
 
     def _stored_pairs(
         self,
-        wanted: tuple[bytes, bytes | None],
-        errors: OnCodecError,
-        limit: int | None,
+        start: K | None,
+        end: K | None,
+        prefix: bytes,
+        after: K | None = None,
+        errors: OnCodecError = "strict",
+        limit: int | None = None,
         *,
-        reverse: bool,
-        page: int,
-        isolation: Isolation | None,
+        reverse: bool = False,
+        page: int = 1000,
+        isolation: Isolation | None = None,
         keys_only: bool = False,
     ) -> Iterator[KV]:
-        """The pairs to decode. If undecodable pairs may be skipped, the decoder applies `limit`, not the scan."""
-        scan: Callable[..., Iterator[KV]] = self._target.scan
+        """The pairs to decode. If pairs may be skipped, the decoder applies `limit`, not the scan."""
+        target: Readable = self._target
+        options: dict[str, Any] = {"limit": limit, "reverse": reverse, "keys_only": keys_only, "page": page}
         if isolation is not None:
-            scan = partial(self._txn("isolation").scan, isolation=isolation)
-        if errors == "strict" or limit is None or limit <= 0:
-            return scan(*wanted, limit=limit, reverse=reverse, keys_only=keys_only, page=page)
-        return scan(*wanted, reverse=reverse, keys_only=keys_only, page=min(page, limit))
+            target, options["isolation"] = self._txn("isolation"), isolation
+        bounds = self._bounds(start, end)
+        if limit is not None and limit > 0 and (bounds or errors != "strict"):
+            options.update(limit=None, page=min(page, max(limit, BATCH_KEYS) if bounds else limit))
+        if bounds is None:
+            return target.scan(*self._range(start, end, prefix, after, reverse=reverse), **options)
+        ranges = bounds.ranges(*self._range(None, None, prefix, after, reverse=reverse))
+        return _BoundedScan(target, bounds, ranges, options)
 
     def _writable(self) -> Writable:
         if not hasattr(self._target, "put"):

@@ -63,6 +63,8 @@ class Space(SpaceCalls[K, V], MutableMapping[K, V]):
             raw = self.raw_key(key)  # type: ignore[arg-type]  # the codec says what it takes
         except (TypeError, CodecError):
             return False
+        if (bounds := self._bounds(start, end)) is not None:
+            return raw.startswith(self.prefix + prefix) and bounds.has(raw)
         low, high = self._range(start, end, prefix)
         return low <= raw and (high is None or raw < high)
 

@@ -14,9 +14,8 @@ Codecs for keys keep the order of the values, so that ranges work as expected::
 For values there are also `Counter` (decimal text, as used by `add`, `min` and `max` of the store), and `Json` and
 `Msgpack`, which check the decoded value against a type.
 
-- `decode(encode(x)) == x`. For the codecs of keys, `x < y` exactly if `encode(x) < encode(y)`.
-- `encode` refuses a value that would be decoded differently (round_trip.py) or not at all. It accepts a value that
-  the declared type converts without loss (conversions.py).
+- For the codecs of keys, `decode(encode(x)) == x`, and `x < y` exactly if `encode(x) < encode(y)`.
+- `encode` refuses a value that could not be decoded, or would lose declared data (conversions.py).
 - Decoding is strict: bytes that `encode` does not produce raise CodecError.
 - Decoding never executes code from the data.
 """
@@ -33,9 +32,9 @@ from uuid import UUID
 import msgspec
 
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.spaces.conversions import Conversions
+from nokv.client.spaces.conversions import Conversions, lossless_for_pydantic
 from nokv.client.spaces.pydantic_types import PydanticJson, uses_pydantic
-from nokv.client.spaces.round_trip import Convert, Path, difference, leaves, place
+from nokv.client.spaces.round_trip import Convert, Path, difference, is_same_flat_model, leaves, place
 
 T = TypeVar("T")
 A = TypeVar("A")
@@ -257,22 +256,29 @@ _PLAIN: Final = (dict, list, tuple, str, int, float, bool, bytes, NoneType, Unio
 class _Typed(Generic[T]):
     """The base of `Json` and `Msgpack`. It reads each value back before it returns the bytes."""
 
-    def __init__(self, kind: type[T], encoding: ModuleType) -> None:
+    def __init__(self, kind: type[T], encoding: ModuleType, *, strict: bool) -> None:
         """`encoding`: `msgspec.json` or `msgspec.msgpack`."""
         self.kind: Final = kind
+        self.strict: Final = strict
         self.keeps_order: Final = kind in (date, UUID)  # texts of a fixed width
         self._encode_untyped: Callable[[object], bytes] = encoding.Encoder().encode
-        self._is_plain = _is_plain(kind)
         self._forms: tuple[Callable[[T], bytes], ...]
         """The ways to encode a value. The first one that keeps the value is used."""
         self._decode: Callable[[bytes], T]
-        self._convert: Convert | None
+        self._exact: Convert | None
+        self._lossless: Convert
+        self._is_kept: Callable[[T, T, bytes], bool]
+        """A quick test of the given value, the read value and the bytes. If it fails, all parts are compared."""
         if not uses_pydantic(kind):
             self._forms, self._decode = (self._encode_untyped,), encoding.Decoder(kind).decode
-            self._convert = Conversions(kind)
+            rules = Conversions(kind)
+            self._exact, self._lossless = rules.exact, rules.lossless
+            self._is_kept = self._quick_test(rules)
             return
         model = PydanticJson(kind)
-        self._forms, self._decode, self._convert = (model.own_form, model.input_form), model.decode, None
+        self._forms, self._decode = (model.own_form, model.input_form), model.decode
+        self._exact, self._lossless = None, lossless_for_pydantic
+        self._is_kept = lambda value, read, _data: not strict and is_same_flat_model(value, read)
         if encoding is msgspec.msgpack:  # by way of JSON, because strict models accept dates and tuples only from JSON
             self._forms = tuple(partial(_as_msgpack, form) for form in self._forms)
             self._decode = lambda data: model.decode(_as_json(data))
@@ -282,12 +288,13 @@ class _Typed(Generic[T]):
 
         Raises:
             TypeError: the format does not support a type in the value.
-            CodecError: the value does not match the declared type, or would not be read as it is written. The message
-                names the field.
+            CodecError: the value does not match the declared type, or would lose data. The message names the field.
         """
         for form in self._forms[:-1]:
-            with suppress(CodecError):
+            try:
                 return self._checked(form, value)
+            except CodecError:
+                continue
         return self._checked(self._forms[-1], value)
 
     def decode(self, data: bytes) -> T:
@@ -296,6 +303,16 @@ class _Typed(Generic[T]):
             return self._decode(data)
         except _FAILURES as error:
             raise CodecError(str(error)) from error
+
+    def _quick_test(self, rules: Conversions) -> Callable[[T, T, bytes], bool]:
+        """The cheapest test that sees every loss in a type of msgspec. ops/bench/codec_costs.py measures it."""
+        is_plain, encode = _is_plain(self.kind), self._encode_untyped
+        if self.strict:
+            return lambda value, read, _data: is_plain and read == value
+        if is_plain:
+            return lambda value, read, _data: not rules.has_floats or read == value
+        # JSON has null for both None and NaN, so equal bytes do not show that loss.
+        return lambda _value, read, data: encode(read) == data and not (rules.has_floats and b"null" in data)
 
     def _checked(self, form: Callable[[T], bytes], value: T) -> bytes:
         try:
@@ -306,11 +323,15 @@ class _Typed(Generic[T]):
             read = self._decode(data)
         except _FAILURES as error:
             raise CodecError(f"the value does not have the type of its codec: {error}") from error
-        with suppress(ValueError, ArithmeticError, RecursionError):
-            if self._is_plain and read == value:
-                return data
         try:
-            found = difference(value, read, self._convert)
+            if self._is_kept(value, read, data):
+                return data
+        except (*_FAILURES, ArithmeticError, TypeError):
+            pass
+        try:
+            found = difference(value, read, self._exact)
+            if found is not None and not self.strict:
+                found = difference(value, read, self._lossless)
         except RecursionError as error:
             raise CodecError(f"the value cannot be encoded: {error}") from error
         if found is not None:
@@ -330,21 +351,28 @@ class _Typed(Generic[T]):
 
 class Json(_Typed[T]):
     """JSON of values of a type, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic model. Other
-    programs can read it. JSON has no NaN and no infinity, so they are refused."""
+    programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else become null.
 
-    def __init__(self, kind: type[T]) -> None:
-        super().__init__(kind, msgspec.json)
+    A write that would lose declared data raises CodecError. With `strict`, so does every value that would be read back
+    differently, such as a tuple in a plain dict.
+    """
+
+    def __init__(self, kind: type[T], *, strict: bool = False) -> None:
+        super().__init__(kind, msgspec.json, strict=strict)
 
 
 class Msgpack(_Typed[T]):
-    """MessagePack of values of a type, e.g. a msgspec Struct, a dataclass or a pydantic model. Small and fast."""
+    """MessagePack of values of a type, e.g. a msgspec Struct, a dataclass or a pydantic model. Small and fast.
 
-    def __init__(self, kind: type[T]) -> None:
-        super().__init__(kind, msgspec.msgpack)
+    `strict`: as for `Json`.
+    """
+
+    def __init__(self, kind: type[T], *, strict: bool = False) -> None:
+        super().__init__(kind, msgspec.msgpack, strict=strict)
 
 
 def _is_plain(kind: object) -> bool:
-    """Whether a type has no records, so that `==` sees every loss. docs/python-client.md has the measured times."""
+    """Whether a type has no records, so that `==` sees every loss."""
     return (get_origin(kind) or kind) in _PLAIN and all(map(_is_plain, get_args(kind)))
 
 

@@ -1,31 +1,40 @@
-"""The conversions to a declared type that lose nothing, such as a dict for a Struct or a tuple for a `list[int]`.
+"""The differences between a written and a read value that a codec accepts, as `convert` of `round_trip.difference`.
 
-Structs and dataclasses do not check their fields, so programs write such values and read the declared type. A part
-without a declared type, such as a value in a plain `dict`, is never converted: its reader cannot know what was written.
+- A strict codec accepts only exact conversions to a declared type, such as a dict for a Struct.
+- Other codecs accept everything but the loss of declared data. Private and derived fields are not data, nor is the
+  class of a record, or the type of a part that has no declared type.
 """
 
+import math
 import re
+from collections import deque
+from collections.abc import Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property
+from importlib import import_module
+from pathlib import PurePath
 from typing import Any, Final
 from uuid import UUID
 
 from msgspec import Struct, inspect
 
-from nokv.client.spaces.round_trip import Path, parts
+from nokv.client.spaces.round_trip import Path, generic_class, parts
 
 _BELOW_MICROSECONDS: Final = re.compile(r"\.\d{6}0*[1-9]")
 
 
 class Conversions:
-    """The `convert` of `round_trip.difference` for a type that msgspec decodes."""
+    """The rules for a type that msgspec decodes."""
 
     def __init__(self, kind: object) -> None:
         self._kind = kind
 
-    def __call__(self, path: Path, given: Any, read: Any) -> tuple[object, object]:
+    def exact(self, path: Path, given: Any, read: Any) -> tuple[object, object]:
+        """The rule of a strict codec."""
+        if type(given) is type(read):
+            return given, read
         match given, read:
             case _, Enum() if not isinstance(given, Enum):
                 return given, read.value
@@ -45,9 +54,76 @@ class Conversions:
                 return given, {name: value for name, value in fields.items() if name in given}
         return given, read
 
+    def lossless(self, path: Path, given: Any, read: Any) -> tuple[object, object]:
+        """msgspec writes all fields as they are. So it loses only fields that the declared class lacks, and numbers."""
+        match given, read:
+            case float(), None if not math.isfinite(given) and _is_declared(self._type, path):
+                return given, read
+            case int(), float() if float(given) == read:
+                return given, read
+            case set() | frozenset(), set() | frozenset():
+                return given, read
+            case list() | tuple(), list() | tuple() if len(given) == len(read):
+                return list(given), list(read)
+            case dict(), _ if isinstance(read, dict) or _is_record(read):
+                fields = _stored_fields(read)
+                if isinstance(read, dict) and len(given) == len(read) and given.keys() != read.keys():
+                    fields = dict(zip(given, read.values(), strict=True))  # the keys were converted
+                return given, {key: fields.get(key, part) for key, part in given.items()}
+            case _ if _is_record(given) and _is_record(read):
+                return data_fields(path, given, read)
+        return read, read
+
+    @cached_property
+    def has_floats(self) -> bool:
+        """Whether the type declares a float at any depth."""
+        seen, waiting = set[int](), list[object]([self._type])
+        while waiting:
+            if isinstance(one := waiting.pop(), inspect.FloatType):
+                return True
+            if isinstance(one, inspect.Type | inspect.Field | tuple) and id(one) not in seen:
+                seen.add(id(one))
+                waiting += (parts(one) or {}).values()
+        return False
+
     @cached_property
     def _type(self) -> inspect.Type:
         return inspect.type_info(self._kind)
+
+
+def lossless_for_pydantic(path: Path, given: Any, read: Any) -> tuple[object, object]:
+    """A model may write anything for a field. So each part must be read as it is, or as its usual JSON."""
+    match given, read:
+        case tuple() | set() | frozenset() | deque(), list():
+            return list(given), read
+        case Enum(), _ if not isinstance(read, Enum):
+            return lossless_for_pydantic(path, given.value, read)
+        case int() | float() | date() | time() | timedelta() | UUID() | Decimal() | PurePath(), str():
+            return str(import_module("pydantic_core").to_jsonable_python(given)), read
+    return data_fields(path, given, read)
+
+
+def data_fields(_path: Path, given: Any, read: Any) -> tuple[object, object]:
+    """Reduce two records to the fields of `given` that are neither private nor derived."""
+    if not _is_record(given) or not (isinstance(read, dict) or _is_record(read)):
+        return given, read
+    if hasattr(read, "__pydantic_validator__") and not issubclass(type(given), generic_class(read)):
+        return given, read  # another member of a union
+    fields = {name: part for name, part in (parts(given) or {}).items() if _is_data(name, given, read)}
+    return fields, {name: part for name, part in (parts(read) or {}).items() if name in fields}
+
+
+def _is_data(name: str, given: object, read: object) -> bool:
+    if name.startswith("_"):
+        return name in (getattr(given, "__pydantic_extra__", None) or ())
+    if field := getattr(given, "__dataclass_fields__", {}).get(name):
+        return bool(field.init) or not hasattr(given, "__post_init__")
+    field = getattr(type(given), "model_fields", {}).get(name)
+    return not (field and field.exclude and name in getattr(read, "model_fields_set", ()))  # a validator has set it
+
+
+def _is_record(value: object) -> bool:
+    return not isinstance(value, Mapping | list | tuple | deque) and parts(value) is not None
 
 
 def _as_set(elements: Any) -> object:

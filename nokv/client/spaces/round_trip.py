@@ -25,7 +25,7 @@ from nokv.client.spaces.pydantic_types import is_default, validated_default
 Path = tuple[object, ...]
 """The names of fields, keys and positions that lead to a part of a value."""
 Convert = Callable[[Path, Any, Any], tuple[object, object]]
-"""Gets a given part and a read part of different types, and returns the pair to compare instead."""
+"""Gets a given part and a read part, and returns the pair to compare instead."""
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None), date, UUID})
 """Types whose equal values need no further look."""
@@ -61,7 +61,8 @@ def place(path: Path) -> str:
 
 def difference(given: Any, read: Any, convert: Convert | None = None, path: Path = ()) -> Difference | None:
     """The first difference, or None if `read` is the same as `given`."""
-    if convert is not None and type(given) is not type(read):
+    owner: type = type(given)
+    if convert is not None and read is not _MISSING:
         given, read = convert(path, given, read)
     if given is read:
         return None
@@ -82,14 +83,21 @@ def difference(given: Any, read: Any, convert: Convert | None = None, path: Path
         if type(part) is type(other) and type(part) in _SCALARS and part == other:
             continue
         found = difference(part, other, convert, (*path, step))
-        if found is not None and type(part) is not type(other) and is_default(kind, step, part):
-            found = difference(validated_default(kind, step), other, convert, (*path, step))
+        if found is not None and type(part) is not type(other) and is_default(owner, step, part):
+            found = difference(validated_default(owner, step), other, convert, (*path, step))
         if found is not None:
             return found
     if len(read_parts) > len(given_parts):
         added = next(step for step in read_parts if step not in given_parts)
         return Difference((*path, added), _MISSING, read_parts[added])
     return None if is_comparable else Difference(path, given, read)
+
+
+def is_same_flat_model(given: object, read: Any) -> bool:
+    """Whether two pydantic models have only scalar fields, all equal. A shortcut: see ops/bench/codec_costs.py."""
+    if type(given) is not type(read) or getattr(given, "__pydantic_extra__", True):
+        return False
+    return _SCALARS.issuperset(map(type, vars(read).values())) and bool(_equal(vars(given), vars(read)))
 
 
 def parts(value: Any) -> Mapping[Any, object] | None:
@@ -138,10 +146,11 @@ def _is_same_container(given: object, read: object) -> bool:
     """Whether objects of two classes can be equal, as a dict and an OrderedDict, or `Page` and `Page[int]` can."""
     if any(isinstance(given, kind) and isinstance(read, kind) for kind in (Mapping, list, tuple, deque)):
         return True
-    return _generic_class(given) is _generic_class(read)
+    return generic_class(given) is generic_class(read)
 
 
-def _generic_class(value: object) -> object:
+def generic_class(value: object) -> type:
+    """The class of a value without the arguments of a generic pydantic model."""
     return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") or type(value)
 
 

@@ -252,9 +252,60 @@ class Job(msgspec.Struct, rename="camel", tag=True):
         (Msgpack(Job), Job([1, 1 << 70]), r"'user_ids\[1\]' cannot be encoded"),
     ],
 )
-def test_a_value_that_would_be_read_differently_is_refused_with_its_field(codec: Any, value: object, text: str) -> None:
+def test_a_strict_codec_names_the_field_that_would_be_read_differently(codec: Any, value: object, text: str) -> None:
+    with pytest.raises(CodecError, match=text):
+        type(codec)(codec.kind, strict=True).encode(value)
+
+
+@dataclass
+class Cart:
+    prices: list[float]
+    total: float = 0
+    note: Any = None
+
+    def __post_init__(self) -> None:
+        self.total = sum(self.prices)
+
+
+@dataclass
+class CountedCart(Cart):
+    count: int = field(init=False)
+    _cache: str = ""
+
+    def __post_init__(self) -> None:
+        self.count = len(self.prices)
+
+
+@pytest.mark.parametrize(
+    ("codec", "value", "text"),
+    [
+        (Json(Sensor), Sensor(math.inf), "'limit' .* from float to None"),
+        (Json(Sensor), {"limit": math.inf, "other": 1}, "'limit' .* from float to None"),
+        (Json(list[float | None]), (math.nan,), "from float to None"),
+        (Json(Point), Point((1 << 53) + 1, 0), "'x' .* from int to float"),
+        (Msgpack(list[Point]), [Point3(1, 2, 3)], r"'\[0\].z' .* would be lost"),
+        (Json(tuple[Any, dict[str, Point]]), [(), {1: Point3(1, 2, 3)}], r"\.z' .* would be lost"),
+    ],
+)
+def test_a_value_that_would_lose_declared_data_is_refused(codec: Any, value: object, text: str) -> None:
     with pytest.raises(CodecError, match=text):
         codec.encode(value)
+
+
+@pytest.mark.parametrize("made", [Json, Msgpack])
+@pytest.mark.parametrize(
+    "part", [(1, 2), {1}, {404: 2}, b"x", math.inf, UUID(int=5), date.min, Decimal(1), Color.RED, Sensor(math.inf)]
+)
+def test_untyped_parts_and_private_derived_or_undeclared_fields_are_no_loss(made: Any, part: object) -> None:
+    form = msgspec.json if made is Json else msgspec.msgpack
+    usual = form.decode(form.encode(part))
+    for kind, value, read in (
+        (dict, {"a": part}, {"a": usual}),
+        (Job, Job(options={"a": part}), Job(options={"a": usual})),
+        (Cart, CountedCart([1.5], note=part), Cart([1.5], note=usual)),
+        (Named, {"name": "ada", "more": part}, {"name": "ada"}),
+    ):
+        assert made(kind).decode(made(kind).encode(value)) == read
 
 
 @pytest.mark.parametrize("made", [Json, Msgpack])
@@ -280,6 +331,7 @@ def test_a_value_that_the_declared_type_converts_without_loss_is_accepted(
     made: Any, kind: Any, value: object, read: object
 ) -> None:
     assert made(kind).decode(made(kind).encode(value)) == read
+    assert made(kind, strict=True).encode(value) == made(kind).encode(value)
 
 
 def test_msgpack_keeps_the_floats_that_json_does_not_have() -> None:

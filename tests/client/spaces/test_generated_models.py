@@ -193,7 +193,7 @@ def test_a_typed_codec_reads_back_each_value_that_it_accepts(
 ) -> None:
     def case(draw: Draw) -> tuple[Any, Any]:
         kind, values = (any_shape if family == "plain" else record_shape)(draw, family, 3, is_odd=is_odd)
-        return made(kind), values
+        return made(kind, strict=is_odd), values
 
     check_values(seed, examples, case, is_odd=is_odd)
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import threading
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -85,10 +86,10 @@ def test_a_default_is_read_as_the_model_validates_it(codec, kind, default, expec
 
 @codecs
 @pytest.mark.parametrize(("kind", "default"), [(Any, (1, 2)), (Any, State.NEW), (float | None, float("inf"))])
-def test_a_default_that_the_format_would_change_is_refused(codec, kind, default) -> None:
+def test_a_default_that_the_format_would_change_is_refused_if_strict(codec, kind, default) -> None:
     model = pydantic.create_model("Model", field=(kind, default))
     with pytest.raises(nokv.CodecError, match="the field 'field' would not be read as it is written"):
-        codec(model).encode(model())
+        codec(model, strict=True).encode(model())
 
 
 @codecs
@@ -142,7 +143,46 @@ def with_token() -> Payment:
 )
 def test_a_field_that_would_be_lost_is_named_although_the_models_are_equal(codec, value, field: str) -> None:
     with pytest.raises(nokv.CodecError, match=f"the field '{field}' would not be read as it is written"):
-        codec(dict[str, Payment]).encode({"a": value})
+        codec(dict[str, Payment], strict=True).encode({"a": value})
+
+
+class Article(BaseModel):
+    title: str = ""
+    slug: str = Field("", exclude=True)
+    home: Path = "/srv"
+    payment: Payment | None = None
+    limit: float | None = None
+    more: Any = None
+    _lock: object = pydantic.PrivateAttr(default_factory=threading.Lock)
+
+    def model_post_init(self, _context: object) -> None:
+        self.slug = self.title.lower()
+
+
+@codecs
+@pytest.mark.parametrize(
+    ("fields", "lost"),
+    [
+        ({"payment": Card(reference="r")}, "payment.reference"),
+        ({"payment": Payment(digest="d")}, "payment.digest"),
+        ({"payment": Payment(number="12")}, "payment.number"),
+        ({"limit": float("inf")}, "limit"),
+        ({"more": {"key": SecretStr("a")}}, "more.key"),
+    ],
+)
+def test_a_model_that_would_lose_declared_data_is_refused(codec, fields, lost: str) -> None:
+    with pytest.raises(nokv.CodecError, match=f"the field '{lost}' would not be read as it is written"):
+        codec(Article).encode(Article(**fields))
+
+
+@codecs
+@pytest.mark.parametrize("payment", [Cash(), with_token()])
+def test_untyped_parts_private_and_derived_fields_and_a_bare_subclass_are_no_loss(codec, payment) -> None:
+    article = Article(payment=payment, more={404: (ORDER.id, ORDER.placed, {State.NEW}, Page(items=[]))})
+    article.title = "New"
+    read = codec(Article).decode(codec(Article).encode(article))
+    assert (read.slug, read.payment) == ("new", Payment())
+    assert read.more == {"404": [str(ORDER.id), "2026-01-02T00:00:00Z", ["new"], {"items": []}]}
 
 
 @pydantic.dataclasses.dataclass

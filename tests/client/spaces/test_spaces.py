@@ -2,13 +2,17 @@
 
 from collections.abc import Iterator, MutableMapping
 from datetime import date
+from itertools import product
 from typing import Annotated, Any
 
 import msgspec
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 import nokv
 from nokv import Counter, Int, Json, Msgpack, Raw, Space, Tuple, Utf8
+from nokv.client.spaces.bounds import Bounds
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 
 
@@ -187,10 +191,8 @@ def test_cas_finds_an_equal_value_that_has_other_bytes(db: MemoryClient) -> None
     assert prices.cas("pen", {"gross": 2.0, "net": 1.0}, {}) == (True, {})
 
 
-@pytest.mark.parametrize(
-    ("codec", "key"), [(Counter(), 9), (Json(int), 9), (Msgpack(str), "a"), (Tuple(Utf8(), Counter()), ("a", 9))]
-)
-def test_bounds_are_refused_if_the_codec_does_not_keep_the_order_of_keys(
+@pytest.mark.parametrize(("codec", "key"), [(Json(int, strict=True), 9), (Msgpack(str, strict=True), "a")])
+def test_bounds_are_refused_if_a_strict_codec_does_not_keep_the_order_of_keys(
     db: MemoryClient, codec: Any, key: Any
 ) -> None:
     space = db.space(b"odd:", key=codec, value=Raw())
@@ -366,3 +368,59 @@ async def test_the_async_space_has_the_same_calls() -> None:
         assert [pair async for pair in users.items(errors="ignore")] == [("eve", EVE)]
         assert [key async for key in users.scan_keys(after="bad")] == ["eve"]
         assert await users.get_many(["bad", "eve"], errors="ignore") == {"eve": EVE}
+
+
+NUMBERS = [-70_000, -200, -33, -32, -1, 0, 9, 10, 127, 128, 300, 1 << 40]
+TEXTS = ["".join(letters) for size in range(3) for letters in product('\n !"5\\aé', repeat=size)]
+UNORDERED = [
+    (Msgpack(int), NUMBERS),
+    (Json(str), TEXTS),
+    (Counter(), NUMBERS),
+    (Tuple(Utf8(), Json(int)), list(product("ab", NUMBERS))),
+]
+
+
+@pytest.mark.parametrize(("codec", "keys"), UNORDERED)
+def test_the_ranges_of_bounds_contain_each_key_between_them_once(codec: Any, keys: list[Any]) -> None:
+    stored = {key: b"s" + codec.encode(key) for key in keys}
+    for start, end in product(keys, keys):
+        ranges = Bounds(b"s", codec, start, end).ranges(b"s", b"t")
+        wanted = sorted(raw for key, raw in stored.items() if start <= key < end)
+        assert [raw for part in ranges for raw in wanted if part.has(raw)] == wanted
+
+
+@pytest.mark.parametrize(("codec", "keys"), [(Msgpack(int), range(100, 200)), (Json(str), map(str, range(100, 200)))])
+def test_bounds_on_usual_numbers_and_texts_read_no_other_keys(codec: Any, keys: Any) -> None:
+    keys = list(keys)
+    for start, wanted in ((None, keys[:45]), (keys[15], keys[15:45])):
+        ranges = Bounds(b"", codec, start, keys[45]).ranges(b"", None)
+        assert [key for key in keys if any(part.has(codec.encode(key)) for part in ranges)] == wanted
+
+
+@pytest.mark.parametrize(("codec", "keys"), UNORDERED)
+@settings(max_examples=15)
+@given(data=st.data())
+def test_bounds_select_by_value_if_the_codec_does_not_keep_the_order(
+    codec: Any, keys: Any, data: st.DataObject
+) -> None:
+    start, end = (data.draw(st.none() | st.sampled_from(keys)) for _ in range(2))
+    with MemoryClient() as db:
+        space = db.space(b"odd:", key=codec, value=Raw())
+        space.put_many(dict.fromkeys(keys, b""))
+        wanted = [key for key in space if (start is None or start <= key) and (end is None or key < end)]
+        assert list(space.scan_keys(start, end)) == wanted
+        assert list(filter(space.keys(start, end).__contains__, space)) == wanted
+        assert list(space.scan_keys(start, end, reverse=True, limit=3)) == wanted[::-1][:3]
+        with db.begin() as tx:
+            assert list(space.on(tx).scan_keys(start, end, after=next(iter(wanted), None))) == wanted[1:]
+        assert space.count(start, end) == space.delete_range(start, end) == len(wanted)
+        assert set(space) == set(keys) - set(wanted)
+
+
+def test_a_scan_of_several_ranges_has_one_snapshot_and_a_watch_has_the_same_bounds(db: MemoryClient) -> None:
+    space = db.space(b"odd:", key=Msgpack(int), value=Raw())
+    space.put_many({1: b"", -1: b""})
+    with space.watch(None, 5) as changes:
+        assert next(keys := space.scan_keys(None, 5)) == 1
+        space.put_many({7: b"", -2: b""})
+        assert (list(keys), next(changes).key) == ([-1], -2)

@@ -4,15 +4,17 @@ The stored definition decides which indexes exist. A program maintains an index 
 its record type lacks a field that the annex describes. It cannot write if it lacks the function of a stored index.
 """
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, cast
 
 from msgspec import structs
 
 from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, UsageError
 from nokv.client.spaces.codecs import Codec, Json, Msgpack
+from nokv.client.spaces.conversions import data_fields
 from nokv.client.spaces.round_trip import difference
 from nokv.tables import values
 from nokv.tables.definition import (
@@ -38,6 +40,12 @@ from nokv.tables.values import shown
 
 K = TypeVar("K")
 R = TypeVar("R")
+
+UnknownFields = Literal["keep", "drop"]
+LOGGED_FIELDS_MAX: Final = 100
+"""Kept fields that a table logs. Their paths may contain keys of dicts, whose number has no limit."""
+
+log: Final = logging.getLogger("nokv.tables")
 
 
 class PrimaryKey(Generic[K]):
@@ -97,12 +105,15 @@ class Schema(Generic[K, R]):
         migrations: Migrations,
         *,
         version: int | None = None,
+        unknown_fields: UnknownFields = "keep",
     ) -> None:
         """`version`: see Versions. Raises UsageError or TypeError if the declaration is invalid."""
         if not hasattr(codec, "encode") or isinstance(codec, type):
             raise TypeError(f"the records need a codec such as nokv.Json(...), not {codec!r:.80}")
         if not isinstance(indexes, Mapping) or not all(isinstance(index, Index) for index in indexes.values()):
             raise TypeError('indexes must map names to indexes, such as {"email": nokv.Index("email")}')
+        if unknown_fields not in ("keep", "drop"):
+            raise UsageError(f'unknown_fields must be "keep" or "drop", not {unknown_fields!r:.80}')
 
         # Constant
         self.layout: Final = Layout(name)
@@ -115,8 +126,10 @@ class Schema(Generic[K, R]):
         self.indexes: Final = {checked_name("an index", one): index for one, index in indexes.items()}
         self.versions: Final = Versions(migrations, self.codec_name, version=version)
         self._key_fields = [Field(field) for field in self.key.fields]
+        self._keeps_unknown = unknown_fields == "keep"
 
         # Volatile
+        self._logged_fields: set[str] = set()
         self._last: tuple[bytes, Definition] | None = None
         """The last definition that was read, so that it is not decoded for every call."""
         self.prepared: Prepared[R] | None = None
@@ -406,7 +419,7 @@ class Schema(Generic[K, R]):
 
     def _merged(self, body: bytes, old: bytes) -> bytes:
         """The bytes of a new record with the unknown fields of the old one. Raises CodecError."""
-        if (form := FORMATS.get(self.codec_name)) is None:
+        if not self._keeps_unknown or (form := FORMATS.get(self.codec_name)) is None:
             return body
         try:
             stored, new = self.document(old), form.decode(body)
@@ -425,9 +438,18 @@ class Schema(Generic[K, R]):
             record = self.codec.decode(merged := form.encode(document))
         except CodecError as error:
             text = f"the write would erase fields that the record type refuses ({error})"
-            raise CodecError(f"{text}: update the program, or delete the record first") from error
-        # A field that the type reads under another name is not unknown.
-        return merged if difference(plain, record) is None else body
+            raise CodecError(f"{text}: update the program, or pass unknown_fields='drop' to the table") from error
+        # A field that the type reads under another name is not unknown. Some types differ in each read anyway.
+        if difference(plain, record, data_fields) and not difference(plain, self.codec.decode(body), data_fields):
+            return body
+        self._log_kept(set(unknown_paths(document, new)))
+        return merged
+
+    def _log_kept(self, fields: set[str]) -> None:
+        if new := sorted(fields - self._logged_fields)[: max(0, LOGGED_FIELDS_MAX - len(self._logged_fields))]:
+            self._logged_fields.update(new)
+            text = "%s keeps stored fields that its record type lacks (%s): pass unknown_fields='drop' to remove them"
+            log.warning(text, subject(self.layout.name), ", ".join(new))
 
 
 def described(key: bytes) -> str | None:

@@ -116,7 +116,7 @@ class TableAsSqlite(RuleBasedStateMachine):
         table = nokv.Table(
             self.db, "t", self.codec(self.kinds[version]), key="id", indexes=declared, migrations=migrations
         )
-        table.create()
+        table.create(require_unique=False)  # dropped indexes stay dropped
         return table
 
     def row_of(self, record: Any) -> tuple[Any, ...]:

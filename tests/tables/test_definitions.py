@@ -312,7 +312,7 @@ def test_a_dropped_index_leaves_nothing_and_can_be_defined_anew(old: Users, db: 
 def test_a_drop_ends_a_builder(old: Users, db: MemoryClient) -> None:
     new = begin_build(users_with(db, email=EMAIL))
     other = MemoryClient(db.store, hooks=[BeforeCommits(lambda: old.drop_index("email"))])
-    with other:
+    with other, pytest.raises(nokv.TableError, match="not enforced"):
         new.on(other).create()
     assert len(expiries(db)) == 10 and old.index_states() == {}
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 from msgspec import Struct
@@ -137,8 +137,35 @@ def test_an_old_process_does_not_bring_a_dropped_index_back(old: Users, db: Memo
 def test_an_old_process_starts_and_writes_after_its_index_was_replaced(old: Users, db: MemoryClient) -> None:
     old.drop_index("email")
     new = table_of(db, User, email=nokv.Index("email", "age"))
-    table_of(db, User, email=EMAIL).put(User(20, "u0"))
+    restarted = users_with(db, email=EMAIL)
+    with pytest.raises(nokv.TableError, match="not enforced"):
+        restarted.create()
+    restarted.create(require_unique=False)
+    restarted.put(User(20, "u0"))
     assert ids(new.find("email", "u0")) == [0, 20]
+
+
+def test_a_start_builds_a_dropped_unique_index_again(old: Users, db: MemoryClient) -> None:
+    old.drop_index("email")
+    users_with(db, email=EMAIL).create(require_unique=False)
+    assert old.index_states() == {}
+    restarted = table_of(db, User, email=EMAIL)
+    with pytest.raises(nokv.UniqueError):
+        restarted.insert(User(20, "u0"))
+
+
+def test_a_start_fails_if_its_unique_index_would_stop_other_writers(old: Users, db: MemoryClient) -> None:
+    lower = nokv.Index[User](lambda user: user.email.lower(), unique=True)
+    table_of(db, User, lower=lower).drop_index("lower")
+    waiting = people(db, RENAME, upper=nokv.Index(lambda person: person.mail.upper(), unique=True))
+    for table in (users_with(db, lower=lower), waiting):
+        with pytest.raises(nokv.TableError, match="not enforced"):
+            table.create()
+        table.create(require_unique=False)
+        old.put(User(20, "a"))
+    waiting.migrate()
+    waiting.create()
+    assert waiting.index_states() == {"email": "ready", "upper": "ready"}
 
 
 # ---- record types ----------------------------------------------------------------------------------------------------
@@ -158,6 +185,32 @@ def test_an_old_program_keeps_new_fields_and_maintains_their_indexes(db: MemoryC
         old.put(Order(1, NOON, [Line("pencil")]))
     assert_correct(new)
     assert_correct(old)
+
+
+def test_kept_fields_are_logged_once_also_if_each_read_differs(db: MemoryClient, caplog: Any) -> None:
+    @dataclass
+    class Traced(Order):
+        trace: UUID | None = None
+
+        def __post_init__(self) -> None:
+            self.trace = uuid4()
+
+    old, new = table_of(db, Traced), table_of(db, PricedOrder)
+    new.put(order := PricedOrder(1, NOON, [PricedLine("pen", 2)], state="paid"))
+    for _ in range(2):
+        old.put(old.get(1))
+    assert new.get(1) == order
+    assert len(caplog.messages) == 1 and "(lines.price, paid, state)" in caplog.text
+
+
+def test_a_table_that_drops_unknown_fields_replaces_records_and_their_entries(db: MemoryClient) -> None:
+    new = table_of(db, PricedOrder, state=nokv.Index("state"))
+    new.put(PricedOrder(1, NOON, [PricedLine("pen", 2)], state="paid"))
+    nokv.Table(db, "users", nokv.Json(Order), key="id", unknown_fields="drop").put(Order(1, NOON, [Line("ink")]))
+    assert new.find("state", "open").all() == [PricedOrder(1, NOON, [PricedLine("ink")])]
+    assert_correct(new)
+    with pytest.raises(nokv.UsageError, match="not 'ignore'"):
+        nokv.Table(db, "users", nokv.Json(Order), key="id", unknown_fields="ignore")  # type: ignore[arg-type]
 
 
 def test_a_write_does_not_erase_the_new_fields_of_a_record_that_it_cannot_read(db: MemoryClient) -> None:

@@ -8,7 +8,7 @@
 """
 
 import logging
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -69,6 +69,16 @@ async def create(
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
             return
+
+
+def check_enforced(schema: Schema[Any, R], definition: Definition, unique: Iterable[str]) -> None:
+    """Raises TableError unless these unique indexes are ready, and stored as the program declares them."""
+    for name in unique:
+        try:
+            schema.ready_index(definition, name)
+        except TableError as error:
+            error.add_note("This unique index is not enforced. To start without it, pass require_unique=False.")
+            raise
 
 
 async def drop(db: AsyncClient, layout: Layout, index: str | None) -> bool:

@@ -11,7 +11,7 @@
 """
 
 import logging
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -72,6 +72,16 @@ def create(
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
             return
+
+
+def check_enforced(schema: Schema[Any, R], definition: Definition, unique: Iterable[str]) -> None:
+    """Raises TableError unless these unique indexes are ready, and stored as the program declares them."""
+    for name in unique:
+        try:
+            schema.ready_index(definition, name)
+        except TableError as error:
+            error.add_note("This unique index is not enforced. To start without it, pass require_unique=False.")
+            raise
 
 
 def drop(db: Client, layout: Layout, index: str | None) -> bool:

@@ -38,7 +38,7 @@ from nokv.tables.errors import RecordError
 from nokv.tables.indexes import Index
 from nokv.tables.records.versions import Migrations
 from nokv.tables.results import BuildProgress, CheckReport
-from nokv.tables.schema import NewRecord, Schema
+from nokv.tables.schema import NewRecord, Schema, UnknownFields
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -69,6 +69,8 @@ class Table(View, Generic[K, R]):
         migrations: for each version from 2, the function or `Migration` that converts a stored record of the version
             before it. Old records are converted when they are read. See `migrate`.
         version: needed only when all migrations have been removed. None: that of the last migration, or 1.
+        unknown_fields: what a write does with stored fields that the record type lacks. "keep": keep them, and log
+            their names once. "drop": replace the whole record.
 
     Raises:
         UsageError: a name is invalid, or the record type lacks a field.
@@ -85,9 +87,12 @@ class Table(View, Generic[K, R]):
         indexes: Mapping[str, Index[R]] | None = None,
         migrations: Migrations | None = None,
         version: int | None = None,
+        unknown_fields: UnknownFields = "keep",
     ) -> None:
         super().__init__(_checked_target(target))
-        self._schema = Schema[K, R](name, codec, key, indexes or {}, migrations or {}, version=version)
+        self._schema = Schema[K, R](
+            name, codec, key, indexes or {}, migrations or {}, version=version, unknown_fields=unknown_fields
+        )
         self.name = name
 
     def __repr__(self) -> str:
@@ -100,7 +105,11 @@ class Table(View, Generic[K, R]):
     # ---- definition -------------------------------------------------------------------------------------------------
 
     def create(
-        self, *, on_progress: Callable[[BuildProgress], object] | None = None, restore_dropped: bool = False
+        self,
+        *,
+        on_progress: Callable[[BuildProgress], object] | None = None,
+        restore_dropped: bool = False,
+        require_unique: bool = True,
     ) -> None:
         """Create the table if it does not exist, and add and build the declared indexes that it lacks.
 
@@ -110,17 +119,24 @@ class Table(View, Generic[K, R]):
         Args:
             on_progress: called after each batch of a build.
             restore_dropped: also add the declared indexes that another `Table` object has dropped.
+            require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
+                function is built again. False: such an index may stay dropped, or wait for `migrate`.
 
         Raises:
-            TableError: the stored table or an index of the same name is different.
+            TableError: the stored table or an index of the same name is different, or a unique index is not enforced.
             UsageError: the record type lacks a field of a new index, or the index does not support its type.
             UniqueError, RecordError, LimitError: a record cannot get its entry. The new indexes are removed again.
             NokvError: a request has failed.
         """
         schema = self._schema
         restored = set(schema.indexes if restore_dropped else schema.dropped_here)
+        unique = {name: one.definition for name, one in schema.indexes.items() if one.definition.unique}
+        if require_unique:  # an index with a function would stop the writers that do not declare it
+            restored.update(name for name, index in unique.items() if not index.needs_function)
         catalog.create(self._client("create"), schema, on_progress, restored)
         schema.dropped_here.difference_update(restored)
+        if require_unique and unique:
+            catalog.check_enforced(schema, schema.definition(self._target.get(schema.layout.definition)), unique)
 
     def migrate(self, *, on_progress: Callable[[BuildProgress], object] | None = None) -> None:
         """Raise the version of the table to that of the last migration, and write all older records again.

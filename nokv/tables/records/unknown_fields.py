@@ -73,5 +73,6 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str) ->
             has_others = True
     if has_others and _without_none(whole) != _without_none(left):
         text = "has fields that the record type of this program lacks, and the write would erase them"
-        raise CodecError(f"a changed element of the list {path[1:]!r} {text}: update the program")
+        remedy = "update the program, or pass unknown_fields='drop' to the table"
+        raise CodecError(f"a changed element of the list {path[1:]!r} {text}: {remedy}")
     return result

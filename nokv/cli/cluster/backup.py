@@ -161,6 +161,7 @@ def _address(text: str) -> str:
     is_flag=True,
     help="Only show which moments a continuous backup can restore. Fails if its follower or a file is missing.",
 )
+@click.option("--exit-zero", is_flag=True, help="With --status: show problems, but exit with 0.")
 @click.option(
     "--data-dir",
     "data_dirs",
@@ -192,6 +193,7 @@ def backup(
     metrics_addr: str | None,
     metrics_hosts: str,
     status: bool,
+    exit_zero: bool,
     data_dirs: tuple[Path, ...],
     prune: _PruneTime | None,
     dry_run: bool,
@@ -225,6 +227,8 @@ def backup(
         raise click.UsageError("--metrics-addr and --metrics-hosts need --follow")
     if (prefixes or tables) and given not in ([], ["--since"]):
         raise click.UsageError(f"{'--prefix' if prefixes else '--table'} cannot be combined with {given[0]}")
+    if exit_zero and not status:
+        raise click.UsageError("--exit-zero needs --status")
     if dry_run and prune is None:
         raise click.UsageError("--dry-run needs --prune")
     if verify_only or status or prune is not None:
@@ -257,7 +261,8 @@ def backup(
                 archive, prune.ts, months=prune.months, dry_run=dry_run, yes=yes, as_json=as_json
             )
         elif status or (verify_only and archive.exists()):
-            return continuous_backup.show(archive, verify=verify_only, as_json=as_json)
+            code = continuous_backup.show(archive, verify=verify_only, as_json=as_json)
+            return EXIT_FINE if exit_zero else code
         elif verify_only:
             _verify(location, as_json=as_json)
         else:

@@ -384,6 +384,7 @@ def test_an_encrypted_backup_needs_its_key(run: Run, db: MemoryClient) -> None:
 
 def test_the_status_fails_without_a_follower_although_the_backup_is_sound(run: Run, live: Archive) -> None:
     assert (run("backup live --status")[0], run("backup live --verify")[0]) == (3, 0)
+    assert run("backup live --status --exit-zero")[0] == 0
 
 
 # ---- another prefix -------------------------------------------------------------------------------------------------

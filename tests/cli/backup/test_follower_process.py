@@ -108,7 +108,14 @@ def test_a_restore_that_stops_half_way_says_how_to_continue(
 
 
 @pytest.mark.parametrize(
-    "options", ["--follow --status", "--prune tomorrow", "--metrics-addr 127.0.0.1:1", "--follow --metrics-addr 80"]
+    "options",
+    [
+        "--follow --status",
+        "--exit-zero",
+        "--prune tomorrow",
+        "--metrics-addr 127.0.0.1:1",
+        "--follow --metrics-addr 80",
+    ],
 )
 def test_wrong_options_are_refused_and_create_nothing(tmp_path: Path, options: str) -> None:
     assert entry.run(node_cli.node, "nokv-node", ["backup", str(tmp_path / "new"), *options.split()]) == 2

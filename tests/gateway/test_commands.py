@@ -319,6 +319,9 @@ def test_a_command_can_be_repeated_if_the_reply_does_not_depend_on_the_first_tim
 
 async def test_an_error_says_whether_the_command_may_have_been_applied() -> None:
     class Broken:
+        def attempts(self, **_options: object) -> object:
+            return self
+
         async def run(self, *_arguments: object) -> None:
             raise errors.pop(0)
 

@@ -74,9 +74,13 @@ def create(
             return
 
 
-def check_enforced(schema: Schema[Any, R], definition: Definition, unique: Iterable[str]) -> None:
+def check_enforced(schema: Schema[Any, R], definition: Definition, unique: Iterable[str], *, may_wait: bool) -> None:
     """Raises TableError unless these unique indexes are ready, and stored as the program declares them."""
     for name in unique:
+        declared = schema.indexes[name].definition
+        if may_wait and name not in definition.indexes and schema.waits_for_migration(declared, definition):
+            log.warning("%s refuses no duplicates until migrate() has built it", subject(schema.layout.name, name))
+            continue
         try:
             schema.ready_index(definition, name)
         except TableError as error:

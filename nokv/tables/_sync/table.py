@@ -109,7 +109,7 @@ class Table(View, Generic[K, R]):
         *,
         on_progress: Callable[[BuildProgress], object] | None = None,
         restore_dropped: bool = False,
-        require_unique: bool = True,
+        require_unique: bool | None = None,
     ) -> None:
         """Create the table if it does not exist, and add and build the declared indexes that it lacks.
 
@@ -121,6 +121,7 @@ class Table(View, Generic[K, R]):
             restore_dropped: also add the declared indexes that another `Table` object has dropped.
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
                 function is built again. False: such an index may stay dropped, or wait for `migrate`.
+                None: like True, but an index may wait for `migrate`, which is logged.
 
         Raises:
             TableError: the stored table or an index of the same name is different, or a unique index is not enforced.
@@ -131,12 +132,13 @@ class Table(View, Generic[K, R]):
         schema = self._schema
         restored = set(schema.indexes if restore_dropped else schema.dropped_here)
         unique = {name: one.definition for name, one in schema.indexes.items() if one.definition.unique}
-        if require_unique:  # an index with a function would stop the writers that do not declare it
+        if require_unique is not False:  # an index with a function would stop the writers that do not declare it
             restored.update(name for name, index in unique.items() if not index.needs_function)
         catalog.create(self._client("create"), schema, on_progress, restored)
         schema.dropped_here.difference_update(restored)
-        if require_unique and unique:
-            catalog.check_enforced(schema, schema.definition(self._target.get(schema.layout.definition)), unique)
+        if require_unique is not False and unique:
+            definition = schema.definition(self._target.get(schema.layout.definition))
+            catalog.check_enforced(schema, definition, unique, may_wait=require_unique is None)
 
     def migrate(self, *, on_progress: Callable[[BuildProgress], object] | None = None) -> None:
         """Raise the version of the table to that of the last migration, and write all older records again.

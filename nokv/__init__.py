@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from nokv.client.errors import WrongThreadError as WrongThreadError
     from nokv.client.errors import WrongTypeError as WrongTypeError
     from nokv.client.hooks import Hooks as Hooks
+    from nokv.client.priority import draining as draining
     from nokv.client.priority import low_priority as low_priority
     from nokv.client.results import KV as KV
     from nokv.client.results import CasResult as CasResult
@@ -123,7 +124,7 @@ _HOMES: Final = {
     "nokv.client._sync.transactions.txn": ("Txn",),
     "nokv.client._sync.transactions.attempts": ("Attempts",),
     "nokv.client.deadline": ("deadline",),
-    "nokv.client.priority": ("low_priority",),
+    "nokv.client.priority": ("draining", "low_priority"),
     "nokv.client.config": ("ClientConfig",),
     "nokv.client.errors": (
         "AlreadyExistsError",

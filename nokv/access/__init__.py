@@ -5,6 +5,7 @@
 - `policy`    users and roles in the cluster records, and the rules for changing them
 - `requests`  the right that each kind of request needs
 - `hiding`    removes the keys of others from replies
+- `draining`  the writes that a full quota or disk accepts
 - `quotas`    the limits of roles for requests and bytes, and the load of each user
 - `rates`     token buckets, and the turns of throttled calls
 - `shares`    divides bounded tables between users

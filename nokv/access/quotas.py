@@ -9,11 +9,12 @@ the other routers and the stored bytes (`RoleUsage`).
 """
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.access.draining import Purpose, purpose_of, stored_pairs
 from nokv.access.rates import RateLimit, TokenBucket
 from nokv.access.rights import Caller, KeySet
 from nokv.proto import kv
@@ -22,7 +23,6 @@ from nokv.proto.control import TsoRequest
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind
 from nokv.proto.stats import UserLoad
-from nokv.region.structures import defines_table, tracks_collection
 from nokv.settings.units import size_text
 
 TIMESTAMPS_PER_S: Final = 128_000
@@ -43,9 +43,10 @@ UNMEASURED_REPORTS: Final = 3
 UNMEASURED_BYTES_MIN: Final = 1 << 20
 """Writes wait for the next measurement if they may have exceeded a limit by a tenth and by this much."""
 UNMEASURED_WAIT_MS: Final = 200
+RESERVE_BYTES_MIN: Final = 16 << 20
+"""Work that drains data may add half of a role's limit, and at least this much. Garbage collection refills it."""
 CLEANUP_BYTES_MAX: Final = 16 << 20
-"""Bytes beyond a limit for writes that precede deletions: claims of jobs, changes of the definitions of tables, and
-the metadata and sweeps of Redis collections."""
+"""Bytes of requests beyond the reserve for Purpose.REMOVES, so that a role can remove data that has filled it."""
 
 COUNTED_USERS_MAX: Final = 512
 """Users with their own counters, which must fit into the router's status file."""
@@ -55,7 +56,6 @@ _READS: Final = frozenset(map(int, kv.READ_KINDS - {Kind.KV_REFRESH}))
 _PREWRITES: Final = frozenset({int(Kind.KV_PREWRITE), int(Kind.KV_PREWRITE_UPDATES)})
 _WRITES: Final = frozenset(map(int, (*kv.COMMIT_KINDS, *kv.STAMPED_KINDS, *_PREWRITES, Kind.KV_DELETE_RANGE)))
 _FIRST_CONTROL_KIND: Final = int(Kind.TSO)
-_STORING_OPS: Final = frozenset({kv.MutationOp.PUT, kv.MutationOp.INSERT, kv.MutationOp.UPDATE})
 
 
 class _RoleRate:
@@ -75,6 +75,8 @@ class _RoleBytes:
         self.stored_bytes = 0
         self._keys: Final = KeySet(role.write)
         self._written_bytes = self._cleanup_bytes = 0
+        self._reserve_from = 0
+        """The stored bytes at the first use of the reserve. A limit may have been set far below them."""
         self._bases: Final[deque[int]] = deque(maxlen=UNMEASURED_REPORTS)
         """Stored minus written bytes at the last reports. The oldest one plus the written bytes is an estimate."""
 
@@ -82,23 +84,29 @@ class _RoleBytes:
         """Begin the time of the next report."""
         self._bases.append(self.stored_bytes - self._written_bytes)
         if self.stored_bytes < self.role.max_bytes:
-            self._cleanup_bytes = 0
+            self._cleanup_bytes = self._reserve_from = 0
 
-    def refusal(self, request: object, size_bytes: int) -> ErrorDetail | None:
+    def refusal(self, request: object, size_bytes: int, *, drains: bool) -> ErrorDetail | None:
         """Count a write, or return its refusal."""
-        role, keys = self.role, [key for key in _stored_keys(request) if self._keys.has(key)]
-        if not keys:
+        role, limit = self.role, self.role.max_bytes
+        if not any(self._keys.has(key) for key, _value in stored_pairs(request)):
             return None
-        if self.stored_bytes < role.max_bytes:
-            estimate = self._written_bytes + (self._bases[0] if self._bases else self.stored_bytes)
-            if estimate > role.max_bytes + max(role.max_bytes // 10, UNMEASURED_BYTES_MIN):
+        estimate = self._written_bytes + (self._bases[0] if self._bases else self.stored_bytes)
+        is_near = max(estimate, self.stored_bytes) >= limit
+        purpose = purpose_of(request, drains=drains, counts=self._keys.has) if is_near else Purpose.ADDS
+        if purpose <= Purpose.DRAINS:
+            if self.stored_bytes >= limit:
+                limit = self._reserve_from = self._reserve_from or self.stored_bytes
+            limit += max(role.max_bytes // 2, RESERVE_BYTES_MIN)
+            if isinstance(request, kv.SequenceRequest) and request.claim is not None:
+                size_bytes *= request.claim.limit
+        if self.stored_bytes < limit:
+            if estimate > limit + max(role.max_bytes // 10, UNMEASURED_BYTES_MIN):
                 return throttling(f"role {role.name} is near its limit of bytes", UNMEASURED_WAIT_MS)
             self._written_bytes += size_bytes
             return None
-        claim = request.claim if isinstance(request, kv.SequenceRequest) else None
-        cleanup_bytes = self._cleanup_bytes + size_bytes * (1 if claim is None else claim.limit)
-        if cleanup_bytes <= CLEANUP_BYTES_MAX and (claim is not None or _precedes_deletion(request, keys)):
-            self._cleanup_bytes = cleanup_bytes
+        if purpose is Purpose.REMOVES and self._cleanup_bytes + size_bytes <= CLEANUP_BYTES_MAX:
+            self._cleanup_bytes += size_bytes
             return None
         return over_quota(
             f"role {role.name} may store {size_text(role.max_bytes)}, and its prefixes have {self.stored_bytes:,} "
@@ -120,7 +128,9 @@ class Account:
         self._timestamps: Final = TokenBucket(TIMESTAMPS_PER_S, TIMESTAMPS_BURST_MS)
         self._control: Final = TokenBucket(CONTROL_PER_S)
 
-    def admit(self, kind: int, request: object, size_bytes: int, trace: int, now_ms: int) -> ErrorDetail | None:
+    def admit(
+        self, kind: int, request: object, size_bytes: int, trace: int, now_ms: int, *, drains: bool = False
+    ) -> ErrorDetail | None:
         """Count a request that the user's rights allow, or return its refusal. `trace` identifies its call."""
         is_read = kind in _READS
         if not is_read and kind not in _WRITES:
@@ -137,7 +147,7 @@ class Account:
             self.load.reads += keys
             return None
         for size in self.sizes:
-            if refusal := size.refusal(request, size_bytes):
+            if refusal := size.refusal(request, size_bytes, drains=drains):
                 return refusal
         self.load.writes += keys
         return None
@@ -251,26 +261,3 @@ def _key_count(request: object) -> int:
     if isinstance(request, kv.BatchGetRequest | kv.LookupRequest):
         return len(request.keys) or 1
     return len(request.appended) or 1 if isinstance(request, kv.SequenceRequest) else 1
-
-
-def _precedes_deletion(request: object, keys: Iterable[bytes]) -> bool:
-    """Whether a write stores only such values under these keys as are needed to delete data."""
-    mutations = request.mutations if isinstance(request, kv.OnePhaseRequest | kv.PrewriteRequest) else ()
-    tracking = {one.key for one in mutations if tracks_collection(one.key, one.value)}
-    return all(key in tracking or defines_table(key) for key in keys)
-
-
-def _stored_keys(request: object) -> Iterable[bytes]:
-    """The keys, or their prefixes, under which a write stores values."""
-    match request:
-        case kv.OnePhaseRequest() | kv.PrewriteRequest():
-            return (one.key for one in request.mutations if one.op in _STORING_OPS)
-        case kv.AtomicRequest():
-            deletes = request.op is kv.AtomicOp.COMPARE_AND_SET and request.operand is None
-            return () if deletes else (request.key,)
-        case kv.SequenceRequest(claim=kv.Claim(marks=marks)):
-            return (mark.prefix for mark in marks if mark.op in _STORING_OPS)
-        case kv.SequenceRequest():
-            return (request.prefix,)
-        case _:
-            return ()

@@ -198,7 +198,7 @@ class CallContext:
 
         self.trace = trace
         """The trace id of its requests, which appears in the logs of the nodes. Calls in one batch share an id.
-        It may have the bit LOW_PRIORITY_TRACE."""
+        It may have flags (priority.py)."""
 
         # History
         self.attempts = 0

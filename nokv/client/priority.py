@@ -1,4 +1,7 @@
-"""`with nokv.low_priority():` lets the large calls inside the block yield to the other work of the cluster."""
+"""Blocks that tell the cluster how to treat their calls when it lacks time or space.
+
+Each block sets a *flag*: a bit above the trace id of a call, which all requests of the call get.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -6,9 +9,28 @@ from contextvars import ContextVar
 from typing import Final
 
 LOW_PRIORITY_TRACE: Final = 1 << 32
-"""The bit above a trace id that marks its call as having a low priority. All requests of a call get its trace id."""
+DRAINS_TRACE: Final = 1 << 33
+NO_DISK_WAIT_TRACE: Final = 1 << 34
+"""A write fails as soon as a full disk refuses it, instead of waiting for another leader. This flag is not sent."""
 
 _trace_bits: ContextVar[int] = ContextVar("nokv_priority", default=0)
+
+
+class Flagged:
+    """A block whose calls have further flags."""
+
+    def __init__(self, flags: int) -> None:
+        self._flags: Final = flags
+
+    def __enter__(self) -> None:
+        self._token = _trace_bits.set(_trace_bits.get() | self._flags)
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        try:
+            _trace_bits.reset(self._token)
+        except ValueError:
+            if kind is not GeneratorExit:  # a coroutine that is being destroyed is no longer in its context
+                raise
 
 
 @contextmanager
@@ -17,12 +39,17 @@ def low_priority() -> Iterator[None]:
 
     Loaders, backups, restores, index builds and migrations have a low priority by themselves.
     """
-    token = _trace_bits.set(LOW_PRIORITY_TRACE)
-    try:
+    with Flagged(LOW_PRIORITY_TRACE):
         yield
-    finally:
-        _trace_bits.reset(token)
+
+
+def draining() -> Flagged:
+    """Let the writes that commit in this block use the reserve of a full quota or disk.
+
+    This is for work that leads to less data, such as a transaction that finishes a job and stores its result.
+    """
+    return Flagged(DRAINS_TRACE)
 
 
 priority_bits: Final = _trace_bits.get
-"""Returns LOW_PRIORITY_TRACE inside a `low_priority` block, otherwise 0."""
+"""Returns the flags of the enclosing blocks."""

@@ -136,6 +136,8 @@ class ControlState:
         self._records: dict[StoreId, StoreRecord] = {}
         self._directory = Directory()
         self._safe_point = SafePoint()
+        self.unheld_safe_point = Ts(0)
+        """What the safe point would be without holds. It is not stored, and no result of an entry depends on it."""
         self._data_format = FIRST_FORMAT
         self._cluster_records = ClusterRecords()
         self.reload()
@@ -304,6 +306,7 @@ class ControlState:
     def _apply_advance(self, command: AdvanceSafePoint) -> InvalidArgument | None:
         if not 0 <= command.target <= TS_MAX:
             return InvalidArgument("target", f"{command.target} is outside 0 to {TS_MAX}")
+        self.unheld_safe_point = command.target
         self._put_safe_point(self._safe_point.advanced(command))
         return None
 

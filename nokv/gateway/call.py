@@ -57,6 +57,8 @@ class SessionState:
         self._started_ms: Final = started_ms
         self.subscriber: Final = Subscriber(login, share, outlet)
 
+        self.script_growths: Final[set[int]] = set()
+        """The `growth_of` the commands that the scripts of the current job have called."""
         self.unblock: Callable[[Reply], None] | None = None
         """While a command is blocked: ends it with this reply."""
 

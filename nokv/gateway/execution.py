@@ -8,6 +8,7 @@ from typing import Final
 import nokv
 from nokv import AsyncClient
 from nokv.gateway.arguments import CommandError
+from nokv.gateway.batching.draining import growth_of
 from nokv.gateway.batching.jobs import Access, Job
 from nokv.gateway.batching.queues import Queues
 from nokv.gateway.batching.transactions import Transactions
@@ -142,7 +143,8 @@ class Commands:
             if is_direct and not watched:
                 return [await self.execute_directly(session, request) for request in requests]
             await self.waiters.wait_for_woken(list(watched))
-            [reply] = await self._queues.submit(Job(session, requests, *_needs(session, requests, watched), check, run))
+            job = Job(session, requests, *_needs(session, requests, watched), check, run, is_block=True)
+            [reply] = await self._queues.submit(job)
         except nokv.NokvError as error:
             self._metrics.errors += 1
             return error_reply(error)
@@ -254,6 +256,7 @@ async def _load_and_run(call: Call, request: Request) -> Reply:
     """See Services.run."""
     name = request[0].upper()
     call.session.timer.allow_time_for((name,))
+    call.session.script_growths.add(growth_of(request))
     await call.store.load(COMMAND_INFO[name].keys_of(request))
     try:
         return await COMMANDS[name].run(call, request)

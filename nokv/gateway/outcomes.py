@@ -57,7 +57,7 @@ def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorRepl
         return ErrorReply(f"ERR {text} or more: change fewer elements in one command, MULTI block or script")
     if isinstance(error, nokv.PermissionDeniedError) and not unknown:  # the gateway has just lost a right
         return ErrorReply("NOPERM the gateway's own user has no permissions for this command")
-    if isinstance(error, nokv.QuotaExceededError) and not unknown:
+    if error.code in ("quota_exceeded", "disk_full") and not unknown:
         return ErrorReply(f"OOM {text}")
     if not error.retryable:
         return ErrorReply(f"ERR {text}")

@@ -340,7 +340,7 @@ class ManifestCore:
         if not self.host.checkpoint.blocks_engine:
             self._clock_mark.tick(wall_ms, has_leader=bool(self._replica.leader))
         self._status.set_problems("oracle", self._oracle_driver.problems(self._config.manifest.tso_window_ms))
-        self._propose_all(self._safe_point.tick(self.host.effects, now_ms))
+        self._propose_all(self._safe_point.tick(self.host.effects, self._usage.safe_points, now_ms))
         self.processes.tick(self.host.effects, now_ms)
         self.moves.tick(self.host.effects, now_ms, writable=not self.host.checkpoint.blocks_engine)
         self._status.set_children(self._exchange.children)

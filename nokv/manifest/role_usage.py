@@ -11,9 +11,10 @@ from typing import Final
 
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.state import ControlState
+from nokv.manifest.group_zero.access import hold_prefix
 from nokv.proto.access import BUSY_SHARE, AccessPolicy, RoleUsage
 from nokv.proto.control import RouterReport
-from nokv.proto.ids import RegionId
+from nokv.proto.ids import RegionId, Ts
 
 RATE_AGE_MS_MAX: Final = 3000
 """After this time without a report, the rate of a router or store is left to the others."""
@@ -29,6 +30,8 @@ class UsageBoard:
         self._regions: dict[RegionId, tuple[tuple[str, int], ...]] = {}
         self.roles: dict[str, RoleUsage] = {}
         """The result of the last update. It is never changed in place."""
+        self.safe_points: dict[str, Ts] = {}
+        """See SafePoints.of_roles."""
 
     def record_router(self, report: RouterReport, now_ms: int) -> None:
         """Record the rates of a router of this node."""
@@ -56,7 +59,7 @@ class UsageBoard:
         """Compute `roles` from the last heartbeats. Of two leaders of a region, the newer heartbeat counts."""
         limited = [role for role in policy.roles if role.has_limits]
         if not limited:
-            self.roles, self._regions = {}, {}
+            self.roles, self._regions, self.safe_points = {}, {}, {}
             return
         rates: dict[str, list[tuple[int, int, float]]] = {}
         stores = filter(None, (self._heartbeats.store(store.id) for store in self._state.stores()))
@@ -73,3 +76,15 @@ class UsageBoard:
             role.name: RoleUsage(stored[role.name], tuple(rates.get(role.name, ())), role.max_rate, role.max_bytes)
             for role in limited
         }
+        # Workers scan the keys of these roles, which is not worth the time while half of a quota is free.
+        filling = [role.name for role in limited if 0 < role.max_bytes <= 2 * stored[role.name]]
+        self.safe_points = {name: ts for name in filling if (ts := own_safe_point(self._state, policy, name))}
+
+
+def own_safe_point(state: ControlState, policy: AccessPolicy, role: str) -> Ts | None:
+    """The safe point if only the users of a role had holds. None: it would not be higher."""
+    if state.unheld_safe_point <= state.safe_point.ts:
+        return None
+    own = tuple(hold_prefix(user.name) for user in policy.users if role in user.roles)
+    ts = min([state.unheld_safe_point, *(hold.ts for hold in state.safe_point.holders if hold.name.startswith(own))])
+    return ts if ts > state.safe_point.ts else None

@@ -5,12 +5,13 @@ The *due timestamp* of a key is the lowest safe point at which `gc` removes one 
 value without an expiry is NEVER due. All keys are encoded keys.
 """
 
+from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
 from nokv.mvcc.records import decode_commit, is_lock, is_permanent_put, is_rollback
 from nokv.proto.ids import LATEST, Ts, ts_of
-from nokv.storage.engine import ColumnFamily, Reader
+from nokv.storage.engine import SCAN_COST_BYTES, ColumnFamily, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
 
 NEVER: Final = LATEST
@@ -87,6 +88,35 @@ def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tup
             return decode_ts(last[0]), records_max
         stored = reader.seek_key(_DEFAULT, stored + b"\0")
     return safe_point, max(len(commits) - 1, txn_records - 1, 1)
+
+
+def obsolete_bytes(reader: Reader, low: bytes, high: bytes, safe_point: Ts, cost_max: int) -> Iterator[int]:
+    """The bytes of the versions with low <= key < high that `gc` would remove, in portions. Each portion costs about
+    `cost_max` (SCAN_COST_BYTES), and the engine may change between two portions."""
+    replaced = b""  # the key whose further versions are invisible at the safe point
+
+    def next_portion(start: bytes) -> tuple[int, bytes | None]:
+        nonlocal replaced
+        found = cost = 0
+        for stored, raw in reader.scan(_WRITE, start, high):
+            if cost + found // SCAN_COST_BYTES >= cost_max:
+                return found, stored
+            cost += 1
+            if decode_ts(stored) >= safe_point:
+                continue
+            key, record = stored[:-TS_BYTES], decode_commit(raw)
+            if key == replaced or not record.has_value_at(safe_point):
+                found += len(stored) + len(raw)
+                if record.has_txn_record:
+                    found += len(stored) + len(reader.get(_DEFAULT, key + encode_ts(record.start_ts)) or b"")
+            if not is_lock(raw):
+                replaced = key
+        return found, None
+
+    resume: bytes | None = low
+    while resume is not None:
+        size_bytes, resume = next_portion(resume)
+        yield size_bytes
 
 
 def _due_alone(stored: bytes, raw: bytes) -> Ts:

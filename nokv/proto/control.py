@@ -561,6 +561,8 @@ class SafePoints(Struct, array_like=True, frozen=True):
     collect_ts: Ts = Ts(0)
     incarnation: Incarnation = Incarnation(0)
     """The manifest's incarnation. A new manifest has no state, so workers report every replica to it."""
+    of_roles: dict[str, Ts] = {}
+    """Role -> the safe point without the holds of other users, if these holds could fill the role's quota."""
 
 
 class WorkerHeartbeat(Struct, array_like=True, frozen=True):

@@ -11,7 +11,7 @@ Grammar (all integers big-endian)::
                trace        4   id of the client's call, for client hooks and for client and node logs; 0 = none
                body_bytes   4   length of the body
                deadline_ms  4   remaining time of the request when it was sent; 0 = the kind has no deadline.
-                                The highest bit is LOW_PRIORITY
+                                The two highest bits are LOW_PRIORITY and DRAINS
                request_id   8   echoed by the reply; in RAFT frames: the store that sends it
                region_id    8   the Raft group that must handle it; 0 = the node's manifest (group 0)
 
@@ -38,6 +38,9 @@ one oversized entry, which must be sent in one frame."""
 LOW_PRIORITY: Final = 1 << 31
 """The bit of `deadline_ms` by which a read or write yields to other requests. Nodes of version 0.3 take it for a long
 deadline, which they shorten to their own limit."""
+DRAINS: Final = 1 << 30
+"""The bit by which a write may use the reserve of a full quota or disk (nokv.access.draining). Nodes up to version 0.4
+take it for a long deadline."""
 TRACE_MASK: Final = 0xFFFFFFFF
 """Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""
 encode_body: Final = msgspec.msgpack.Encoder().encode
@@ -235,6 +238,7 @@ class Frame:
 
     __slots__ = (
         "deadline_ms",
+        "drains",
         "end",
         "has_low_priority",
         "kind",
@@ -261,7 +265,8 @@ class Frame:
         self.end = end
         self.kind = kind
         self.has_low_priority = deadline_ms > LOW_PRIORITY
-        self.deadline_ms = deadline_ms - LOW_PRIORITY if self.has_low_priority else deadline_ms
+        self.drains = deadline_ms & DRAINS != 0
+        self.deadline_ms = deadline_ms % DRAINS
         self.request_id = request_id
         self.region_id = region_id
         self.trace = trace
@@ -282,7 +287,8 @@ class Frame:
         header = HEADER.pack(
             MAGIC, VERSION, kind, self.trace, size - HEADER_BYTES, self.deadline_ms, self.request_id, self.region_id
         )
-        return Frame(header + self.body, 0, size, kind, self.deadline_ms, self.request_id, self.region_id, self.trace)
+        deadline_ms = self.deadline_ms | DRAINS * self.drains
+        return Frame(header + self.body, 0, size, kind, deadline_ms, self.request_id, self.region_id, self.trace)
 
 
 def split(message: bytes) -> Iterator[Frame]:

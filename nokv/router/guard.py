@@ -26,7 +26,7 @@ from nokv.config import RouterSection
 from nokv.proto import errors
 from nokv.proto.access import RIGHTS_UNKNOWN, AccessPolicy, Freshness, Role, denial, is_diagnosis
 from nokv.proto.control import Routing
-from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
+from nokv.proto.frame import DECODE_ERRORS, DRAINS, HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, encode, encode_body
 from nokv.proto.kv import CheckTxnStatusRequest, PrewriteUpdatesReply
 from nokv.proto.replication.link import CALLER_TAG_BYTES, caller_tag, parse_caller_tag
 from nokv.proto.waiting.reservations import ReserveReply, decode_reserve, decode_reserve_reply
@@ -61,8 +61,8 @@ _MARKS: Final = {
 """The results of these requests can contain locks. A reply does not name the kind of its request, so the guard writes a
 mark into the upper bits of the request id, which the reply repeats."""
 _MARKED_FROM: Final = _PREWRITE_MARK << _MARK_SHIFT
-_REQUEST_FIELDS: Final = Struct(">3sBII4xQQ").unpack_from
-"""The fields of frames.FIELDS, with the trace id after the kind."""
+_REQUEST_FIELDS: Final = Struct(">3sBIIIQQ").unpack_from
+"""The fields of frames.FIELDS, with the trace id after the kind and the deadline after the length."""
 _REPLY_FIELDS: Final = Struct(">3xB4xI4xQ").unpack_from
 """Kind, length of the body and request id."""
 
@@ -169,7 +169,7 @@ class Guard:
         size = len(message)
         sender.account.load.received_bytes += size
         while size - at >= HEADER_BYTES:
-            prefix, kind, trace, body_bytes, request_id, region_id = _REQUEST_FIELDS(message, at)
+            prefix, kind, trace, body_bytes, deadline_ms, request_id, region_id = _REQUEST_FIELDS(message, at)
             end = at + HEADER_BYTES + body_bytes
             if prefix != PREFIX or end > size:
                 break  # the dispatcher stops here too, and names the fault
@@ -179,7 +179,8 @@ class Guard:
                 refusal, end = errors.LimitExceeded("message_frames_max", frames - 1, frames), size
             else:
                 body = message[at + HEADER_BYTES : end]
-                refusal = self._refusal(sender, kind, trace, request_id, region_id, body, now_ms)
+                drains = deadline_ms & DRAINS != 0
+                refusal = self._refusal(sender, kind, trace, request_id, region_id, body, now_ms, drains=drains)
             if refusal is not None:
                 self._dispatcher.answer(client, encode(_ERROR, request_id, region_id, encode_body(refusal)))
                 passed.append(message[kept_from:at])
@@ -200,7 +201,16 @@ class Guard:
         self._dispatcher.from_client_in_parts((self._by_key.get(key) or self._sender(key)).tag + identity)
 
     def _refusal(
-        self, sender: _Sender, kind: int, trace: int, request_id: int, region_id: int, body: bytes, now_ms: int
+        self,
+        sender: _Sender,
+        kind: int,
+        trace: int,
+        request_id: int,
+        region_id: int,
+        body: bytes,
+        now_ms: int,
+        *,
+        drains: bool,
     ) -> errors.ErrorDetail | None:
         """The reply to a request that must not pass, or None."""
         rule = RULES.get(kind)
@@ -221,7 +231,7 @@ class Guard:
                 return errors.InvalidArgument("request_id", f"{request_id} has more than {_MARK_SHIFT} bits")
             if sender.rights.admin:
                 self._log_change(sender, kind, region_id, request, now_ms)
-            refusal = sender.account.admit(kind, request, len(body), trace, now_ms)
+            refusal = sender.account.admit(kind, request, len(body), trace, now_ms, drains=drains)
             if refusal is None:
                 return None
             if isinstance(refusal, errors.InvalidArgument):

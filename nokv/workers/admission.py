@@ -7,9 +7,9 @@ that its request cannot be served.
   range and data format; for writes also a full disk, a drain and the write rate of the keys; finally timestamps,
   reserved keys and leadership. The refusal names the first check that fails. A refused request has changed nothing.
 - A request that older nodes do not know is refused until the cluster has its data format (nokv.proto.formats).
-- While the disk is full, a leader accepts only writes that delete data or end a transaction (`frees_space`), and
-  refuses the others with DiskFull. A follower replies NotLeader. Deletes also take space at first, so they are refused
-  when they would leave none for garbage collection (compaction/policy.py).
+- While the disk is full, a leader accepts only writes that lead to less data (nokv.access.draining), and refuses the
+  others with DiskFull. A follower replies NotLeader. The reserve is half of the free space. Deletes also take space at
+  first, so they are refused when they would leave none for garbage collection (compaction/policy.py).
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
 - The leader takes a timestamp for the kinds in kv.STAMPED_KINDS, and for lookups without one. A small lookup needs none
@@ -25,6 +25,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.access.draining import Purpose, purpose_of
 from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
@@ -63,7 +64,6 @@ from nokv.proto.kv import (
     TxnHeartbeatRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
-from nokv.region.structures import defines_table, tracks_collection
 from nokv.workers.effects import Effects
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.metrics.meter import Meter
@@ -157,6 +157,11 @@ class Admission:
         self._throttle = _throttle_of(config)
         self.free_bytes = -1  # the disk was not checked yet
         self.disk_full = False
+        self.reusable_bytes = 0
+        """Free pages of the data file. With them, garbage collection refills the reserve of a full disk."""
+        self._kept_bytes = 0
+        """The free space at which the reserve ends."""
+        self._log_full = False
         self.refuses_deletes = False
         """Whether the rest of a full disk is needed to collect the keys that are already deleted."""
         self.degraded_disks: tuple[StoreId, ...] = ()
@@ -174,6 +179,11 @@ class Admission:
     def apply_settings(self, config: NodeConfig) -> None:
         """Use other settings from now on."""
         self._config, self._throttle = config, _throttle_of(config)
+
+    def set_disk(self, *, free_bytes: int, full: bool, log_full: bool) -> None:
+        """Use the result of a check of the disk."""
+        self.free_bytes, self.disk_full, self._log_full = free_bytes, full, log_full
+        self._kept_bytes = max(self._kept_bytes, free_bytes // 2) if full else 0
 
     def learn_format(self, data_format: int) -> None:
         """Accept the requests of this data format from now on. A restarted manifest may name a lower one later."""
@@ -243,6 +253,13 @@ class Admission:
 
     # ---- checks ------------------------------------------------------------------------------------------------------
 
+    def _accepted_purpose(self) -> Purpose:
+        """The highest purpose for which a full disk has space."""
+        if self.refuses_deletes:
+            return Purpose.ENDS
+        has_reserve = not self._log_full and self.free_bytes + self.reusable_bytes > self._kept_bytes
+        return Purpose.DRAINS if has_reserve else Purpose.REMOVES
+
     def _split_off(self, replica: Replica) -> list[Region]:
         """The regions with a replica in this worker that now have keys of this replica's region."""
         return [self._replicas[part].region for part in replica.split_off if part in self._replicas]
@@ -300,7 +317,7 @@ class Admission:
     ) -> errors.ErrorDetail | None:
         if isinstance(request, GcRequest) and not self._config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
-        if self.disk_full and (not frees_space(request) or (self.refuses_deletes and _begins_deletion(request))):
+        if self.disk_full and purpose_of(request, drains=frame.drains) > self._accepted_purpose():
             if not replica.leads:
                 return replica.not_leader()
             return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
@@ -526,34 +543,6 @@ def work_bytes_of(request: KvRequest) -> int:
         case _:
             keys = 1
     return keys * KEY_WORK_BYTES if keys > 1 else 0
-
-
-DEFINITION_BYTES_MAX: Final = 64 << 10
-"""The largest definition of a table that a full disk accepts. An index takes about 100 bytes."""
-
-
-def frees_space(request: KvRequest) -> bool:
-    """Whether a write deletes data or ends a transaction. Such writes are accepted even when the disk is nearly
-    full. The drop of a table or an index begins with a change of its definition, so that counts too, as do the
-    records that a Redis gateway writes when it removes elements."""
-    match request:
-        case OnePhaseRequest() | PrewriteRequest():
-            return all(
-                one.op == MutationOp.DELETE
-                or (len(one.value) <= DEFINITION_BYTES_MAX and defines_table(one.key))
-                or tracks_collection(one.key, one.value)
-                for one in request.mutations
-            )
-        case CommitRequest() | BatchRollbackRequest() | ResolveLockRequest() | DeleteRangeRequest() | GcRequest():
-            return True
-        case CheckTxnStatusRequest() | TxnHeartbeatRequest():
-            return True
-        case _:
-            return False
-
-
-def _begins_deletion(request: KvRequest) -> bool:
-    return isinstance(request, OnePhaseRequest | PrewriteRequest | DeleteRangeRequest)
 
 
 SECOND_MS: Final = 1000

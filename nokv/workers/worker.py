@@ -221,7 +221,7 @@ class Worker:
     def set_disk(self, *, free_bytes: int, full: bool) -> None:
         """Use the result of the loop's check of the disk. While the disk is `full`, writes that need space are
         refused."""
-        self.admission.free_bytes, self.admission.disk_full = free_bytes, full
+        self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
         self.host.leader_eviction.disk_full = full
         self.host.snapshots.receiver.disk_full = self._changes.moves.disk_full = full
 
@@ -448,6 +448,7 @@ class Worker:
             self.host.leader_eviction.set_degraded_stores(self.stores.degraded_disks, self.store_id)
         elif frame.kind == Kind.SAFE_POINTS:
             self.gc.safe_points = _safe_points_decoder.decode(frame.body)
+            self.sizes.roles.set_safe_points(self.gc.safe_points)
             self._reports.manifest_heard(self.gc.safe_points.incarnation)
         elif frame.kind == Kind.PEER_REMOVED:
             self._changes.removals.receive(frame)

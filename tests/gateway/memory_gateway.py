@@ -16,6 +16,7 @@ from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
 from nokv.gateway.session import Session
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryStore
+from tests.client.fakes.full_store import FullStore
 
 
 class MemoryGateway:
@@ -23,7 +24,7 @@ class MemoryGateway:
 
     def __init__(self, *hooks: Hooks, regions: int = 3) -> None:
         self.clock = ManualClock()
-        self.store = MemoryStore(regions=regions, clock=self.clock)
+        self.store = FullStore(regions=regions, clock=self.clock)
         self.db = AsyncMemoryClient(self.store, hooks=hooks)
         self.metrics = GatewayMetrics()
         self.sessions: dict[int, Session] = {}

@@ -113,20 +113,6 @@ async def test_a_connection_that_uses_collections_waits_through_an_outage(line, 
         assert codes(await gateway(line)) == [code]
 
 
-async def test_on_a_full_disk_pops_wait_only_once_for_the_pushes_of_their_batch(monkeypatch):
-    gateway = MemoryGateway()
-
-    async def fail_once(_function):
-        monkeypatch.undo()
-        raise nokv.BusyError("the disk is full", code="disk_full")
-
-    async with gateway.db:
-        await gateway("RPUSH k a b")
-        monkeypatch.setattr(gateway.db, "run", fail_once)
-        replies = await together(gateway, ["RPUSH k c", "LPOP k"] * 2)
-        assert codes([reply for [reply] in replies]) == ["OOM", b"a", "OOM", b"b"]
-
-
 async def test_a_command_that_has_waited_too_long_for_its_key_is_not_executed():
     gateway = MemoryGateway()
     async with gateway.db:
@@ -156,19 +142,3 @@ async def test_without_serializable_commits_the_keys_that_were_only_read_are_loc
         monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
         assert (await gateway(*lines))[-1] in (1, [OK])
         assert locked[0] in (b"k", b"missing")
-
-
-async def test_after_a_refusal_by_a_full_disk_pops_do_not_wait_for_pushes(monkeypatch):
-    gateway = MemoryGateway()
-
-    async def refuse(_function):
-        raise nokv.TimeoutError("no answer") from nokv.BusyError("the disk is full", code="disk_full")
-
-    monkeypatch.setattr(queues, "PATIENCE_S", 3600)
-    async with gateway.db:
-        await gateway("RPUSH k a b")
-        with monkeypatch.context() as patch:
-            patch.setattr(gateway.db, "run", refuse)
-            assert await gateway("RPUSH k c") == ["OOM the disk is full"]
-        async with hanging(gateway, "k c", name="RPUSH"):
-            assert await gateway("LPOP k") == [b"a"]

@@ -33,12 +33,12 @@ from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
-from nokv.client.priority import LOW_PRIORITY_TRACE
 from nokv.client.routing.key_range import ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.transactions.contention import tenant
 from nokv.proto.errors import DiskFull, ErrorDetail, KeyIsLocked, ServerIsBusy, WriteConflict
+from nokv.proto.frame import TRACE_MASK
 from nokv.proto.ids import RegionId
 
 BATCH_CALLS_MAX: Final = 256
@@ -131,10 +131,9 @@ class _Batch(Generic[T, R]):
         latest = max(contexts, key=_DEADLINE)
         self.first_deadline = min(map(_DEADLINE, contexts))
         self.ctx = latest.child(latest.name, now, hooks=(_SharedHooks(contexts),))
-        if self.ctx.trace >= LOW_PRIORITY_TRACE:  # the batch has a low priority only if all its calls have
-            self.ctx.trace = min(ctx.trace for ctx in contexts)
-        for ctx in contexts:
-            ctx.trace = self.ctx.trace
+        for ctx in contexts:  # the calls share the trace id, and the batch has the flags that all of them have
+            ctx.trace = ctx.trace & ~TRACE_MASK | latest.trace & TRACE_MASK
+            self.ctx.trace &= ctx.trace
         self.task: asyncio.Task[None] | None = None
         self._refusals = 0
 

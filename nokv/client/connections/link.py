@@ -24,12 +24,23 @@ import msgspec
 
 from nokv.client.errors import ConnectError, NokvError, ProtocolError, error_of
 from nokv.client.limits import Limits
-from nokv.client.priority import LOW_PRIORITY_TRACE
+from nokv.client.priority import DRAINS_TRACE, LOW_PRIORITY_TRACE
 from nokv.proto.control import Hello, HelloReply
 from nokv.proto.errors import ClusterMismatch, ProtocolMismatch, decode_error
-from nokv.proto.frame import HEADER, HEADER_BYTES, LOW_PRIORITY, MAGIC, VERSION, Kind, encode, encode_body
+from nokv.proto.frame import (
+    DRAINS,
+    HEADER,
+    HEADER_BYTES,
+    LOW_PRIORITY,
+    MAGIC,
+    TRACE_MASK,
+    VERSION,
+    Kind,
+    encode,
+    encode_body,
+)
 from nokv.proto.ids import ClusterId
-from nokv.proto.kv import PLAIN_KINDS, REQUEST_OF
+from nokv.proto.kv import PLAIN_KINDS, REQUEST_OF, WRITE_KINDS
 
 Answer = tuple[int, bytes]
 """The end of a request: Kind.OK or Kind.ERROR with the body, or one of the codes below with a reason in UTF-8."""
@@ -351,9 +362,12 @@ class Link:
 def request_frame(request_id: int, kind: int, region_id: int, body: bytes, left_s: float, trace: int) -> bytes:
     """The frame of a request whose answer is due in `left_s` seconds."""
     deadline_ms = int(left_s * 1000) if left_s > 0.001 else 1
-    if trace >= LOW_PRIORITY_TRACE:
-        trace -= LOW_PRIORITY_TRACE
-        deadline_ms |= LOW_PRIORITY if kind in REQUEST_OF or kind in PLAIN_KINDS else 0
+    if trace > TRACE_MASK:
+        if trace & LOW_PRIORITY_TRACE and (kind in REQUEST_OF or kind in PLAIN_KINDS):
+            deadline_ms |= LOW_PRIORITY
+        if trace & DRAINS_TRACE and (kind in WRITE_KINDS or kind in PLAIN_KINDS):
+            deadline_ms |= DRAINS
+        trace &= TRACE_MASK
     return HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, request_id, region_id) + body
 
 

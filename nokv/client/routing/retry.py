@@ -19,6 +19,7 @@ import msgspec
 from nokv.client.call_context import CallContext, RegionAttempts, SkipReason
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
 from nokv.client.errors import ConnectError, NokvError, ProtocolError, error_of
+from nokv.client.priority import NO_DISK_WAIT_TRACE
 from nokv.client.routing.backoff import BACKOFF_S_MAX
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.transactions.contention import note_refusal
@@ -186,6 +187,8 @@ def _after_refusal(
             return _reroute(ctx, cache, route=route, store_id=store_id, tried=tried, detail=detail)
         case Remedy.BACK_OFF:
             if isinstance(detail, DiskFull):
+                if ctx.trace & NO_DISK_WAIT_TRACE:
+                    raise ctx.failed(NokvError(str(cause), code=cause.code))
                 tried.skipped[store_id] = SkipReason.DISK_FULL
                 return _next_store(ctx, cache, route, tried)
             if key := reserved_key(detail):

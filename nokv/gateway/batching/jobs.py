@@ -7,8 +7,8 @@ from enum import Enum
 from typing import Final
 
 import nokv
+from nokv.gateway.batching.draining import growth_of
 from nokv.gateway.call import Request, SessionState
-from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.resp import Reply
 
@@ -30,9 +30,22 @@ class Job:
     Args:
         check: raises CommandError or ConnectionError if the job must not start any more.
         run: executes the requests on the loaded keys. It may be called again, and then its earlier call had no effect.
+        is_block: whether the requests are a MULTI block.
     """
 
-    __slots__ = ("access", "check", "keys", "only_reads", "requests", "result", "run", "session", "user")
+    __slots__ = (
+        "access",
+        "check",
+        "is_block",
+        "keys",
+        "only_reads",
+        "refused_s",
+        "requests",
+        "result",
+        "run",
+        "session",
+        "user",
+    )
 
     def __init__(
         self,
@@ -42,6 +55,8 @@ class Job:
         access: Access,
         check: Callable[[], None],
         run: Callable[[Keyspace], Awaitable[list[Reply]]],
+        *,
+        is_block: bool = False,
     ) -> None:
         self.session: Final = session
         self.user: Final = session.share.user
@@ -51,13 +66,17 @@ class Job:
         self.only_reads: Final = access in _ONLY_READING
         self.check: Final = check
         self.run: Final = run
+        self.is_block: Final = is_block
+        self.refused_s = 0.0
+        """When a full disk has first refused the job, on the monotonic clock."""
         self.result: Final[asyncio.Future[list[Reply]]] = asyncio.Future()
 
     @property
-    def adds_data(self) -> bool:
-        """Whether the job has PUBLISH, or a command that Redis refuses when its memory is full."""
-        names = (request[0].upper() for request in self.requests)
-        return any(name == b"PUBLISH" or "denyoom" in COMMAND_INFO[name].flags for name in names)
+    def drains(self) -> bool:
+        """Whether the job, as it has last run, may use the reserve of a full quota or disk. A block or a script that
+        both takes elements and adds data counts as a move."""
+        growths = {*map(growth_of, self.requests), *self.session.script_growths}
+        return 1 not in growths or (-1 in growths and (self.is_block or len(self.requests) == 1))
 
     def fail(self, error: Exception) -> None:
         """End the job with an error."""

@@ -4,7 +4,7 @@ transactions (data/keyspace.py).
 - A job waits while a batch of its user writes one of its keys. Reads wait only for reads of the same keys.
 - Under load, jobs with different keys share a transaction too. If its first read is slow, for example because of a lock
   or a region without a leader, they continue separately.
-- On a full disk, jobs that add data have their own queues and batches, so that pops do not wait for their refusal.
+- A job that a full disk has refused waits outside the queues, so that it delays no pop.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from typing import Final
 import nokv
 from nokv.client.transactions.contention import tenant
 from nokv.gateway.batching.jobs import Access, Job
-from nokv.gateway.batching.transactions import BATCH_KEYS_MAX, SMALL_JOBS_MAX, Transactions
+from nokv.gateway.batching.transactions import BATCH_KEYS_MAX, DISK_RETRY_S, SMALL_JOBS_MAX, Transactions
 from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX
 from nokv.gateway.resp import Reply
 
@@ -75,12 +75,11 @@ class Queues:
 
     def _start_arrived(self) -> None:
         jobs, self._arrived = self._arrived, []
-        unrelated: dict[tuple[str, bool, bool], list[_Batch]] = {}
-        is_disk_full = self._transactions.is_disk_full
+        unrelated: dict[tuple[str, bool], list[_Batch]] = {}
         for batch in self._form(jobs):
             if batch.is_small and all(job.access is not Access.SCRIPT for job in batch.jobs):
                 first = batch.jobs[0]
-                unrelated.setdefault((first.user, first.only_reads, is_disk_full and first.adds_data), []).append(batch)
+                unrelated.setdefault((first.user, first.only_reads), []).append(batch)
             else:
                 self._start([batch])
         for batches in unrelated.values():
@@ -91,11 +90,10 @@ class Queues:
     def _form(self, jobs: Iterable[Job]) -> list[_Batch]:
         """Put each job into a new batch, or behind a batch that has one of its keys. That batch also gets the other
         keys of the job, so that later jobs cannot pass it for ever."""
-        owners, formed, is_disk_full = self._owners, [], self._transactions.is_disk_full
+        owners, formed = self._owners, []
         for job in jobs:
-            group = job.user, is_disk_full and job.adds_data
             queues: list[Hashable] = (
-                [(group, None, *job.keys)] if job.only_reads else [(group, key) for key in job.keys]
+                [(job.user, None, *job.keys)] if job.only_reads else [(job.user, key) for key in job.keys]
             )
             found = [owners[queue] for queue in queues if queue in owners]
             if not found:
@@ -138,7 +136,8 @@ class Queues:
         timer = asyncio.get_running_loop().call_later(PATIENCE_S, self._release, batches)
         try:
             if len(batches) == 1:
-                await self._transactions.execute(jobs)
+                for job in await self._transactions.execute(jobs):
+                    asyncio.get_running_loop().call_later(DISK_RETRY_S, self.submit, job)
                 if len(jobs) > 1:
                     await _await_next_requests(batches[0])
             elif not await self._transactions.try_unrelated(jobs):

@@ -1,6 +1,7 @@
 """Runs a batch of jobs in one transaction, with as few round trips as their `Access` allows.
 
 A job never gets the error of another job: if a shared transaction fails without an effect, its jobs run again.
+After a refusal by a full quota or disk, the jobs that drain data run again with the reserve.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from typing import Final
 import nokv
 from nokv import AsyncClient, AsyncTxn
 from nokv.client._async.transactions.attempts import speculate
+from nokv.client.priority import DRAINS_TRACE, NO_DISK_WAIT_TRACE, Flagged
 from nokv.client.routing.backoff import Backoff
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.batching.jobs import Access, Job
@@ -33,8 +35,11 @@ SHARED_READ_S: Final = 0.25
 """Time for the first read of jobs with different keys."""
 RETRY_S: Final = 0.05
 """Pause after a failure of the cluster."""
+DISK_RETRY_S: Final = 0.2
+DISK_WAIT_S: Final = 10.0
+"""A job that a full disk has refused is repeated for this long, because another node may take over."""
 FULL_DISK_S: Final = 30.0
-"""The disk counts as full for this long after a refusal. The client waits up to 10 s before it reports the next."""
+"""For this long after a job has failed because of a full disk, other jobs do not wait for another node."""
 EXPIRY_DELAY_MS_MAX: Final = 1000
 """A longer delay comes from a failure, and says nothing about the next commit."""
 
@@ -72,34 +77,45 @@ class Transactions:
         """The `expiry_delay_ms` of the last transaction that wrote expiry times, as an estimate for the next one."""
         self._refused_s = -inf
 
-    @property
-    def is_disk_full(self) -> bool:
-        """Whether jobs that add data will probably wait, and then fail."""
-        return monotonic() - self._refused_s < FULL_DISK_S
-
-    async def execute(self, jobs: list[Job]) -> None:
-        """Give each job its result or its own error."""
-        while jobs := [job for job in jobs if not job.result.done()]:
+    async def execute(self, jobs: list[Job], *, drains: bool = False) -> list[Job]:
+        """Give each job its result or its own error, or return it if it should be repeated after DISK_RETRY_S."""
+        postponed: list[Job] = []
+        while jobs := [job for job in jobs if not job.result.done() and job not in postponed]:
             try:
-                await self._commit(jobs)
+                await self._commit(jobs, drains=drains)
             except (_SeparateError, OutdatedError):
                 continue
             except nokv.NokvError as error:
-                if is_disk_full(error) and (growing := [job for job in jobs if job.adds_data]):
-                    for job in growing:  # each further attempt with them would wait as long, and delay the pops
-                        job.fail(error)
+                is_full = is_disk_full(error) or isinstance(error, nokv.QuotaExceededError)
+                if is_full and not drains and (draining := [job for job in jobs if job.drains]):
+                    postponed += await self.execute(draining, drains=True)
                     continue
-                is_final = not error.retryable or is_disk_full(error)
-                has_time = all(job.session.timer.left_s() > EXECUTION_S for job in jobs)
-                if len(jobs) > 1 and (not error.retryable or (is_final and has_time)):
-                    await self.execute(jobs[: len(jobs) // 2])
+                if is_disk_full(error) and len(jobs) == 1:
+                    return postponed + self._postpone(jobs[0], error)
+                if len(jobs) > 1 and not error.retryable:
+                    for half in jobs[: len(jobs) // 2], jobs[len(jobs) // 2 :]:
+                        postponed += await self.execute(half, drains=drains)
                     continue
                 ended_s = max(2 * EXECUTION_S, min(job.session.timer.left_s() for job in jobs))
                 for job in jobs:
-                    if is_final or (job.session.timer.left_s() <= ended_s and not job.session.timer.may_wait):
+                    if not error.retryable or (
+                        job.session.timer.left_s() <= ended_s and not job.session.timer.may_wait
+                    ):
                         job.fail(error)
                 if not all(job.result.done() for job in jobs):
                     await asyncio.sleep(RETRY_S)
+        return postponed
+
+    def _postpone(self, job: Job, error: nokv.NokvError) -> list[Job]:
+        """Return a job that a full disk has refused, or end it if it has waited long enough."""
+        now_s = monotonic()
+        job.refused_s = job.refused_s or now_s
+        has_time = job.session.timer.left_s() > DISK_RETRY_S + 2 * EXECUTION_S
+        if has_time and self._refused_s + FULL_DISK_S < now_s < job.refused_s + DISK_WAIT_S:
+            return [job]
+        self._refused_s = now_s
+        job.fail(error)
+        return []
 
     async def try_unrelated(self, jobs: list[Job]) -> bool:
         """Run jobs with different keys once. False: this had no effect, and they must run separately."""
@@ -109,7 +125,7 @@ class Transactions:
             return False
         return True
 
-    async def _commit(self, jobs: list[Job], *, are_unrelated: bool = False) -> None:
+    async def _commit(self, jobs: list[Job], *, are_unrelated: bool = False, drains: bool = False) -> None:
         """Run jobs in one transaction, and give them their results. After an exception, nothing was written."""
         share = jobs[0].session.share
         keys = list({key: None for job in jobs for key in job.keys})
@@ -119,12 +135,10 @@ class Transactions:
         demand = Demand(keys, jobs[0].only_reads, is_large=is_large, is_busy=is_busy)
         left_s = min(job.session.timer.left_s() for job in jobs)
         try:
-            with nokv.deadline(left_s):
+            with nokv.deadline(left_s), Flagged(NO_DISK_WAIT_TRACE | DRAINS_TRACE * drains):
                 transact = partial(self._transact, jobs, keys, are_unrelated=are_unrelated)
                 results = await share.resources.run(share.user, demand, left_s, transact)
         except nokv.NokvError as error:
-            if is_disk_full(error):
-                self._refused_s = monotonic()
             if error.outcome != "unknown":
                 raise
             for job in jobs:
@@ -248,6 +262,7 @@ def _may_start(job: Job) -> bool:
 
 async def _run_job(job: Job, store: Keyspace, *, is_alone: bool) -> list[Reply]:
     """Run a job. If it exceeds a limit of its own, its changes cannot be undone, so the others must run again."""
+    job.session.script_growths.clear()
     try:
         return await job.run(store)
     except nokv.LimitError as error:

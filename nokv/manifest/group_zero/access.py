@@ -215,7 +215,7 @@ class AccessDriver:
         caller = self._caller(address)
         if caller.rights.admin:
             return request
-        prefix = _digest(caller.user) + "/"
+        prefix = hold_prefix(caller.user)
         name = prefix + _digest(request.name)
         holders = self._state.safe_point.holders
         own = [one.name for one in holders if one.name.startswith(prefix)]
@@ -244,6 +244,11 @@ class AccessDriver:
             return reply
         readable = (self._caller(address).rights if self._knows_rights(address) else NO_RIGHTS).read
         return reply if readable.is_everything else shown_report(reply, readable)
+
+
+def hold_prefix(user: str) -> str:
+    """The beginning of the names of the holds of a user who is no administrator."""
+    return _digest(user) + "/"
 
 
 def _digest(text: str) -> str:

@@ -18,7 +18,7 @@ from nokv.control.state import ControlState
 from nokv.control.tso import Oracle
 from nokv.proto import control, errors
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import Incarnation, StoreId, physical_ms
+from nokv.proto.ids import Incarnation, StoreId, Ts, physical_ms
 from nokv.proto.replication.link import TO_OWN_STORE, worker_address
 from nokv.proto.stats import HOLDS_SHOWN_MAX, GcStats
 from nokv.workers.effects import Effects
@@ -57,11 +57,11 @@ class SafePointDriver:
         self._config = config
         self.schedule.set_intervals(lifetime_ms=config.lifetime_ms, interval_ms=config.interval_ms)
 
-    def tick(self, effects: Effects, now_ms: int) -> list[control.ControlCommand]:
+    def tick(self, effects: Effects, of_roles: dict[str, Ts], now_ms: int) -> list[control.ControlCommand]:
         """Tell the workers the safe point. Returns the commands to propose, which only the leader of group 0 has."""
         safe_point = self._state.safe_point
         if now_ms >= self._next_push_ms or safe_point != self._pushed:
-            self._push(effects, safe_point, now_ms)
+            self._push(effects, safe_point, of_roles, now_ms)
         if not self._oracle.leading:
             return []
         lifetime_ms = self.schedule.lifetime_ms
@@ -75,9 +75,9 @@ class SafePointDriver:
         )
         return [step for step in steps if step is not None]
 
-    def _push(self, effects: Effects, safe_point: SafePoint, now_ms: int) -> None:
+    def _push(self, effects: Effects, safe_point: SafePoint, of_roles: dict[str, Ts], now_ms: int) -> None:
         self._pushed, self._next_push_ms = safe_point, now_ms + PUSH_MS
-        body = encode_body(control.SafePoints(safe_point.ts, safe_point.collect_ts, self._incarnation))
+        body = encode_body(control.SafePoints(safe_point.ts, safe_point.collect_ts, self._incarnation, of_roles))
         for worker in range(self._workers):
             effects.local.append((worker_address(worker), encode(Kind.SAFE_POINTS, 0, 0, body)))
 

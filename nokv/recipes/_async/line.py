@@ -21,6 +21,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import block_deadline, deadline
 from nokv.client.errors import NokvError, TimeoutError
+from nokv.client.priority import draining
 from nokv.client.results import Change
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.recipes._async.lease import Written, run_timed
@@ -118,7 +119,8 @@ class Waiter(Generic[T]):
             NokvError: a retry cannot help, or the cluster has not answered within the timeout.
         """
         try:
-            return await self._retries.run(self._take)
+            with draining():
+                return await self._retries.run(self._take)
         except BaseException as error:
             self._leave_local()
             if self._ticket is not None or self._must_give_back():

@@ -20,7 +20,7 @@ from nokv.recipes._async.claiming import NextJobs, Undecodable
 from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job, decode_job
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, checked_lease_ttl
 from nokv.recipes._async.line import Waiter
-from nokv.recipes._async.retries import Retries, log, transact
+from nokv.recipes._async.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, job_id_at
 
@@ -128,7 +128,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             if len(jobs) == 1 and not delay_s:
                 await db.put(keys.jobs + job_id_at(await db.now(), jobs[0][0]), jobs[0][1])
             else:
-                await transact(db, add)
+                await db.attempts(isolation=ISOLATION).run(add)
         return [suffix.decode() for suffix, _encoded in jobs]
 
     async def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> bool:

@@ -21,6 +21,7 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.limits import checked_seconds
+from nokv.client.priority import draining
 from nokv.client.routing.backoff import Backoff
 from nokv.recipes.async_helper import AsyncHelper
 
@@ -41,8 +42,9 @@ log: Final = logging.getLogger("nokv.recipes")
 async def transact(
     db: AsyncClient, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """As `db.run`, at the level ISOLATION."""
-    return await db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
+    """As `db.run`, at the level ISOLATION. It may use the reserve of a full quota or disk, so it must add no job."""
+    with draining():
+        return await db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
 
 
 class Retries:

@@ -23,7 +23,7 @@ from nokv.recipes._sync.claiming import NextJobs, Undecodable
 from nokv.recipes._sync.job import Job, Jobs, add_job, decode_job
 from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, checked_lease_ttl
 from nokv.recipes._sync.line import Waiter
-from nokv.recipes._sync.retries import Retries, log, transact
+from nokv.recipes._sync.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, job_id_at
 
@@ -131,7 +131,7 @@ class Queue(Iterator[Job[V]]):
             if len(jobs) == 1 and not delay_s:
                 db.put(keys.jobs + job_id_at(db.now(), jobs[0][0]), jobs[0][1])
             else:
-                transact(db, add)
+                db.attempts(isolation=ISOLATION).run(add)
         return [suffix.decode() for suffix, _encoded in jobs]
 
     def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> bool:

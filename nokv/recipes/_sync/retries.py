@@ -24,6 +24,7 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.limits import checked_seconds
+from nokv.client.priority import draining
 from nokv.client.routing.backoff import Backoff
 from nokv.recipes.blocking_helper import BlockingHelper
 
@@ -44,8 +45,9 @@ log: Final = logging.getLogger("nokv.recipes")
 def transact(
     db: Client, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """As `db.run`, at the level ISOLATION."""
-    return db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
+    """As `db.run`, at the level ISOLATION. It may use the reserve of a full quota or disk, so it must add no job."""
+    with draining():
+        return db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
 
 
 class Retries:

@@ -164,6 +164,7 @@ class Compactor:
         self._policy.observe(engine.file_use(), self._data_bytes, now_ms)
         meter.file_bytes, meter.reclaimable_bytes = self._policy.use.file_bytes, self._policy.reclaimable_bytes
         free_bytes = self.free_bytes() if admission.disk_full else 0
+        admission.reusable_bytes = self._policy.unused_bytes
         admission.refuses_deletes = self._policy.refuses_deletes(free_bytes, disk_full=admission.disk_full)
 
     def _size_bytes(self) -> int:

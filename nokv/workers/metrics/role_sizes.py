@@ -2,6 +2,9 @@
 
 A region can have the keys of many roles, and each border inside it may cost a short scan. So the parts of a changed
 region are measured in turn, from the budget of SizeWatch. Followers measure too, so that a new leader knows the sizes.
+
+Old versions do not count if they remain only because of the snapshots of other users (SafePoints.of_roles). A scan
+finds these *retained* bytes, and is repeated whenever a safe point moves until garbage collection has removed them.
 """
 
 from collections import Counter
@@ -9,10 +12,17 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from nokv.access.rights import KeySet
+from nokv.mvcc.garbage import obsolete_bytes
 from nokv.proto.access import Role
-from nokv.proto.ids import RegionId
+from nokv.proto.control import SafePoints
+from nokv.proto.ids import RegionId, Ts
 from nokv.proto.region import Region
+from nokv.storage.engine import Reader
+from nokv.storage.keys import encode_bounds
 from nokv.storage.sizes.size_map import CALL_COST, Budget, SizeMap
+
+SCAN_COST: Final = 1000
+"""Records that one step reads to find retained bytes, in about 2 ms."""
 
 _Part = tuple[str, bytes, bytes]
 """A role, and the start and end of keys that it may write in one region."""
@@ -21,13 +31,40 @@ _Part = tuple[str, bytes, bytes]
 class RoleSizes:
     """The bytes of the roles in the replicas of one worker."""
 
-    def __init__(self, sizes: SizeMap) -> None:
+    def __init__(self, sizes: SizeMap, reader: Reader) -> None:
+        self._reader: Final = reader
         self._map: Final = sizes
         self._prefixes: dict[str, tuple[bytes, ...]] = {}
         self._keys: dict[str, KeySet] = {}
         self._sizes: Final[dict[RegionId, dict[_Part, int]]] = {}
         self.waiting: Final[dict[tuple[RegionId, _Part], None]] = {}
         """The parts to measure, in the order of their turns."""
+        self._points = SafePoints()
+        self._retained: Final[dict[tuple[RegionId, _Part], tuple[Ts, int]]] = {}
+        """The safe point of the last scan of a part, and the bytes that it has found."""
+        self.scans: Final[dict[tuple[RegionId, _Part], Iterator[bool]]] = {}
+
+    def set_safe_points(self, points: SafePoints) -> None:
+        """Scan the parts whose retained bytes may have changed."""
+        if points != self._points:
+            self._points = points
+            for turn in [*self._retained, *((id_, part) for id_, sizes in self._sizes.items() for part in sizes)]:
+                self._plan_scan(turn)
+
+    def _plan_scan(self, turn: tuple[RegionId, _Part]) -> None:
+        if turn[1][0] in self._points.of_roles or turn in self._retained:
+            self.scans.setdefault(turn, self._scan(turn))
+
+    def _scan(self, turn: tuple[RegionId, _Part]) -> Iterator[bool]:
+        """Find the retained bytes of a part. Yields True after each portion."""
+        role, start, end = turn[1]
+        ts, found = self._points.of_roles.get(role) or self._retained.get(turn, (Ts(0), 0))[0], 0
+        for size_bytes in obsolete_bytes(self._reader, *encode_bounds(start, end), ts, SCAN_COST) if ts else ():
+            found += size_bytes
+            yield True
+        self._retained[turn] = ts, found
+        if not found:
+            del self._retained[turn]
 
     def set_roles(self, roles: Iterable[Role]) -> bool:
         """Use other roles. Returns whether all regions must be measured again."""
@@ -43,6 +80,9 @@ class RoleSizes:
         if parts := {part: known.get(part, 0) for part in self._parts(region)}:
             self._sizes[region.id] = parts
             self.waiting.update(dict.fromkeys((region.id, part) for part in parts))
+            for part in parts:
+                if part not in known:
+                    self._plan_scan((region.id, part))
 
     def forget(self, region_id: RegionId) -> None:
         """Forget a region whose replica has left."""
@@ -58,11 +98,22 @@ class RoleSizes:
                 size_bytes = self._map.measure(part[1], part[2], budget).size_bytes
                 if size_bytes < 0:
                     break
+                if size_bytes < sizes[part] and turn in self._retained:  # garbage collection has continued
+                    ts, retained = self._retained[turn]
+                    self._retained[turn] = ts, max(0, retained - (sizes[part] - size_bytes))
                 if size_bytes != sizes[part]:
                     sizes[part] = size_bytes
                     changed.append(region_id)
             budget.cost -= CALL_COST
             del self.waiting[turn]
+        if self.scans:
+            region_id, part = turn = next(iter(self.scans))
+            if part not in self._sizes.get(region_id, {}):
+                self._retained.pop(turn, None)
+                del self.scans[turn]
+            elif not next(self.scans[turn], False):
+                del self.scans[turn]
+                changed.append(region_id)
         return changed
 
     def of(self, region: Region) -> tuple[tuple[str, int], ...]:
@@ -72,7 +123,7 @@ class RoleSizes:
             return ()
         totals = Counter[str]()
         for part in self._parts(region):
-            totals[part[0]] += sizes.get(part, 0)
+            totals[part[0]] += max(0, sizes.get(part, 0) - self._retained.get((region.id, part), (0, 0))[1])
         return tuple((+totals).items())
 
     def _parts(self, region: Region) -> Iterator[_Part]:

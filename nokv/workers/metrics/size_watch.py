@@ -59,7 +59,7 @@ class SizeWatch:
         self._meter: Final = host.meter
         self._clock_ms: Final = clock_ms
         self._map: Final = SizeMap(engine)
-        self.roles: Final = RoleSizes(self._map)
+        self.roles: Final = RoleSizes(self._map, engine)
         self._used: Final = host.tracker.subscribe(Change.VISITED)
         self._visits: Final[dict[RegionId, _Visit]] = {}
         self._waiting: Final[dict[RegionId, Replica]] = {}
@@ -74,7 +74,7 @@ class SizeWatch:
     @property
     def counting(self) -> bool:
         """Whether work is left, so that the next step should come soon."""
-        return bool(self._waiting or self.roles.waiting) or self._map.has_large
+        return bool(self._waiting or self.roles.waiting or self.roles.scans) or self._map.has_large
 
     def size_of(self, replica: Replica) -> RangeSize:
         """The current size of a replica. It is unknown only while a new border waits for a scan."""

@@ -5,6 +5,7 @@ from heapq import heappop, heappush
 
 import pytest
 
+from nokv.access.draining import Purpose, purpose_of
 from nokv.access.policy import PolicyError, policy_of, record_changes
 from nokv.access.quotas import CLEANUP_BYTES_MAX, CONTROL_PER_S, UNMEASURED_REPORTS, Account, Quotas
 from nokv.access.rates import RateLimit
@@ -29,7 +30,6 @@ from nokv.proto.control import TsoRequest
 from nokv.proto.frame import Kind
 from nokv.proto.gateway_keys import COUNTS, MARK, SWEEPS
 from nokv.proto.replication.cluster_records import ClusterRecords
-from nokv.workers.admission import frees_space
 from tests.server.access.samples import EPOCH, TS
 
 NOW_MS = 1_000_000
@@ -114,6 +114,18 @@ def test_a_full_role_refuses_only_new_values_of_its_users_under_its_prefixes() -
     assert router.passed("bob", Kind.KV_ONE_PHASE, write(b"b/1"))
     assert router.passed("ann", Kind.KV_ONE_PHASE, write(b"a/1", kv.MutationOp.DELETE))
     assert router.passed("ann", Kind.KV_COMMIT, COMMIT)
+    assert router.passed("ann", Kind.KV_ONE_PHASE, write(b"_table/t/"))
+
+
+@pytest.mark.parametrize(("limit", "stored", "reserve"), [(1, 1, 16), (1, 500, 16), (100, 100, 50)])
+def test_draining_has_a_reserve_that_garbage_collection_refills(limit: int, stored: int, reserve: int) -> None:
+    router = Router(max_bytes=limit * MIB)
+
+    def drains_after(added: int) -> bool:
+        router.quotas.set_usage({"app": RoleUsage((stored + added) * MIB)}, (1, 0))
+        return router.account("ann").admit(Kind.KV_ONE_PHASE, write(b"a/1"), 100, 0, NOW_MS, drains=True) is None
+
+    assert list(map(drains_after, (0, reserve - 1, reserve, 1, reserve))) == [True, True, False, True, False]
     assert router.passed("ann", Kind.KV_ONE_PHASE, write(b"_table/t/"), 100, MIB) == CLEANUP_BYTES_MAX // MIB
 
 
@@ -133,7 +145,7 @@ def test_a_full_role_and_a_full_disk_accept_the_records_of_a_pop(key: bytes, siz
     mutations = kv.Mutation(kv.MutationOp.DELETE, b"a/1"), kv.Mutation(kv.MutationOp.PUT, key, bytes(size_bytes))
     request = kv.OnePhaseRequest(EPOCH, mutations, TS)
     assert Router(max_bytes=MIB, stored_bytes=MIB).passed("gw", Kind.KV_ONE_PHASE, request) == passes
-    assert frees_space(request) == passes
+    assert (purpose_of(request, drains=False) is Purpose.REMOVES) == passes
 
 
 def test_fast_writes_wait_for_the_measurement_instead_of_running_far_beyond_the_limit() -> None:

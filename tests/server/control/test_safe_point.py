@@ -8,6 +8,9 @@ import pytest
 from nokv.control.directory import Directory
 from nokv.control.safe_point import HOLDERS_MAX, RETRY_MS, SafePoint, SafePointSchedule
 from nokv.control.state import ControlState
+from nokv.manifest.group_zero.access import hold_prefix
+from nokv.manifest.role_usage import own_safe_point
+from nokv.proto.access import AccessPolicy, User
 from nokv.proto.control import (
     AdvanceCollection,
     AdvanceSafePoint,
@@ -247,3 +250,11 @@ def test_only_a_hold_at_which_the_safe_point_has_stopped_is_reported() -> None:
     reports = [GcStats(ts_of(10)), GcStats(ts_of(1000), holds=(stopped, recent))]
     assert blocking_holds(reports) == [stopped]
     assert "a continuous backup: the hold 'backup-1'" in described(stopped)
+
+
+def test_the_safe_point_for_the_quota_of_a_role_passes_only_the_holds_of_others() -> None:
+    state = ControlState(MemoryEngine())
+    policy = AccessPolicy(True, tuple(User(name, (), (name,)) for name in "abc"))
+    for command in hold(hold_prefix("a") + "1", 100), hold(hold_prefix("b") + "1", 200), advance(500):
+        state.apply(command)
+    assert [own_safe_point(state, policy, role) for role in "abc"] == [None, ts_of(200), ts_of(500)]

@@ -4,7 +4,7 @@ import pytest
 
 from nokv.config import StorageSection
 from nokv.proto import errors, kv
-from nokv.proto.frame import Frame, Kind
+from nokv.proto.frame import DRAINS, Frame, Kind
 from nokv.proto.ids import StoreId
 from nokv.proto.raft import MessageType, decode_message
 from nokv.proto.region import FIRST_EPOCH
@@ -35,6 +35,21 @@ def test_a_full_disk_refuses_writes_and_accepts_deletes_until_space_is_free() ->
     assert not cluster.answer(cluster.send(leader, Kind.KV_ONE_PHASE, delete)).refused
     cluster.core(leader).set_disk(free_bytes=1 << 40, full=False)
     assert not cluster.answer(cluster.put(leader, b"k", b"w")).refused
+
+
+@pytest.mark.parametrize("kind", [Kind.KV_ONE_PHASE, Kind.KV_ONE_PHASE_PREFETCHED, Kind.KV_PREWRITE])
+def test_draining_may_use_half_of_the_space_of_a_full_disk(kind: Kind) -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+
+    def drains_with(free_bytes: int) -> bool:
+        cluster.core(leader).set_disk(free_bytes=free_bytes, full=True)
+        put, ts = kv.Mutation(kv.MutationOp.PUT, b"%d" % free_bytes, b"v"), cluster.timestamp()
+        prewrite = kv.PrewriteRequest(FIRST_EPOCH, (put,), put.key, ts, 3000)
+        request = prewrite if kind is Kind.KV_PREWRITE else kv.OnePhaseRequest(FIRST_EPOCH, (put,), ts, True)
+        return not cluster.answer(cluster.send(leader, kind, request, deadline_ms=5000 | DRAINS)).refused
+
+    assert list(map(drains_with, (1000, 501, 500, 600))) == [True, True, False, True]
 
 
 def test_deletes_are_refused_if_garbage_collection_needs_the_space_but_a_begun_one_commits() -> None:

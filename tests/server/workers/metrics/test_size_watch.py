@@ -7,7 +7,8 @@ import pytest
 
 from nokv.config import NodeConfig, RaftSection
 from nokv.proto import kv
-from nokv.proto.control import WorkerHeartbeat
+from nokv.proto.access import Role
+from nokv.proto.control import SafePoints, WorkerHeartbeat
 from nokv.proto.frame import Frame, Kind
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.placement.scheduling import RegionLoad
@@ -15,6 +16,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.sizes.size_map import Budget, SizeMap
+from nokv.workers.metrics import role_sizes
 from nokv.workers.metrics.size_watch import PAUSE_FACTOR, SizeWatch
 from nokv.workers.replica.replica import Replica
 from tests.server.storage.read_engine import ReadEngine
@@ -191,3 +193,26 @@ def test_the_ends_of_a_structure_are_not_scanned_for_each_report() -> None:
     size, read_bytes = watch.size_of(replica), engine.read_bytes
     SizeMap(engine).maintain(b"", b"", Budget(0))
     assert (watch.size_of(replica), engine.read_bytes) == (size, read_bytes)
+
+
+def test_a_role_has_the_same_size_while_others_hold_its_garbage_as_after_the_collection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(role_sizes, "SCAN_COST", 2)
+    cluster = ReportingCluster()
+    sizes = cluster.core(cluster.leader()).sizes
+    sizes.set_roles([Role("app", write=(b"k",), max_bytes=1)])
+    for number in range(20):
+        put(cluster, b"k%d" % (number % 3), bytes(100 * number))
+    own_ts = cluster.timestamp()
+    put(cluster, b"k0", b"newer")
+
+    def role_bytes() -> int:
+        cluster.run(5000)
+        return dict(cluster.loads[-1].role_bytes)["app"]
+
+    whole = role_bytes()
+    sizes.roles.set_safe_points(SafePoints(of_roles={"app": own_ts}))
+    held = role_bytes()
+    cluster.push_safe_points(own_ts, own_ts)
+    assert whole / 2 > held == role_bytes() == cluster.loads[-1].size_bytes

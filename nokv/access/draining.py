@@ -1,0 +1,64 @@
+"""The rule for the writes that a full quota (quotas.py) or a full disk (nokv.workers.admission) accepts. Taking data
+out of a queue or a collection also writes, so a limit that refused every value would never end.
+
+A client declares such work with the bit DRAINS of a frame. No node can verify this, so the reserve is bounded.
+Removals are recognised without the bit, which clients up to version 0.4 do not send. No other code of quotas or
+admission knows the keys of tables and collections.
+"""
+
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Final
+
+from nokv.proto import kv
+from nokv.region.structures import defines_table, tracks_collection
+
+DEFINITION_BYTES_MAX: Final = 64 << 10
+"""The largest definition of a table that counts as part of a drop. An index takes about 100 bytes."""
+
+_STORING_OPS: Final = frozenset({kv.MutationOp.PUT, kv.MutationOp.INSERT, kv.MutationOp.UPDATE})
+
+
+class Purpose(IntEnum):
+    """Why a write needs space. As space runs out, the highest value is refused first."""
+
+    ENDS = 0
+    """It ends a transaction or collects garbage, and is never refused."""
+    DELETES = 1
+    """It stores no value."""
+    REMOVES = 2
+    """It stores only the small records of a claim, a pop or a drop. It continues beyond the reserve."""
+    DRAINS = 3
+    """Its client has declared that it leads to less data. It continues within the reserve."""
+    ADDS = 4
+
+
+def purpose_of(request: object, *, drains: bool, counts: Callable[[bytes], bool] = lambda _key: True) -> Purpose:
+    """The purpose of a write. `drains`: the bit of its frame. `counts`: whether the limit applies to a key."""
+    stored = [pair for pair in stored_pairs(request) if counts(pair[0])]
+    if not stored:
+        begins = kv.OnePhaseRequest | kv.PrewriteRequest | kv.AtomicRequest | kv.SequenceRequest | kv.DeleteRangeRequest
+        return Purpose.DELETES if isinstance(request, begins) else Purpose.ENDS
+    if isinstance(request, kv.OnePhaseRequest | kv.PrewriteRequest):
+        removes = all(
+            tracks_collection(key, value) or (len(value) <= DEFINITION_BYTES_MAX and defines_table(key))
+            for key, value in stored
+        )
+    else:
+        removes = isinstance(request, kv.SequenceRequest) and request.claim is not None
+    return Purpose.REMOVES if removes else Purpose.DRAINS if drains else Purpose.ADDS
+
+
+def stored_pairs(request: object) -> list[tuple[bytes, bytes]]:
+    """The keys, or their prefixes, under which a write stores values. Only those of mutations have their values."""
+    match request:
+        case kv.OnePhaseRequest() | kv.PrewriteRequest():
+            return [(one.key, one.value) for one in request.mutations if one.op in _STORING_OPS]
+        case kv.AtomicRequest() if request.op is not kv.AtomicOp.COMPARE_AND_SET or request.operand is not None:
+            return [(request.key, b"")]
+        case kv.SequenceRequest(claim=kv.Claim(marks=marks)):
+            return [(mark.prefix, b"") for mark in marks if mark.op in _STORING_OPS]
+        case kv.SequenceRequest():
+            return [(request.prefix, b"")]
+        case _:
+            return []

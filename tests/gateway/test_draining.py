@@ -1,0 +1,79 @@
+"""A full quota and a full disk refuse the commands that add data, and accept the work of consumers."""
+
+import asyncio
+
+import pytest
+
+from nokv.access.draining import Purpose
+from nokv.gateway.batching import transactions
+from nokv.gateway.resp import ErrorReply
+from tests.client.fakes.full_store import FULL_DISK, FULL_QUOTA
+from tests.gateway.memory_gateway import MemoryGateway, answers
+from tests.gateway.security.policies import codes
+
+DATA = "RPUSH l a b c d e", "SADD s a b c d", "XADD x 1 f v", "XGROUP CREATE x g 0"
+
+
+@pytest.fixture(params=[FULL_QUOTA, FULL_DISK], ids=["quota", "disk"])
+async def full(request, monkeypatch):
+    monkeypatch.setattr(transactions, "DISK_WAIT_S", 0)
+    gateway = MemoryGateway(regions=1)
+    gateway.store.split(b"m")
+    async with gateway.db:
+        await gateway(*DATA)
+        gateway.store.refusal = request.param
+        yield gateway
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "SREM s a; SPOP s; SMOVE s t b; LREM l 1 c; BRPOP l 1; DEL l",
+        "LMOVE l k LEFT RIGHT; BRPOPLPUSH l other-region 1",
+        "XREADGROUP GROUP g c STREAMS x >; XCLAIM x g d 0 1; XACK x g 1; XDEL x 1",
+        "MULTI; RPUSH done a; LREM l 1 a; EXEC",
+        "MULTI; ZADD unacked_index 1 t; HSET unacked t m; EXEC; SETEX celery-task-meta-1 9 r; PUBLISH c r",
+        "SADD _kombu.binding.e q; ZADD _kombu.deadlines 1 e; SET unacked_mutex t NX",
+        "HSET rq:job:1 status started; ZADD rq:wip:default 1 1; EXPIRE rq:job:1 9",
+    ],
+)
+async def test_the_work_of_consumers_continues(full, lines):
+    replies = [reply for line in lines.split("; ") for reply in await full(line)]
+    assert not [reply for reply in replies if isinstance(reply, ErrorReply)]
+
+
+@pytest.mark.parametrize(
+    "lines", ["SET k v", "LPUSH celery m", "XADD x 2 f v", "MULTI; HSET rq:job:1 a b; RPUSH rq:queue:q 1; EXEC"]
+)
+async def test_new_data_is_refused(full, lines):
+    assert codes(await full(*lines.split("; ")))[-1] == "OOM"
+
+
+async def test_each_command_of_a_pipeline_or_a_batch_is_judged_by_itself(full):
+    lines = ["LMOVE l k LEFT LEFT", "RPUSH l z"] * 2
+    assert codes(await full(*lines)) == [b"a", "OOM", b"b", "OOM"]
+    replies = await asyncio.gather(*(full(line, session=full.connect()) for line in lines))
+    assert codes([reply for [reply] in replies]) == [b"c", "OOM", b"d", "OOM"]
+
+
+async def test_a_script_may_add_data_after_it_has_taken_elements(full):
+    scripts = [b"return redis.call('RPUSH', 'k', %s)" % value for value in (b"redis.call('LPOP', 'l')", b"1")]
+    replies = [(await answers(full.session, [[b"EVAL", script, b"0"]]))[0] for script in scripts]
+    assert codes(replies) == [1, "OOM"]
+
+
+async def test_pops_continue_beyond_the_reserve(full):
+    full.store.accepted = Purpose.REMOVES
+    assert codes(await full("LMOVE l other-region LEFT LEFT", "LPOP l")) == ["OOM", b"a"]
+
+
+async def test_a_push_waits_for_a_node_with_space_and_delays_no_pop():
+    gateway = MemoryGateway()
+    async with gateway.db:
+        await gateway("RPUSH l a b")
+        gateway.store.refusal = FULL_DISK
+        push = asyncio.create_task(gateway("RPUSH l c", session=gateway.connect()))
+        assert await gateway("LPOP l") + await gateway("LPOP l") == [b"a", b"b"]
+        assert not push.done()
+        gateway.store.refusal = None
+        assert await push == [1]

@@ -36,8 +36,9 @@ SHARED_READ_S: Final = 0.25
 RETRY_S: Final = 0.05
 """Pause after a failure of the cluster."""
 DISK_RETRY_S: Final = 0.2
-DISK_WAIT_S: Final = 10.0
-"""A job that a full disk has refused is repeated for this long, because another node may take over."""
+DISK_WAIT_S: Final = 4.0
+"""A job that a full disk has refused is repeated for this long, because another node may take over. Most clients wait
+5 s for a reply."""
 FULL_DISK_S: Final = 30.0
 """For this long after a job has failed because of a full disk, other jobs do not wait for another node."""
 EXPIRY_DELAY_MS_MAX: Final = 1000

@@ -16,7 +16,8 @@ Backup
 - `continuous/` adds a log of all later commits, and `stopped.py` reads stopped nodes instead of a cluster.
 
 Restore
-- Blocks, rights and limits are checked before anything is written (restore_plan.py).
+- Blocks, rights, limits and space are checked before anything is written (restore_plan.py, restore_space.py).
+- A key that has the value and the expiry of the backup is not written again.
 - An incremental backup is restored together with its parents.
 - source.py finds the backups that have the wanted moment and keys.
 - The cluster creates and places the regions for the data before the first write (layout.py).

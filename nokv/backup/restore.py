@@ -29,10 +29,19 @@ from nokv.backup.files import Chain, Directory, chain, verify_chain
 from nokv.backup.layout import prepared_regions
 from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_order import early_heads, fence_of
-from nokv.backup.restore_plan import LivePairs, Restored, RestorePlan, cluster_keys, plan_restore, timing_of
+from nokv.backup.restore_plan import (
+    LivePairs,
+    Restored,
+    RestorePlan,
+    cluster_keys,
+    is_unchanged,
+    plan_restore,
+    timing_of,
+)
 from nokv.backup.selection import ALL, Selection, Warn
 from nokv.backup.setup_restore import change_policy, change_settings
 from nokv.client.limits import Limits
+from nokv.client.lookup import Query
 from nokv.client.routing.key_range import prefix_end
 from nokv.proto.gateway_keys import SWEEPS
 from nokv.proto.ids import Ts, physical_ms, ts_of
@@ -118,6 +127,7 @@ async def carry_out(
     report("restore", 0, 0)
 
     keys = value_bytes = expired_meanwhile = delayed = 0
+    compares = plan.unchanged > 0
     turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def work(source: Iterator[list[Pair]], *, counts: bool) -> None:
@@ -125,9 +135,11 @@ async def carry_out(
         for batch in source:
             expires = any(expire_ms for _key, _value, expire_ms in batch)
             async with turns[bisect_right(borders, batch[0][0])]:  # other batches only wait here
-                written, late = await _write_expiring(db, batch, shift_ms) if expires else (len(batch), 0)
+                written, late = (
+                    await _write_expiring(db, batch, shift_ms, compares=compares) if expires else (len(batch), 0)
+                )
             if not expires:  # a longer wait would move expiry times
-                await _write_lasting(db, batch)
+                await _write_lasting(db, batch, compares=compares)
             if not counts:
                 continue
             delayed += late
@@ -168,23 +180,39 @@ def _fences(batch: Sequence[Pair]) -> dict[bytes, None]:
     return {fence: None for key, _value, _expire_ms in batch if (fence := fence_of(key))}
 
 
-async def _write_lasting(db: "nokv.AsyncClient", batch: Sequence[Pair]) -> None:
-    """Write a batch without expiry times in one commit."""
-    values, fences = {key: value for key, value, _expire_ms in batch}, _fences(batch)
+async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) -> list[Pair]:
+    """The pairs that differ from the cluster's. The fences of the other pairs must still be written."""
+    found = await tx.lookup(Query([pair[0] for pair in batch]), isolation="snapshot")
+    return [
+        one for one in batch if not is_unchanged(one, shift_ms, found.values[one[0]], found.expiries.get(one[0], 0))
+    ]
+
+
+async def _write_lasting(db: "nokv.AsyncClient", batch: Sequence[Pair], *, compares: bool) -> None:
+    """Write a batch without expiry times in one commit. `compares`: leave out unchanged keys."""
+    fences = _fences(batch)
+
+    async def put_all(tx: "nokv.AsyncTxn") -> None:
+        pairs = await _changed(tx, batch, 0) if compares else batch
+        await tx.write_many({key: value for key, value, _expire_ms in pairs} | fences)
+
     with nokv.low_priority():
-        if fences:
-            await db.attempts(timeout=db.config.timeout).run(lambda tx: tx.write_many({**values, **fences}))
+        if fences or compares:
+            await db.attempts(timeout=db.config.timeout).run(put_all)
         else:
-            await db.put_many(values)
+            await db.put_many({key: value for key, value, _expire_ms in batch})
 
 
-async def _write_expiring(db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int) -> tuple[int, int]:
+async def _write_expiring(
+    db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int, *, compares: bool
+) -> tuple[int, int]:
     """Write a batch in one commit, with its expiry times moved by `shift_ms`. Returns the number of values that had
     not expired, and the number of those that expire too late."""
 
     async def put_all(tx: "nokv.AsyncTxn") -> tuple["nokv.AsyncTxn", int, int]:
-        now_ms, written, expiring = physical_ms(Ts(tx.start_ts)) - shift_ms, 0, 0
-        for key, value, expire_ms in batch:
+        pairs = await _changed(tx, batch, shift_ms) if compares else batch
+        now_ms, written, expiring = physical_ms(Ts(tx.start_ts)) - shift_ms, len(batch) - len(pairs), 0
+        for key, value, expire_ms in pairs:
             if not expire_ms:
                 await tx.put(key, value)
             elif expire_ms > now_ms:
@@ -211,12 +239,12 @@ async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
         raise BackupRefusedError(f"{error}; or give --reset-clock (fencing tokens then decrease)") from error
 
 
-async def _delete_lacking(db: "nokv.AsyncClient", keys: AsyncIterator[tuple["nokv.KV", bool]]) -> int:
+async def _delete_lacking(db: "nokv.AsyncClient", keys: AsyncIterator[tuple["nokv.KV", Pair | None]]) -> int:
     """Delete those of `cluster_keys` that the backup lacks, in batches. Returns their number."""
     batch: list[bytes] = []
     deleted, keys_max = 0, min(BATCH_KEYS, db.limits.txn_bytes_max // KEY_BYTES_MAX)
-    async for found, is_in_backup in keys:
-        if not is_in_backup:
+    async for found, pair in keys:
+        if pair is None:
             batch.append(found.key)
             deleted += 1
         if len(batch) == keys_max:

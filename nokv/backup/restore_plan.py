@@ -22,6 +22,7 @@ from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Chain, Directory, state_in
 from nokv.backup.index import outside, ranges_in
 from nokv.backup.renaming import UNCHANGED, Renaming
+from nokv.backup.restore_space import NeededSpace
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, own_rights, read_setup, restore_warnings, setup_of
 from nokv.backup.setup_restore import SetupPlan, plan_setup
@@ -77,6 +78,8 @@ class RestorePlan(NamedTuple):
     first_deleted: list[bytes]
     renaming: Renaming
     setup: SetupPlan
+    unchanged: int = 0
+    """The number of overwritten keys that have the value and the expiry of the backup."""
 
 
 class Timing(NamedTuple):
@@ -175,7 +178,8 @@ async def plan_restore(
             f"the cluster holds keys {'with this prefix ' if outside(ranges) else ''}already: restore into an empty "
             "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
         )
-    rights = own_rights(await db.access.read())
+    access = await db.access.read()
+    rights, space = own_rights(access), NeededSpace(access)
     if (with_users or with_settings) and not rights.admin:
         raise nokv.PermissionDeniedError("--with-users and --with-settings need the right admin")
     present = await setup_of(db, with_users=with_users)
@@ -184,7 +188,7 @@ async def plan_restore(
     for warning in () if is_own else restore_warnings(source.setup_directory, setup.applied_to(present)):
         warn(warning)
 
-    source_ms, _shift_ms, jump_ms = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
+    source_ms, shift_ms, jump_ms = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
     if jump_ms and not rights.admin:
         raise nokv.PermissionDeniedError(
             f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
@@ -192,16 +196,21 @@ async def plan_restore(
         )
     live = LivePairs(source.chain, ranges, source_ms, renaming)
     limits = setup.limits(db.limits)
-    keys, value_bytes, collections = await asyncio.to_thread(_check_pairs, live.between(), rights.write, limits)
+    keys, value_bytes, collections = await asyncio.to_thread(
+        _check_pairs, space.counting(live.between()), rights.write, limits
+    )
     if source.gap:
         text = f"follows a gap ({source.gap}): --at chooses a moment; the backup covers {source.choices}"
         if not keys:
             raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
         warn(f"the newest moment {text}")
-    expired, overwritten, lacking, first_deleted = live.expired, 0, 0, list[bytes]()
-    async for found, is_in_backup in cluster_keys(db, live):
-        if is_in_backup:
+    expired, overwritten, unchanged, lacking, first_deleted = live.expired, 0, 0, 0, list[bytes]()
+    async for found, pair in cluster_keys(db, live, keys_only=False):
+        if pair is not None:
             overwritten += 1
+            if is_unchanged(pair, shift_ms, found.value, found.expire_ms):
+                unchanged += 1
+                space.count(pair, -1)
             continue
         lacking += 1
         if not replace:
@@ -218,12 +227,15 @@ async def plan_restore(
     for untouched in outside(ranges) if jump_ms > JUMP_MS_MAX else ():
         async for found in _keys_in(db, untouched):
             _check_life(found, jump_ms)
+    await space.check(db)
     kept, deleted = (0, lacking) if replace else (lacking, 0)
     timestamps = tuple(index.ts for _directory, index in source.chain)
     expected = Restored(
         keys, value_bytes, expired, timestamps, kept, deleted, jump_ms, 0, tuple(missing), source.lead_ms
     )
-    return RestorePlan(source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup)
+    return RestorePlan(
+        source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup, unchanged
+    )
 
 
 async def timing_of(db: "nokv.AsyncClient", source: Source, *, is_own: bool, reset_clock: bool) -> Timing:
@@ -235,18 +247,26 @@ async def timing_of(db: "nokv.AsyncClient", source: Source, *, is_own: bool, res
     return Timing(source_ms, 0 if jump_ms else target_ms - source_ms, jump_ms)
 
 
-async def cluster_keys(db: "nokv.AsyncClient", live: LivePairs) -> AsyncIterator[tuple["nokv.KV", bool]]:
-    """The keys of the cluster in the ranges of `live`, each with whether it is among the pairs."""
-    pairs, known = live.between(), b""  # lower than every key
+def is_unchanged(pair: Pair, shift_ms: int, value: bytes | None, expire_ms: int | None) -> bool:
+    """Whether a restore of `pair` would give its key this value and expiry."""
+    return value == pair[1] and expire_ms == (pair[2] and pair[2] + shift_ms)
+
+
+async def cluster_keys(
+    db: "nokv.AsyncClient", live: LivePairs, *, keys_only: bool = True
+) -> AsyncIterator[tuple["nokv.KV", Pair | None]]:
+    """The keys of the cluster in the ranges of `live`, each with its pair if it has one."""
+    pairs = live.between()
+    known = no_pair = (b"", b"", 0)  # lower than every key
     for keys in live.ranges:
-        async for found in _keys_in(db, keys):
-            if known < found.key:
-                known = next((key for key, _value, _expire_ms in pairs if key >= found.key), b"")
-            yield found, known == found.key
+        async for found in _keys_in(db, keys, keys_only=keys_only):
+            if known[0] < found.key:
+                known = next((pair for pair in pairs if pair[0] >= found.key), no_pair)
+            yield found, known if known[0] == found.key else None
 
 
-def _keys_in(db: "nokv.AsyncClient", keys: KeyRange) -> AsyncIterator["nokv.KV"]:
-    return aiter(db.scan(keys.start, keys.end or None, keys_only=True, page=PAGE))
+def _keys_in(db: "nokv.AsyncClient", keys: KeyRange, *, keys_only: bool = True) -> AsyncIterator["nokv.KV"]:
+    return aiter(db.scan(keys.start, keys.end or None, keys_only=keys_only, page=PAGE))
 
 
 # ---- the selection --------------------------------------------------------------------------------------------------

@@ -81,6 +81,8 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Size of the data file."""
     reclaimable_bytes: int = 0
     """Disk space that a compaction of the data file would return."""
+    free_bytes_min: int = 0
+    """The free space below which the worker refuses writes."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

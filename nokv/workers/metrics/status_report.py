@@ -193,6 +193,7 @@ class WorkerReporter:
             wal_sync_us_total=meter.sync.sum_us,
             wal_position=self._wal.durable_position,
             checkpoints=sum(meter.checkpoint.counts),
+            free_bytes_min=self._host.config.storage.free_bytes_min,
             state="disk_full" if self._admission.disk_full else "up",
             slow_disk=host.leader_eviction.declines,
             lossy_network=host.leader_eviction.lossy_network,

@@ -265,7 +265,7 @@ def test_a_restore_whose_writes_fail_deletes_nothing_and_says_how_to_continue(
     run: Run, db: MemoryClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run("backup b")
-    db.put(b"new", b"x")
+    db.put_many({b"new": b"x"} | {key: b"changed" for key, _value in db.scan()})
     monkeypatch.setattr(AsyncMemoryClient, "put_many", AsyncMock(side_effect=nokv.NokvError("the disk is full")))
     code, output = run("restore b --replace")
     assert (code, "repeat the restore" in output, db.get(b"new")) == (3, True, b"x")

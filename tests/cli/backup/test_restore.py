@@ -7,12 +7,15 @@ from random import Random
 import pytest
 from msgspec import structs
 
-from nokv import HistoryChangedError, Hooks
+from nokv import HistoryChangedError, Hooks, QuotaExceededError
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
+from nokv.backup.restore_space import check_disks
+from nokv.proto.access import AccessPolicy, AccessReply, Role, RoleUsage, User
 from nokv.proto.ids import TS_STEP, ts_of
+from nokv.proto.stats import WorkerStats
 from nokv.testing import AsyncMemoryClient, MemoryClient, MemoryStore
 
 NOW_S = 1_800_000_000.0
@@ -171,3 +174,38 @@ async def test_values_with_different_ttls_are_written_in_batches(tmp_path: Path)
         await restore(db, Directory(tmp_path))
         assert await db.now() - since < 20 * TS_STEP, "each commit takes a timestamp"
         assert await db.ttl(b"0777") == pytest.approx(876, abs=0.01)
+
+
+@pytest.mark.parametrize("ttl", [None, 600])
+async def test_only_changed_keys_are_written_and_must_fit_into_the_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ttl: int | None
+) -> None:
+    values, usage = dict.fromkeys((b"k-expiry", b"k-same", b"k-value"), bytes(1000)), {"app": RoleUsage(8500)}
+    policy = AccessPolicy(True, (User("ann", (), ("app",)),), (Role("app", write=(b"",), max_bytes=10_000),))
+
+    async def read_access(*_arguments: object) -> AccessReply:
+        return AccessReply(policy, "ann", usage)
+
+    async with await cluster() as db:
+        await db.put_many(values, ttl=ttl)
+        backup_ts = (await back_up(db, tmp_path)).ts
+        await db.put(b"k-expiry", bytes(1000), ttl=5)
+        await db.put(b"k-value", b"wrong", ttl=ttl)
+        monkeypatch.setattr(type(db.access), "read", read_access)
+        with pytest.raises(QuotaExceededError, match="has 1,500 left"):
+            await restore(db, Directory(tmp_path), replace=True)
+        assert await db.get(b"k-value") == b"wrong"
+        usage["app"] = RoleUsage(7500)
+        assert (await restore(db, Directory(tmp_path), replace=True)).keys == 3
+        assert await db.get_many(values) == values
+        assert await db.ttl(b"k-expiry") == pytest.approx(ttl, abs=0.1)
+        async with db.begin() as tx:
+            assert await tx.written_at(b"k-same") < backup_ts
+
+
+def test_a_restore_needs_disk_space_for_a_quorum() -> None:
+    small = WorkerStats(free_bytes=300, free_bytes_min=250, reclaimable_bytes=50)
+    nodes = [[WorkerStats(free_bytes=10_000)], [small], [WorkerStats(free_bytes=300, state="disk_full")]]
+    check_disks(100, nodes, replicas=3)
+    with pytest.raises(BackupRefusedError, match="needs 101 bytes"):
+        check_disks(101, nodes, replicas=3)

@@ -104,11 +104,11 @@ async def test_a_waiting_command_is_not_executed_without_its_right_or_its_client
 async def test_a_connection_that_uses_collections_waits_through_an_outage(line, code, monkeypatch):
     gateway = MemoryGateway()
 
-    async def fail_once(_function):
+    def fail_once(**_options):
         monkeypatch.undo()
         raise nokv.TimeoutError("no answer")
 
-    monkeypatch.setattr(gateway.db, "run", fail_once)
+    monkeypatch.setattr(gateway.db, "attempts", fail_once)
     async with gateway.db:
         assert codes(await gateway(line)) == [code]
 

@@ -32,7 +32,7 @@ from uuid import UUID
 import msgspec
 
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.spaces.conversions import Conversions, lossless_for_pydantic
+from nokv.client.spaces.conversions import Conversions, has_bytes, lossless_for_pydantic
 from nokv.client.spaces.pydantic_types import PydanticJson, uses_pydantic
 from nokv.client.spaces.round_trip import Convert, Path, difference, is_same_flat_model, leaves, place
 
@@ -309,10 +309,17 @@ class _Typed(Generic[T]):
         is_plain, encode = _is_plain(self.kind), self._encode_untyped
         if self.strict:
             return lambda value, read, _data: is_plain and read == value
+        has_floats, has_texts = rules.has_floats, rules.has_texts and isinstance(self, Json)
         if is_plain:
-            return lambda value, read, _data: not rules.has_floats or read == value
-        # JSON has null for both None and NaN, so equal bytes do not show that loss.
-        return lambda _value, read, data: encode(read) == data and not (rules.has_floats and b"null" in data)
+            return lambda value, read, _data: (
+                not (has_floats or has_texts) or read == value or not (has_floats or has_bytes(value))
+            )
+        # JSON has null for both None and NaN, and text for both str and bytes, so equal data do not show these losses.
+        return lambda value, read, data: (
+            encode(read) == data
+            and not (has_floats and b"null" in data)
+            and not (has_texts and read != value and has_bytes(value))
+        )
 
     def _checked(self, form: Callable[[T], bytes], value: T) -> bytes:
         try:

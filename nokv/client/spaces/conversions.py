@@ -20,7 +20,7 @@ from uuid import UUID
 
 from msgspec import Struct, inspect
 
-from nokv.client.spaces.round_trip import Path, generic_class, parts
+from nokv.client.spaces.round_trip import Path, generic_class, leaves, parts
 
 _BELOW_MICROSECONDS: Final = re.compile(r"\.\d{6}0*[1-9]")
 
@@ -55,8 +55,11 @@ class Conversions:
         return given, read
 
     def lossless(self, path: Path, given: Any, read: Any) -> tuple[object, object]:
-        """msgspec writes all fields as they are. So it loses only fields that the declared class lacks, and numbers."""
+        """msgspec writes all fields as they are. So it loses only fields that the declared class lacks, numbers, and
+        bytes whose Base64 is read as a declared text."""
         match given, read:
+            case bytes() | bytearray(), str() if _is_declared(self._type, path):
+                return given, read
             case float(), None if not math.isfinite(given) and _is_declared(self._type, path):
                 return given, read
             case int(), float() if float(given) == read:
@@ -77,18 +80,32 @@ class Conversions:
     @cached_property
     def has_floats(self) -> bool:
         """Whether the type declares a float at any depth."""
+        return self._declares(inspect.FloatType)
+
+    @cached_property
+    def has_texts(self) -> bool:
+        """Whether the type declares a str at any depth, except as the key of a dict."""
+        return self._declares(inspect.StrType)
+
+    def _declares(self, wanted: type[inspect.Type]) -> bool:
         seen, waiting = set[int](), list[object]([self._type])
         while waiting:
-            if isinstance(one := waiting.pop(), inspect.FloatType):
+            if isinstance(one := waiting.pop(), wanted):
                 return True
             if isinstance(one, inspect.Type | inspect.Field | tuple) and id(one) not in seen:
                 seen.add(id(one))
-                waiting += (parts(one) or {}).values()
+                is_text_map = isinstance(one, inspect.DictType) and isinstance(one.key_type, inspect.StrType)
+                waiting += (part for name, part in (parts(one) or {}).items() if name != "key_type" or not is_text_map)
         return False
 
     @cached_property
     def _type(self) -> inspect.Type:
         return inspect.type_info(self._kind)
+
+
+def has_bytes(value: object) -> bool:
+    """Whether a value contains bytes at any depth."""
+    return any(isinstance(leaf, bytes | bytearray) for _path, leaf in leaves(value))
 
 
 def lossless_for_pydantic(path: Path, given: Any, read: Any) -> tuple[object, object]:

@@ -280,6 +280,9 @@ class CountedCart(Cart):
     ("codec", "value", "text"),
     [
         (Json(Sensor), Sensor(math.inf), "'limit' .* from float to None"),
+        (Json(str), b"abc", "from bytes to str"),
+        (Json(dict[str, str | None]), {"a": b"abc"}, "'a' .* from bytes to str"),
+        (Json(Named), {"name": b"ada"}, "'name' .* from bytes to str"),
         (Json(Sensor), {"limit": math.inf, "other": 1}, "'limit' .* from float to None"),
         (Json(list[float | None]), (math.nan,), "from float to None"),
         (Json(Point), Point((1 << 53) + 1, 0), "'x' .* from int to float"),

@@ -136,6 +136,8 @@ class _DecodedScan(AsyncIterator[T]):
                 continue
             if self._left is not None:
                 self._left -= 1
+            if self._left == 0:
+                del self._pairs  # an unfinished scan stops garbage collection for as long as it exists
             return found
         raise StopAsyncIteration
 

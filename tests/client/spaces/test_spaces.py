@@ -1,5 +1,6 @@
 """Spaces on clients, transactions and snapshots, blocking and asynchronous."""
 
+import weakref
 from collections.abc import Iterator, MutableMapping
 from datetime import date
 from itertools import product
@@ -424,3 +425,15 @@ def test_a_scan_of_several_ranges_has_one_snapshot_and_a_watch_has_the_same_boun
         assert next(keys := space.scan_keys(None, 5)) == 1
         space.put_many({7: b"", -2: b""})
         assert (list(keys), next(changes).key) == ([-1], -2)
+
+
+def test_a_bounded_scan_gives_up_its_snapshot_at_its_limit(db: MemoryClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    space = db.space(b"odd:", key=Msgpack(int), value=Raw())
+    space.put_many({1: b"", 2: b"", -1: b""})
+    unused = [db.snapshot()]
+    snapshot = weakref.ref(unused[0])
+    monkeypatch.setattr(db, "snapshot", unused.pop)
+
+    keys = space.scan_keys(None, 5, limit=1)
+
+    assert (list(keys), list(keys), snapshot()) == ([1], [], None)

@@ -76,6 +76,11 @@ class RequestTimer:
         """Record that the client has read replies, so that later requests can continue."""
         self._active_s = self._now()
 
+    def extend(self) -> None:
+        """Begin the time of a request again, unless its client has closed the connection."""
+        if not self._is_closed:
+            self.resumed()
+
     def closed(self) -> None:
         """Record that the client sends no more data. The client may have closed the connection, or only its side of
         the connection."""

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nokv.access.draining import Purpose
-from nokv.gateway.batching import transactions
+from nokv.gateway.batching import queues, transactions
 from nokv.gateway.resp import ErrorReply
 from tests.client.fakes.full_store import FULL_DISK, FULL_QUOTA
 from tests.gateway.memory_gateway import MemoryGateway, answers
@@ -77,3 +77,26 @@ async def test_a_push_waits_for_a_node_with_space_and_delays_no_pop():
         assert not push.done()
         gateway.store.refusal = None
         assert await push == [1]
+
+
+async def record_task_beyond_the_reserve(full, monkeypatch):
+    """Start the block that Celery sends after a pop. Returns its task after several refusals."""
+    monkeypatch.setattr(queues, "DISK_RETRY_S", 0)
+    full.store.accepted = Purpose.REMOVES
+    record = asyncio.create_task(full("MULTI", "ZADD unacked_index 1 t", "HSET unacked t m", "EXEC"))
+    for _ in range(5):
+        assert codes(await full("SET unacked_mutex t", "HLEN unacked", session=full.connect())) == ["OOM", 0]
+    return record
+
+
+async def test_the_record_of_a_popped_task_waits_for_the_reserve(full, monkeypatch):
+    record = await record_task_beyond_the_reserve(full, monkeypatch)
+    full.store.accepted = Purpose.DRAINS
+    assert (await record)[-1] == [1, 1]
+
+
+async def test_the_record_of_a_popped_task_stops_waiting_when_its_client_disconnects(full, monkeypatch):
+    record = await record_task_beyond_the_reserve(full, monkeypatch)
+    full.session.timer.lost()
+    with pytest.raises(ConnectionError):
+        await record

@@ -21,6 +21,11 @@ _WORKER_RECORD: Final = re.compile(
 )
 
 
+def records_popped_task(request: Sequence[bytes]) -> bool:
+    """Whether a valid request stores a task that a Celery worker has popped, and so has its only copy."""
+    return request[0].upper() == b"HSET" and request[1].endswith(b"unacked")
+
+
 def growth_of(request: Sequence[bytes]) -> int:
     """1 if a valid request adds data, -1 if it takes elements out of a collection, otherwise 0."""
     name = request[0].upper()

@@ -18,6 +18,7 @@ from nokv.client._async.transactions.attempts import speculate
 from nokv.client.priority import DRAINS_TRACE, NO_DISK_WAIT_TRACE, Flagged
 from nokv.client.routing.backoff import Backoff
 from nokv.gateway.arguments import CommandError
+from nokv.gateway.batching.draining import records_popped_task
 from nokv.gateway.batching.jobs import Access, Job
 from nokv.gateway.call import Request, SessionState
 from nokv.gateway.data.keyspace import Keyspace, OutdatedError, read_strings
@@ -91,6 +92,9 @@ class Transactions:
                 if is_full and not drains and (draining := [job for job in jobs if job.drains]):
                     postponed += await self.execute(draining, drains=True)
                     continue
+                if is_full and drains and len(jobs) == 1 and any(map(records_popped_task, jobs[0].requests)):
+                    jobs[0].session.timer.extend()  # the worker pops no further task while it waits
+                    return postponed + jobs
                 if is_disk_full(error) and len(jobs) == 1:
                     return postponed + self._postpone(jobs[0], error)
                 if len(jobs) > 1 and not error.retryable:

@@ -30,7 +30,7 @@ from nokv.backup.source import Source, open_source
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import EVERYTHING, KeyRange
 from nokv.client.watching.tail import history_of
-from nokv.proto.gateway_keys import MARK, NAME_BYTES_MAX
+from nokv.proto.gateway_keys import MARK, MESSAGES, NAME_BYTES_MAX
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
@@ -91,7 +91,8 @@ class Timing(NamedTuple):
 
 
 class LivePairs:
-    """The pairs of a backup as some ranges of the cluster get them, without those that have expired at `now_ms`."""
+    """The pairs of a backup as some ranges of the cluster get them, without those that have expired at `now_ms`.
+    Published messages count as expired, because subscribers would get them again."""
 
     def __init__(self, chain: Chain, ranges: Sequence[KeyRange], now_ms: int, renaming: Renaming) -> None:
         self.ranges: Final = ranges
@@ -105,7 +106,7 @@ class LivePairs:
         """The pairs between two bounds, in key order."""
         for inside in (keys.within(start, end) for keys in self.ranges):
             for pair in () if inside.is_empty else self._renamed(inside):
-                if 0 < pair[2] <= self._now_ms:
+                if 0 < pair[2] <= self._now_ms or pair[0].startswith(MESSAGES):
                     self.expired += 1
                 else:
                     yield pair

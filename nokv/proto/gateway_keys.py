@@ -10,6 +10,8 @@ NAME_BYTES_MAX: Final = 256
 RECORDS: Final = b"\xff\xffdb."
 """Prefix of the gateways' own records. It lies among the prefixes of the databases, which database 0 does not list."""
 SWEEPS: Final = RECORDS + b"sweep:"
+MESSAGES: Final = RECORDS + b"message:"
+"""Each write under this prefix is delivered to subscribers."""
 GENERATION_BYTES: Final = 8
 COUNTS: Final = b"#"
 """Begins the subkey of the counts of a node in the rank index of a sorted set. No other type uses this first byte."""

@@ -24,17 +24,17 @@ import msgspec
 import nokv
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.layout import RECORDS, encode
+from nokv.gateway.data.layout import encode
 from nokv.gateway.fairness.share import Share
 from nokv.gateway.fairness.turns import TimeSlice
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import Push
 from nokv.gateway.security.login import Login
 from nokv.gateway.waiting.changes import LINGER_S
+from nokv.proto.gateway_keys import MESSAGES
 
 log = logging.getLogger("nokv.gateway")
 
-MESSAGES: Final = RECORDS + b"message:"
 MESSAGE_TTL_S: Final = 5.0
 """It only frees the space. A watch that is behind also returns records that have expired."""
 CHANNEL_BYTES_MAX: Final = 4096

@@ -267,3 +267,13 @@ async def test_programs_read_the_restored_moment_when_all_sweeps_have_ended(
         async with db.snapshot() as snapshot:
             assert [name async for name, is_complete in checked_collections(snapshot) if not is_complete] == []
         assert prefixes or await garbage_in(db) == []
+
+
+async def test_a_restore_publishes_no_message_again(gateway: MemoryGateway, tmp_path: Path) -> None:
+    await gateway("SET k v", "PUBLISH channel message")
+    await back_up(gateway.db, tmp_path / "backup")
+    await gateway.db.delete_many([pair.key async for pair in gateway.db.scan()])
+
+    await restore(gateway.db, Directory(tmp_path / "backup"))
+
+    assert [pair.key async for pair in gateway.db.scan()] == [b"k"]

@@ -55,8 +55,8 @@ def _check_key(reader: Reader, condition: Condition, start_ts: Ts, commit_ts: Ts
     raw = reader.get(ColumnFamily.LOCK, encoded)
     if raw is not None and blocks(lock := decode_lock(raw), key, end_of_step(commit_ts)):
         return locked_error(key, lock)
-    version_ts, value = _newest_value(reader, encoded, seek_commit(reader, encoded, LATEST), commit_ts)
-    return version_ts if value == condition.value else ReadConflict(key, start_ts, version_ts)
+    version_ts, value, expire_ms = _newest_value(reader, encoded, seek_commit(reader, encoded, LATEST), commit_ts)
+    return version_ts if condition.holds_for(value, expire_ms) else ReadConflict(key, start_ts, version_ts)
 
 
 def _check_range(
@@ -73,20 +73,21 @@ def _check_range(
         if (visited := visited + 1) > VISITED_MAX:
             return ReadConflict(start, start_ts), visited
     for encoded, commit, cost in versions_up(reader, low, high, Skips(None, LATEST, empty_since=LATEST)):
-        version_ts, value = _newest_value(reader, encoded, commit, commit_ts)
+        version_ts, value, _ = _newest_value(reader, encoded, commit, commit_ts)
         newest_ts, visited = max(newest_ts, version_ts), visited + cost
         if value is not None or visited > VISITED_MAX:
             return ReadConflict(start, start_ts, version_ts), visited
     return newest_ts, visited
 
 
-def _newest_value(reader: Reader, encoded: bytes, commit: StoredCommit | None, ts: Ts) -> tuple[Ts, bytes | None]:
-    """The timestamp of the newest version (0: none), and its value unless that has expired at `ts`."""
+def _newest_value(reader: Reader, encoded: bytes, commit: StoredCommit | None, ts: Ts) -> tuple[Ts, bytes | None, int]:
+    """The timestamp of the newest version (0: none), its value unless that has expired at `ts`, and its expiry."""
     if commit is None:
-        return NO_TS, None
+        return NO_TS, None, 0
     if (value := permanent_short_value(commit[1])) is not None:
-        return decode_ts(commit[0]), value
+        return decode_ts(commit[0]), value, 0
     version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))
     if version is None:
-        return NO_TS, None
-    return version[0], read_value(reader, encoded, version[1]) if version[1].has_value_at(ts) else None
+        return NO_TS, None, 0
+    version_ts, record = version
+    return version_ts, read_value(reader, encoded, record) if record.has_value_at(ts) else None, record.expire_ms

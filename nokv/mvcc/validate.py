@@ -13,9 +13,11 @@ from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.records import NO_TS, TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
+from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT
 from nokv.proto.frame import DECODE_ERRORS
-from nokv.proto.ids import LATEST, Ts, start_of_step
+from nokv.proto.ids import LATEST, Ts, physical_ms, start_of_step
 from nokv.proto.kv import (
+    FORMAT_OF,
     NAME_DIGITS,
     SPANS_MAX,
     AtomicOp,
@@ -43,12 +45,14 @@ from nokv.proto.kv import (
     SequenceRequest,
     Span,
     TxnHeartbeatRequest,
+    Until,
+    WithExpiry,
     are_within,
     integer_of,
     name_at,
 )
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
-from nokv.proto.updates import Append, decode_steps
+from nokv.proto.updates import Append, Assign, decode_steps
 
 Refusal = InvalidArgument | LimitExceeded | CommitTsTooLow
 
@@ -158,6 +162,23 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
             )
         case _:
             assert_never(request)
+
+
+def format_of(kind: int, request: KvRequest) -> int:
+    """The data format that the cluster must have for a valid request."""
+    mutations: Sequence[Mutation] = ()
+    if isinstance(request, OnePhaseRequest | PrewriteRequest):
+        mutations = request.mutations
+    elif isinstance(request, SequenceRequest) and request.claim is not None:
+        mutations = request.claim.marks_of(b"")
+    conditions = request.conditions if isinstance(request, ConditionalWriteRequest) else ()
+    parts = [
+        *(mutation.ttl_ms for mutation in mutations),
+        *(step for mutation in mutations if mutation.op is _UPDATE for step in decode_steps(mutation.value)),
+        *(condition.value for condition in conditions),
+    ]
+    is_older = {Until, Assign, WithExpiry}.isdisjoint(map(type, parts))
+    return FORMAT_OF.get(kind, FIRST_FORMAT) if is_older else EXPIRY_FORMAT
 
 
 def keys_of(request: KvRequest) -> tuple[bytes, ...]:
@@ -270,7 +291,7 @@ def _conditions(request: ExtendedOnePhaseRequest, limits: Limits) -> Refusal | N
     for at, condition in enumerate(request.conditions):
         if condition.end is not None and condition.value is not None:
             return InvalidArgument(f"conditions[{at}].value", "a value was given for a range")
-    size_bytes = sum(len(condition.value or b"") for condition in request.conditions)
+    size_bytes = sum(condition.value_bytes for condition in request.conditions)
     if size_bytes > limits.txn_bytes_max:
         return LimitExceeded("txn_bytes_max", limits.txn_bytes_max, size_bytes)
     return _spans([one.span for one in request.conditions]) or _ts("commit_before", request.commit_before, least=0)
@@ -397,7 +418,8 @@ def _steps(field: str, value: bytes, limits: Limits) -> Refusal | None:
         steps = decode_steps(value)
     except DECODE_ERRORS as error:
         return InvalidArgument(f"{field}.value", f"the steps of the update are invalid: {error}")
-    return _value(b"".join([step.suffix for step in steps if isinstance(step, Append)]), limits)
+    assigned = [step.value for step in steps if isinstance(step, Assign)]
+    return _value(b"".join(assigned + [step.suffix for step in steps if isinstance(step, Append)]), limits)
 
 
 def _spans(spans: Sequence[Span]) -> Refusal | None:
@@ -482,6 +504,9 @@ def _ttl(field: str, ttl_ms: int, limits: Limits) -> Refusal | None:
 def _mutation_ttl(field: str, mutation: Mutation, limits: Limits) -> Refusal | None:
     if mutation.op not in GIVING_VALUES:
         return InvalidArgument(field, f"{mutation.op.name} writes no value that could expire")
+    if isinstance(mutation.ttl_ms, Until):
+        expire_ms, most = mutation.ttl_ms.expire_ms, physical_ms(LATEST) - 1
+        return None if 0 < expire_ms <= most else InvalidArgument(field, f"expiry {expire_ms} is outside 1 to {most}")
     return _value_ttl(field, mutation.ttl_ms, limits)
 
 

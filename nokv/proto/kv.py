@@ -264,14 +264,24 @@ class MutationOp(IntEnum):
     """Atomic operations on the newest value (updates.py). Not in OnePhaseRequest and PrewriteRequest."""
 
 
+class Until(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """An expiry (see GetReply) in place of a time to live. If that time has passed, the value expires 1 ms after its
+    commit, because watchers must see a put before its expiry. It needs data format 5."""
+
+    expire_ms: int
+
+
 class Mutation(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A change of one key. `ttl_ms` of a PUT or INSERT: time to live of the value after its commit. 0: the value does
-    not expire."""
+    not expire. An UPDATE keeps the expiry.
+
+    Older nodes refuse further fields even if they have their default, so a field gets a further type instead.
+    """
 
     op: MutationOp
     key: bytes
     value: bytes = b""
-    ttl_ms: int = 0
+    ttl_ms: int | Until = 0
 
 
 class OnePhaseRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -300,17 +310,33 @@ class ExtendedOnePhaseRequest(OnePhaseRequest, frozen=True):
     reads: tuple[Span, ...] = ()
 
 
+class WithExpiry(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """The value of a condition that also checks the expiry (0: never). It needs data format 5."""
+
+    value: bytes
+    expire_ms: int
+
+
 class Condition(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """At the commit, `key` has `value` (None: no value). With `end`: no key from `key` up to `end` has a value."""
 
     key: bytes
-    value: bytes | None = None
+    value: bytes | WithExpiry | None = None
     end: bytes | None = None
 
     @property
     def span(self) -> Span:
         """The keys that the condition concerns."""
         return self.key, self.end
+
+    @property
+    def value_bytes(self) -> int:
+        """The length of the expected value."""
+        return len(self.value.value if isinstance(self.value, WithExpiry) else self.value or b"")
+
+    def holds_for(self, value: bytes | None, expire_ms: int) -> bool:
+        """Whether a key with this value and expiry satisfies the condition."""
+        return self.value == value or (value is not None and self.value == WithExpiry(value, expire_ms))
 
 
 class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):

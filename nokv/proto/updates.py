@@ -50,7 +50,13 @@ class Append(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
     suffix: bytes
 
 
-Step = Add | Min | Max | Append
+class Assign(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False, tag=4):
+    """Set the value. Unlike a put, this keeps the expiry. It needs data format 5."""
+
+    value: bytes
+
+
+Step = Add | Min | Max | Append | Assign
 StepRefusal = TypeMismatch | OutOfBounds | LimitExceeded
 
 encode_steps: Final = msgspec.msgpack.Encoder().encode
@@ -77,6 +83,9 @@ def apply_steps(
 ) -> bytes | StepRefusal:
     """The value of `key` after all steps, or the refusal of the first step that fails. `value` None: no value."""
     for step in steps:
+        if isinstance(step, Assign):
+            value = step.value
+            continue
         outcome = _append(value, step, bytes_max) if isinstance(step, Append) else _calculate(key, value, step)
         if not isinstance(outcome, bytes):
             return outcome

@@ -30,14 +30,14 @@ from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.limits import LIMITS, Limits
-from nokv.mvcc.validate import is_within, keys_of, observed_ts, requested_commit_ts, spans_of, validate
+from nokv.mvcc.validate import format_of, is_within, keys_of, observed_ts, requested_commit_ts, spans_of, validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import ServerIsBusy
+from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
-    FORMAT_OF,
     OVERTAKEN,
     PLAIN_KINDS,
     READ_KINDS,
@@ -171,8 +171,8 @@ class Admission:
         self.wall_ms = 0
         self.oracle_clock: OracleClock | None = None
         """The limit for timestamps of requests while access rights are enabled."""
-        self._lacking_formats = FORMAT_OF
-        """The kinds whose data format the cluster is not known to have."""
+        self._format = FIRST_FORMAT
+        """The data format that the cluster is known to have."""
 
         self.watchers: Final = Watchers()
 
@@ -187,8 +187,7 @@ class Admission:
 
     def learn_format(self, data_format: int) -> None:
         """Accept the requests of this data format from now on. A restarted manifest may name a lower one later."""
-        lacking = self._lacking_formats
-        self._lacking_formats = {kind: needed for kind, needed in lacking.items() if needed > data_format}
+        self._format = max(self._format, data_format)
 
     def admit(
         self, address: bytes, frame: Frame, request: KvRequest, effects: Effects, arrived_ms: int, now_ms: int
@@ -223,8 +222,8 @@ class Admission:
             detail = errors.EpochNotMatch(region_id, (region, *self._split_off(replica)))
         elif not is_within(request, region.start, region.end):
             detail = errors.EpochNotMatch(region_id, (region,))
-        elif kind in self._lacking_formats:
-            detail = errors.FormatTooLow(FORMAT_OF[kind]) if replica.leads else replica.not_leader()
+        elif self._format < NEWEST_FORMAT and (needed := format_of(kind, request)) > self._format:
+            detail = errors.FormatTooLow(needed) if replica.leads else replica.not_leader()
         elif not prefetched and replica.leads and (ts := self._unconfirmed_ts(address, kind, request)):
             meter.requests -= 1  # it is counted when it returns
             self._issued.wait(address, self._users.at(address), frame, region, Ts(ts), effects, now_ms)

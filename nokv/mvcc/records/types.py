@@ -45,8 +45,8 @@ class LockRecord(Struct, frozen=True, gc=False):
     transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. 0: the value does
     not expire.
 
-    Only the PUT of an update has the last three fields, which need data format 2. `value_expire_ms`: the expiry that
-    the value keeps, in place of a time to live. `raised`: the key has a commit above start_ts.
+    The last three fields need data format 2. `value_expire_ms`: the expiry that an update keeps or a put names, in
+    place of a time to live. `raised`: the key of an update has a commit above start_ts.
     """
 
     kind: WriteKind

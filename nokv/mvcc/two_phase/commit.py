@@ -25,7 +25,7 @@ from nokv.mvcc.records import (
 )
 from nokv.proto.errors import CommitTsTooLow, KeyIsLocked, LockNotFound, RolledBack, SnapshotTooOld
 from nokv.proto.ids import LATEST, Ts, physical_ms
-from nokv.proto.kv import CommitReply, CommitRequest
+from nokv.proto.kv import CommitReply, CommitRequest, Until
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import encode_key, encode_ts
 
@@ -74,9 +74,11 @@ def check_commit_ts(key: bytes, lock: LockRecord, commit_ts: Ts) -> CommitTsTooL
     return CommitTsTooLow(key, lock.start_ts, commit_ts, Ts(max(lock.min_commit_ts, lock.start_ts + 1)))
 
 
-def expiry_ms(commit_ts: Ts, value_ttl_ms: int) -> int:
+def expiry_ms(commit_ts: Ts, value_ttl_ms: int | Until) -> int:
     """The expiry of a value that is committed at `commit_ts`, in the oracle's physical milliseconds. 0: never
     expires."""
+    if isinstance(value_ttl_ms, Until):
+        return max(value_ttl_ms.expire_ms, physical_ms(commit_ts) + 1)
     return physical_ms(commit_ts) + value_ttl_ms if value_ttl_ms else 0
 
 
@@ -84,7 +86,9 @@ def commit_lock(engine: Engine, encoded: bytes, lock: LockRecord, commit_ts: Ts)
     """Replace the lock by its commit record. A long value was stored by prewrite and is not moved."""
     assert check_commit_ts(b"", lock, commit_ts) is None
     if lock.kind is _PUT:
-        expire_ms = lock.value_expire_ms or expiry_ms(commit_ts, lock.value_ttl_ms)
+        expire_ms = lock.value_expire_ms
+        if not lock.is_update:
+            expire_ms = expiry_ms(commit_ts, Until(expire_ms) if expire_ms else lock.value_ttl_ms)
         record = encode_put(lock.start_ts, lock.value, raised=lock.raised, expire_ms=expire_ms)
         if lock.raised:
             long_value = read_value(engine, encoded, CommitRecord(_PUT, lock.start_ts)) if lock.value is None else None

@@ -14,7 +14,7 @@ from nokv.mvcc.key_state import KeyState, are_uncontended, locked_error, read_ke
 from nokv.mvcc.records import NO_TS, SHORT_VALUE_BYTES_MAX, LockRecord, WriteKind, encode_lock, encode_value_record
 from nokv.proto.errors import AlreadyExists, SnapshotTooOld
 from nokv.proto.ids import Ts
-from nokv.proto.kv import Mutation, MutationOp, PrewriteError, PrewriteReply, PrewriteRequest
+from nokv.proto.kv import Mutation, MutationOp, PrewriteError, PrewriteReply, PrewriteRequest, Until
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import encode_key, encode_ts
 
@@ -88,6 +88,7 @@ def _refusal(reader: Reader, request: PrewriteRequest, mutation: Mutation, state
 
 def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded: bytes, min_commit_ts: Ts) -> None:
     kind = KIND_OF[mutation.op]
+    ttl_ms = mutation.ttl_ms if kind is WriteKind.PUT else 0
     lock = LockRecord(
         kind=kind,
         primary=request.primary,
@@ -96,7 +97,8 @@ def _lock(engine: Engine, request: PrewriteRequest, mutation: Mutation, encoded:
         min_commit_ts=min_commit_ts,
         txn_size=request.txn_size,
         value=mutation.value if kind is WriteKind.PUT else None,
-        value_ttl_ms=mutation.ttl_ms if kind is WriteKind.PUT else 0,
+        value_ttl_ms=0 if isinstance(ttl_ms, Until) else ttl_ms,
+        value_expire_ms=ttl_ms.expire_ms if isinstance(ttl_ms, Until) else 0,
     )
     write_lock(engine, encoded, lock)
 

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,17 +18,22 @@ from nokv.proto.kv import (
     AtomicRequest,
     BatchGetReply,
     BatchGetRequest,
+    Condition,
     DeleteRangeReply,
+    ExtendedOnePhaseRequest,
     GcReply,
     GetReply,
     GetRequest,
     Mutation,
     MutationOp,
     OnePhaseReply,
+    PrewriteUpdatesRequest,
     ScanReply,
     ScanRequest,
+    Until,
 )
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.updates import Assign, encode_steps
 from tests.server.mvcc.backends.ask import (
     LONG,
     Store,
@@ -54,7 +60,7 @@ def store() -> Store:
     return Store()
 
 
-def living(key: bytes, value: bytes, ttl: int) -> Mutation:
+def living(key: bytes, value: bytes, ttl: int | Until) -> Mutation:
     return Mutation(MutationOp.PUT, key, value, ttl)
 
 
@@ -384,3 +390,42 @@ def test_random_histories_give_the_same_values_as_a_simple_model(history: list[t
         for read_at in (Ts(ms(at) + 1), Ts(ms(at) + 2)):
             found = store.expect(GetReply, GetRequest(FIRST_EPOCH, b"k", read_at))
             assert found.value == twin.state(read_at).value, (at, store.history(b"k").describe())
+
+
+@pytest.mark.parametrize(("named", "stored"), [(50, 50), (11, 11), (10, 11), (1, 11)])
+@pytest.mark.parametrize("value", [b"short", LONG])
+@pytest.mark.parametrize("phases", [1, 2])
+def test_a_named_expiry_is_exact_if_it_is_after_the_commit(
+    store: Store, phases: int, value: bytes, named: int, stored: int
+) -> None:
+    if phases == 1:
+        store.ask(one_phase(10, living(b"k", value, Until(named))))
+    else:
+        store.ask(prewrite(5, living(b"k", value, Until(named))))
+        store.ask(commit_keys(5, 10, b"k"))
+    found = latest(store, b"k")
+    assert (found.value, found.expire_ms) == (value, stored)
+
+
+@pytest.mark.parametrize(("old", "kept"), [(50, 50), (3, 0)])
+@pytest.mark.parametrize("phases", [1, 2])
+def test_an_assignment_keeps_an_expiry_that_has_not_passed(store: Store, phases: int, old: int, kept: int) -> None:
+    store.ask(one_phase(1, living(b"k", b"old", Until(old))))
+    updates = (Mutation(MutationOp.UPDATE, b"k", encode_steps([Assign(b"new")])),)
+    if phases == 1:
+        store.ask(ExtendedOnePhaseRequest(FIRST_EPOCH, updates, ms(10)))
+    else:
+        store.ask(PrewriteUpdatesRequest(FIRST_EPOCH, updates, b"k", ms(5), 3000))
+        store.ask(commit_keys(5, 10, b"k"))
+    found = latest(store, b"k")
+    assert (found.value, found.expire_ms) == (b"new", kept)
+
+
+@pytest.mark.parametrize("expire_ms", [-1, 0, physical_ms(LATEST)])
+def test_a_named_expiry_must_be_the_time_of_a_timestamp(expire_ms: int) -> None:
+    assert isinstance(validate(one_phase(1, living(b"k", b"v", Until(expire_ms))), LIMITS), InvalidArgument)
+
+
+def test_mutations_and_conditions_have_only_the_fields_that_released_nodes_accept() -> None:
+    sent = msgspec.msgpack.encode([living(b"k", b"v", 5), Condition(b"k", b"v")])
+    assert msgspec.msgpack.decode(sent) == [[0, b"k", b"v", 5], [b"k", b"v", None]]

@@ -1,12 +1,14 @@
 """The limit for writes of the same key, and requests that need a newer data format."""
 
 import pytest
+from msgspec.structs import replace
 
 from nokv.config import LimitsSection, NodeConfig
 from nokv.proto import control, errors, kv
 from nokv.proto.frame import Kind, encode, encode_body
+from nokv.proto.ids import Ts
 from nokv.proto.region import FIRST_EPOCH
-from nokv.proto.updates import Add, encode_steps
+from nokv.proto.updates import Add, Assign, encode_steps
 from nokv.workers.admission import KeyThrottle
 from tests.server.workers.cluster import Answer, Cluster
 
@@ -67,3 +69,28 @@ def test_a_new_kind_of_request_is_refused_until_the_cluster_has_its_format(kind:
         stores = control.Stores(cluster.core(leader).stores.stores, data_format=data_format)
         cluster.stores[leader].inbox.append((b"M", encode(Kind.STORES, 0, 0, encode_body(stores))))
     assert not cluster.answer(cluster.send(leader, kind, request)).refused
+
+
+NAMES = (kv.Mutation(kv.MutationOp.PUT, b"k", b"v", kv.Until(1 << 41)),)
+KEEPS = (kv.Mutation(kv.MutationOp.UPDATE, b"k", encode_steps([Assign(b"v")])),)
+CHECKS = (kv.Condition(b"k", kv.WithExpiry(b"v", 0)),)
+CLAIM = kv.Claim(1, (kv.Mark(kv.MutationOp.UPDATE, b"mark:", b"", KEEPS[0].value),))
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        kv.OnePhaseRequest(FIRST_EPOCH, NAMES, Ts(0)),
+        kv.PrewriteRequest(FIRST_EPOCH, NAMES, b"k", Ts(0), 3000),
+        kv.ExtendedOnePhaseRequest(FIRST_EPOCH, KEEPS, Ts(0)),
+        kv.PrewriteUpdatesRequest(FIRST_EPOCH, KEEPS, b"k", Ts(0), 3000),
+        kv.ConditionalWriteRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.DELETE, b"k"),), Ts(0), conditions=CHECKS),
+        kv.SequenceRequest(FIRST_EPOCH, b"receipt", Ts(0), b"item:", claim=CLAIM),
+    ],
+)
+def test_a_write_that_names_keeps_or_checks_an_expiry_is_refused_in_format_4(write: kv.WriteRequest) -> None:
+    cluster = Cluster()
+    cluster.data_format = 4
+    kind = next(Kind(kind) for kind, body in kv.REQUEST_OF.items() if body is type(write))
+    sent = cluster.send(cluster.leader(), kind, replace(write, start_ts=cluster.timestamp()))
+    assert cluster.answer(sent).detail == errors.FormatTooLow(5)

@@ -171,6 +171,7 @@ class TxnView:
         for key in query.keys:
             if key in expected and key not in self._known and (fits or key == query.stable):
                 guess = guesses.setdefault(key, _Guess(Condition(key, expected[key]), reads, key == query.stable))
+                assert isinstance(guess.condition.value, bytes | None)
                 values[key] = guess.condition.value
         return query.without(values), values
 

@@ -30,6 +30,7 @@ def store() -> Store:
         put(b"short", b"1"),
         put(b"long", LONG),
         put(b"deleted"),
+        kv.Mutation(kv.MutationOp.PUT, b"timed", b"1", 50),
         kv.Mutation(kv.MutationOp.PUT, b"old", b"1", 5),
     )
     apply(store, one_phase(10, *mutations), 10)
@@ -47,6 +48,13 @@ def store() -> Store:
         (kv.Condition(b"never"), True),
         (kv.Condition(b"never", b""), False),
         (kv.Condition(b"deleted"), True),
+        (kv.Condition(b"timed", b"1"), True),
+        (kv.Condition(b"timed", kv.WithExpiry(b"1", 60)), True),
+        (kv.Condition(b"timed", kv.WithExpiry(b"2", 60)), False),
+        (kv.Condition(b"timed", kv.WithExpiry(b"1", 61)), False),
+        (kv.Condition(b"timed", kv.WithExpiry(b"1", 0)), False),
+        (kv.Condition(b"short", kv.WithExpiry(b"1", 0)), True),
+        (kv.Condition(b"old", kv.WithExpiry(b"1", 15)), False),
         (kv.Condition(b"old"), True),
         (kv.Condition(b"old", b"1"), False),
         (kv.Condition(b"a", None, b"long"), True),

@@ -4,20 +4,19 @@ Values of different types have no order, although their keys have one. So a boun
 A bound on one field gives one range. A bound on several fields can give more, because each field has such gaps.
 """
 
-from typing import Any, NamedTuple
+from msgspec import Struct
 
 from nokv.client.errors import UsageError
-from nokv.client.routing.key_range import prefix_end
+from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
-from nokv.tables.definition import IndexDefinition
-from nokv.tables.schema import Schema
+from nokv.tables.indexes import Order
 
 Range = tuple[bytes, bytes]
 Columns = tuple[object, ...]
 
 
-class Bounds(NamedTuple):
+class Bounds(Struct, frozen=True):
     """The arguments of a lookup."""
 
     equal: tuple[object, ...]
@@ -26,56 +25,63 @@ class Bounds(NamedTuple):
     end: object
 
 
-class Row(NamedTuple):
+class Row(Struct, frozen=True):
     """Values for the first fields of a primary key or an index. `is_bound`: they are compared by order."""
 
     columns: tuple[object, ...]
     is_bound: bool = False
 
 
-class Selected(NamedTuple):
+class Selected(Struct, frozen=True):
     """What the arguments of a lookup mean in one index."""
 
-    definition: IndexDefinition
+    order: Order
     base: bytes
     """The prefix of all keys that have the values `Bounds.equal`."""
-    ranges: list[Range]
-    """In ascending order."""
+    ranges: list[KeyRange]
+    """In ascending order. None is empty."""
     rows: list[Row]
 
 
-def selected(schema: Schema[Any, Any], name: str | None, index: IndexDefinition, bounds: Bounds) -> Selected:
-    """The keys that a lookup selects in an index, or with the name None in the primary key.
+def selected(order: Order, bounds: Bounds) -> Selected:
+    """The keys that a lookup selects.
 
     Raises:
         UsageError, TypeError, CodecError: a bound is invalid.
     """
-    equal, prefix, start, end = bounds
-    first = _columns(schema, index, 0, equal[0]) if len(equal) == 1 else equal
-    at, descending = len(first), index.descending
-    base = (schema.layout.records if name is None else schema.layout.entries(name)) + values.encode(first, descending)
-    low, high = (None if bound is None else _columns(schema, index, at, bound) for bound in (start, end))
+    equal = bounds.equal
+    first = _columns(order, 0, equal[0]) if len(equal) == 1 else equal
+    base = order.prefix + values.encode(first, order.index.descending)
+    if bounds.prefix is not None or bounds.start is not None or bounds.end is not None:
+        ranges, rows = _limited(order, bounds, first, base)
+    elif order.name is not None and order.is_flat and len(equal) == 1:
+        if order.types_of(0).is_always_tuple and not isinstance(equal[0], tuple | None):
+            raise order.wrong_type(0, equal[0], ["tuple"])
+        ranges, rows = [(base + values.END, prefix_end(base + values.END))], [Row(first)]  # without longer tuples
+    else:
+        ranges, rows = [(base, prefix_end(base))], [Row(first)]
+    # No key is longer, so these bounds select the same keys.
+    size = KEY_BYTES_MAX + 1
+    return Selected(order, base, [KeyRange(a[:size], b[:size]) for a, b in ranges if a[:size] < b[:size]], rows)
+
+
+def _limited(order: Order, bounds: Bounds, first: Columns, base: bytes) -> tuple[list[Range], list[Row]]:
+    """The ranges and rows of a lookup with a prefix, a start or an end after the columns `first`."""
+    at, prefix = len(first), bounds.prefix
+    low, high = (None if bound is None else _columns(order, at, bound) for bound in (bounds.start, bounds.end))
     limits = [one for one in (None if prefix is None else (prefix,), low, high) if one is not None]
-    if name is not None and index.is_flat and len(equal) == 1 and not limits:
-        if schema.types_of(index, 0).is_always_tuple and not isinstance(equal[0], tuple | None):
-            raise schema.wrong_type(name, index, 0, equal[0], ["tuple"])
-        ranges = [(base + values.END, prefix_end(base + values.END))]  # without longer tuples
-    elif (
-        index.is_flat and schema.types_of(index, 0).tuple_depth and limits and not (equal or low or prefix is not None)
-    ):
+    if order.is_flat and order.types_of(0).tuple_depth and not (bounds.equal or low or prefix is not None):
         # The entry of the empty tuple lies before that of None.
         empty = (base + values.END, prefix_end(base + values.END))
         ranges = [] if high == () else [empty, *_ranges(base, prefix, None, high)]
         ranges[1:] = [(max(one, base + values.ABOVE_NONE), other) for one, other in ranges[1:]]
-    elif not any(position in descending for limit in limits for position in range(at, at + len(limit))):
+    elif not any(at <= position < at + len(limit) for position in order.index.descending for limit in limits):
         ranges = _ranges(base, prefix, low, high)
     elif all(len(limit) == 1 for limit in limits):
         ranges = [mirrored(base, one) for one in reversed(_ranges(b"", prefix, low, high))]
     else:
         raise UsageError("a bound has several fields, of which one is descending: pass a bound for one field")
-    # No key is longer, so these bounds select the same keys.
-    ranges = [(low_key[: KEY_BYTES_MAX + 1], high_key[: KEY_BYTES_MAX + 1]) for low_key, high_key in ranges]
-    return Selected(index, base, ranges, [Row(first + limit, is_bound=True) for limit in limits] or [Row(first)])
+    return ranges, [Row(first + limit, is_bound=True) for limit in limits]
 
 
 def mirrored(base: bytes, columns: Range) -> Range:
@@ -84,12 +90,12 @@ def mirrored(base: bytes, columns: Range) -> Range:
     return prefix_end(base + values.inverted(high)), prefix_end(base + values.inverted(low))
 
 
-def _columns(schema: Schema[Any, Any], index: IndexDefinition, position: int, value: object) -> tuple[object, ...]:
+def _columns(order: Order, position: int, value: object) -> tuple[object, ...]:
     """The columns of one argument. A tuple stands for several fields, unless it can be the value of the first one."""
     depth, inner = 0, value
     while isinstance(inner, tuple):
         depth, inner = depth + 1, next(iter(inner), None)
-    is_one = not index.is_flat and depth <= schema.types_of(index, position).tuple_depth
+    is_one = not depth or (not order.is_flat and depth <= order.types_of(position).tuple_depth)
     return (value,) if is_one else values.columns_of(value)
 
 

@@ -8,8 +8,8 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from nokv.tables.definition import EXPIRING, PERMANENT
 from nokv.tables.errors import ProgramError, RecordError
-from nokv.tables.indexes import BAD_RECORD, Indexer
-from nokv.tables.schema import NewRecord, Schema
+from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord
+from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
@@ -112,19 +112,15 @@ class EntryPlan(Generic[R]):
 def new_entries(schema: Schema[Any, R], indexers: Sequence[Indexer[R]], records: Iterable[NewRecord[R]]) -> Entries:
     """The entries of records to write. Raises BAD_RECORD, or the error of a function of the program."""
     entries: Entries = {indexer.name: {} for indexer in indexers}
-    for given, stored in records:
-        again = schema.decoded(stored.primary, stored.raw)
+    for stored in records:
         for indexer in indexers:
             try:
-                entries[indexer.name][stored.primary] = indexer.stable_entries(stored, again)
+                entries[indexer.name][stored.primary] = indexer.new_entries(stored, schema.decoded)
             except RecordError as error:
                 if not isinstance(error.__cause__, ProgramError) or (cause := error.__cause__.__cause__) is None:
                     raise
                 cause.add_note(str(error))  # a program may refuse records with errors of its own
                 raise cause from cause.__cause__
-            indexer.check_kept(given, stored)
-            if indexer.index.is_flat:
-                schema.check_distinct(indexer, stored)
     return entries
 
 

@@ -3,14 +3,18 @@
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast, overload
+from typing import Any, Final, Generic, TypeVar, cast, overload
+
+from msgspec import Struct
 
 from nokv.client.errors import CodecError, LimitError, UsageError
+from nokv.proto.kv import Follow
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.definition import DECODE_ERRORS, Constant, IndexDefinition, Layout
 from nokv.tables.errors import RecordError, TableError, UniqueError, call_program, subject
-from nokv.tables.records.fields import MissingFieldError, Rows, elements_of
+from nokv.tables.records.field_types import UNKNOWN, FieldTypes
+from nokv.tables.records.fields import Fields, MissingFieldError, Rows, elements_of
 from nokv.tables.values import shown
 
 R = TypeVar("R")
@@ -102,7 +106,7 @@ class Index(Generic[R_contra]):
         return bool(call_program(self.condition, record))
 
 
-class Record(NamedTuple, Generic[R]):
+class Record(Struct, Generic[R], frozen=True):
     """A record with its encoded primary key, its stored bytes, and the object that these bytes are decoded to."""
 
     primary: bytes
@@ -110,16 +114,86 @@ class Record(NamedTuple, Generic[R]):
     typed: R
 
 
+class NewRecord(Record[R], frozen=True):
+    """A record to write. Its entries are those of `typed`, because later writers compute them from the bytes."""
+
+    given: R
+    is_converted: bool = False
+    """Whether `raw` has another version or more fields than the bytes that `typed` was decoded from."""
+
+
+class Order:
+    """The keys of an index, or with the name None the keys of the records, and what a program knows of their types."""
+
+    def __init__(self, layout: Layout, name: str | None, index: IndexDefinition, types: Sequence[FieldTypes]) -> None:
+        self.name: Final = name
+        self.index: Final = index
+        self.is_flat: Final = index.is_flat
+        self.prefix: Final = layout.records if name is None else layout.entries(name)
+        self.follow: Final = None if name is None else Follow(layout.records, 1)
+        self.declared: Final = {
+            (position, kind)
+            for position, field in enumerate(types)
+            for type_name in field.names
+            for kind in values.CLASSES.get(type_name, ())
+            if field.is_declared
+        }
+        """The positions and classes of the columns that the record type allows, whatever their values."""
+        self.types_found: Final[set[tuple[int, str]]] = set()
+        """The position and name of each type that a lookup has found in stored keys."""
+        self.is_compared = False
+        """Whether the stored keys were compared with the declared types."""
+        self._table = layout.name
+        self._types = types
+
+    def types_of(self, position: int) -> FieldTypes:
+        """The types of a column."""
+        return self._types[position] if position < len(self._types) else UNKNOWN
+
+    def checked_types(self, position: int, column: object) -> FieldTypes:
+        """The types of a column of a lookup. Raises TypeError if `column` has another type."""
+        types, given = self.types_of(position), values.type_name(column)
+        if given is not None and given not in types.names:
+            raise self.wrong_type(position, column, types.names)
+        return types
+
+    def wrong_type(self, position: int, column: object, expected: Iterable[str]) -> TypeError:
+        """The error for a lookup whose `column` has none of the `expected` types."""
+        field = f"the field {self.index.fields[position]!r}" if position < len(self._types) else "the value"
+        return TypeError(
+            f"{subject(self._table, self.name)}: {field} has the type {' or '.join(sorted(expected))}, "
+            f"but {column!r:.80} has the type {values.type_name(column)}"
+        )
+
+    def compare_types(self, position: int, stored: Iterable[str]) -> None:
+        """Raises TableError if the record type excludes all `stored` types of a column. Keys would not be found."""
+        types, stored = self.types_of(position), sorted(stored)
+        if types.is_declared and types.names and stored and types.names.isdisjoint(stored):
+            remedy = "copy the records to a new table" if self.name is None else "replace the index"
+            text = (
+                f"has the field {self.index.fields[position]!r} as {' or '.join(stored)}, but the record type of this "
+                f"program declares {' or '.join(sorted(types.names))}: keep the type, or {remedy}"
+            )
+            raise TableError(text, table=self._table, index=self.name)
+
+
 class Indexer(Generic[R]):
     """Computes the entries of one stored index."""
 
-    def __init__(self, layout: Layout, name: str, index: IndexDefinition, rows: Callable[[Record[R]], Rows]) -> None:
-        self.name: Final = name
-        self.index: Final = index
-        self.prefix: Final = layout.entries(name)
-        self.is_building: Final = index.state == "building"
+    def __init__(
+        self, layout: Layout, order: Order, rows: Callable[[Any], Rows], document: Callable[[bytes], object] | None
+    ) -> None:
+        """`rows` reads the result of `document` for the stored bytes, or with None the record itself."""
+        assert order.name is not None
+        self.name: Final[str] = order.name
+        self.index: Final = order.index
+        self.prefix: Final = order.prefix
+        self.is_building: Final = order.index.state == "building"
         self._layout = layout
         self._rows = rows
+        self._document = document
+        self._reads_fields = document is None and not order.index.needs_function
+        self._flat_types = order.types_of(0) if order.is_flat else UNKNOWN
 
     def entries(self, record: Record[R]) -> list[bytes]:
         """The distinct keys of the entries of a record.
@@ -129,40 +203,35 @@ class Indexer(Generic[R]):
             LimitError: a key would be too long.
             TableError: the record lacks a field.
         """
-        try:
-            keys = [self._key(row, record.primary) for row in self._rows(record)]
-        except MissingFieldError as error:
-            text = f"needs the field {error.args[0]!r}, which the record {shown(record.primary)!r} does not have"
-            raise TableError(text, table=self._layout.name, index=self.name) from error
-        except (TypeError, *DECODE_ERRORS) as error:
-            raise self._fault(record, str(error)) from error
-        for key in keys:
-            if len(key) > KEY_BYTES_MAX:
-                limit = LimitError("key_bytes_max", KEY_BYTES_MAX, len(key))
-                owner = f"{subject(self._layout.name, self.name)}, record {shown(record.primary)!r}"
-                limit.args = (f"{owner}: the value is too long ({limit}): index a prefix or a hash",)
-                raise limit
-        return keys if len(keys) < 2 else sorted(set(keys))
+        return self._rows_and_entries(record)[1]
 
-    def stable_entries(self, record: Record[R], again: Record[R]) -> list[bytes]:
-        """Like `entries`, but raises RecordError unless the same bytes, decoded `again`, have the same entries."""
-        if (entries := self.entries(record)) != self.entries(again):
+    def new_entries(self, record: NewRecord[R], decode: Callable[[bytes, bytes], Record[R]]) -> list[bytes]:
+        """Like `entries`, but raises RecordError unless lookups and later writers will find these entries.
+
+        Fields that are equal in the given and the decoded record are kept by the codec, and are the same in each read.
+        Without this evidence, the record is decoded a second time.
+        """
+        rows, entries = self._rows_and_entries(record)
+        given = self._rows(record.given) if self._reads_fields else rows
+        is_kept = values.are_same(given, rows)
+        if not (is_kept and self._reads_fields) or record.is_converted or record.given is record.typed:
+            self.check_stable(entries, decode(record.primary, record.raw))
+        if not is_kept:
+            before, after = (values.value_of(tuple(map(values.value_of, one))) for one in (given, rows))
+            raise self._fault(record, not_kept(before, after))
+        if self._flat_types.tuple_depth:
+            self._check_distinct(record)
+        return entries
+
+    def check_stable(self, entries: list[bytes], again: Record[R]) -> None:
+        """Raises RecordError unless a record that is decoded `again` has the same entries."""
+        if entries != self.entries(again):
             raise self._fault(
-                record,
+                again,
                 "the value is different each time that the record is read: if a default_factory fills a field, store "
                 "the field by writing the record again, and do not exclude it from the codec; a function must depend "
                 "only on the record",
             )
-        return entries
-
-    def check_kept(self, given: R, stored: Record[R]) -> None:
-        """Raises RecordError if the codec changes the indexed fields, because a lookup would not find the record."""
-        if self.index.needs_function:
-            return
-        before, after = self._rows(stored._replace(typed=given)), self._rows(stored)
-        if not values.are_same(before, after):
-            one, other = (values.value_of(tuple(map(values.value_of, rows))) for rows in (before, after))
-            raise self._fault(stored, not_kept(one, other))
 
     def duplicate(self, entry: bytes, holder: bytes, primary: bytes) -> UniqueError:
         """The error for a record whose entry belongs to the record `holder`."""
@@ -178,9 +247,32 @@ class Indexer(Generic[R]):
         )
         return TableError(text, table=self._layout.name, index=self.name)
 
-    def _key(self, row: tuple[object, ...], primary: bytes) -> bytes:
-        key = self.prefix + values.encode(row, self.index.descending) + values.END
-        return key if self.index.unique and None not in row else key + primary
+    def _rows_and_entries(self, record: Record[R]) -> tuple[Rows, list[bytes]]:
+        index, keys = self.index, []
+        try:
+            rows = self._rows(record.typed if self._document is None else self._document(record.raw))
+            for row in rows:
+                key = self.prefix + values.encode(row, index.descending) + values.END
+                keys.append(key if index.unique and None not in row else key + record.primary)
+        except MissingFieldError as error:
+            text = f"needs the field {error.args[0]!r}, which the record {shown(record.primary)!r} does not have"
+            raise TableError(text, table=self._layout.name, index=self.name) from error
+        except (TypeError, *DECODE_ERRORS) as error:
+            raise self._fault(record, str(error)) from error
+        for key in keys:
+            if len(key) > KEY_BYTES_MAX:
+                limit = LimitError("key_bytes_max", KEY_BYTES_MAX, len(key))
+                owner = f"{subject(self._layout.name, self.name)}, record {shown(record.primary)!r}"
+                limit.args = (f"{owner}: the value is too long ({limit}): index a prefix or a hash",)
+                raise limit
+        return rows, keys if len(keys) < 2 else sorted(set(keys))
+
+    def _check_distinct(self, record: Record[R]) -> None:
+        """Raises RecordError for a tuple of one element whose entry in a flat index is that of another value."""
+        (value,) = Fields(self.index.fields).read(record.typed)
+        if isinstance(value, tuple) and len(value) == 1 and (value[0] is None or not self._flat_types.is_always_tuple):
+            text = f"{value!r:.80} would have the entry of {value[0]!r:.80}: add a second field to the index"
+            raise self._fault(record, text)
 
     def _fault(self, record: Record[R], text: str) -> RecordError:
         return self._layout.record_error(record.primary, text, self.name)

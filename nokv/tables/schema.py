@@ -7,13 +7,13 @@ its record type lacks a field that the annex describes. It cannot write if it la
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, cast
 
 from msgspec import structs
 
 from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, UsageError
-from nokv.client.spaces.codecs import Codec, Json, Msgpack
+from nokv.client.spaces.codecs import Codec, Json, Msgpack, round_trip_of
 from nokv.client.spaces.conversions import data_fields
 from nokv.client.spaces.round_trip import difference
 from nokv.tables import values
@@ -31,9 +31,9 @@ from nokv.tables.definition import (
     is_name,
 )
 from nokv.tables.errors import IndexNotReadyError, TableError, call_program, subject
-from nokv.tables.indexes import Index, Indexer, Record, checked_fields, not_kept
-from nokv.tables.records.field_types import AS_STORED, UNKNOWN, FieldTypes, field_types, lacks, stored_field
-from nokv.tables.records.fields import Field, MissingFieldError, Rows, rows_reader, where_reader
+from nokv.tables.indexes import Index, Indexer, NewRecord, Order, Record, checked_fields, not_kept
+from nokv.tables.records.field_types import AS_STORED, field_types, lacks, stored_field
+from nokv.tables.records.fields import Fields, MissingFieldError, Rows, rows_reader, where_reader
 from nokv.tables.records.unknown_fields import may_lose_fields, unknown_paths, with_unknown_fields
 from nokv.tables.records.versions import Migrations, Versions
 from nokv.tables.values import shown
@@ -44,6 +44,9 @@ R = TypeVar("R")
 UnknownFields = Literal["keep", "drop"]
 LOGGED_FIELDS_MAX: Final = 100
 """Kept fields that a table logs. Their paths may contain keys of dicts, whose number has no limit."""
+
+UNSEEN: Final = IndexDefinition((), False, 0, "ready")
+"""Stands for an index that the program does not declare, until it has read the definition."""
 
 log: Final = logging.getLogger("nokv.tables")
 
@@ -74,13 +77,6 @@ class PrimaryKey(Generic[K]):
     def decode(self, data: bytes) -> K:
         """The key."""
         return cast("K", values.value_of(values.decode(data)))
-
-
-class NewRecord(NamedTuple, Generic[R]):
-    """A record to write. `stored` is decoded from its bytes, because later writers compute its entries in this way."""
-
-    given: R
-    stored: Record[R]
 
 
 class Prepared(NamedTuple, Generic[R]):
@@ -125,23 +121,20 @@ class Schema(Generic[K, R]):
         self.key: Final = PrimaryKey[K](checked_fields("the key", key if isinstance(key, list | tuple) else (key,)))
         self.indexes: Final = {checked_name("an index", one): index for one, index in indexes.items()}
         self.versions: Final = Versions(migrations, self.codec_name, version=version)
-        self._key_fields = [Field(field) for field in self.key.fields]
+        self._key_fields = Fields(self.key.fields)
+        self._round_trip = round_trip_of(codec)
         self._keeps_unknown = unknown_fields == "keep"
 
         # Volatile
         self._logged_fields: set[str] = set()
-        self._last: tuple[bytes, Definition] | None = None
-        """The last definition that was read, so that it is not decoded for every call."""
+        self._last: tuple[bytes, Definition, dict[str | None, Order]] | None = None
+        """The last definition that was read, and the indexes that lookups have found to be ready in it."""
         self.prepared: Prepared[R] | None = None
-        self.types_found: Final[set[tuple[str | None, int, str]]] = set()
-        """The index (None: the primary key), position and name of each type that a lookup has found in stored keys."""
-        self.types_compared: Final[set[str | None]] = set()
-        """The indexes whose stored keys were compared with the declared types."""
+        self._orders: dict[str | None, Order] = {}
         self.dropped_here: Final[set[str]] = set()
         """The indexes that this object has dropped, so that its `create` may add them again."""
         self.hits = 0
         """Reads by primary key that have found their records, since the last one that has not."""
-        self._field_types: dict[tuple[str, str | bool], FieldTypes] = {}
 
         for fields in (self.key.fields, *(index.definition.used_fields for index in indexes.values())):
             for field in fields:
@@ -179,7 +172,7 @@ class Schema(Generic[K, R]):
             )
             raise TableError(text, table=name)
         assert raw is not None
-        self._last = raw, stored
+        self._last = raw, stored, {}
         return stored
 
     def is_same(self, declared: IndexDefinition, stored: IndexDefinition, definition: Definition) -> bool:
@@ -229,13 +222,24 @@ class Schema(Generic[K, R]):
             raise IndexNotReadyError(text, table=self.layout.name, index=name)
         return index
 
-    def probable_index(self, name: str | None) -> IndexDefinition | None:
-        """What `ready_index` will probably return. None: this program neither declares the index nor has seen it."""
-        if name is None or name in self.indexes:
-            return self.key.index if name is None else self.indexes[name].definition
+    def ready_order(self, raw: bytes | None, name: str | None) -> Order:
+        """The order of `ready_index` under the definition in stored bytes. Raises as `definition` does, too."""
         last = self._last
-        stored = None if last is None else last[1].indexes.get(name)
-        return None if last is None or stored is None else self.in_own_names(stored.in_state("ready"), last[1])
+        ready = last[2] if last is not None and last[0] == raw else {}
+        if name not in ready:
+            ready[name] = self.order(name, self.ready_index(self.definition(raw), name))
+        return ready[name]
+
+    def probable_order(self, name: str) -> Order:
+        """What `ready_order` will probably return. Raises UsageError or TypeError if the name is invalid."""
+        last = self._last
+        if last is not None and isinstance(name, str) and name in last[2]:
+            return last[2][name]
+        if checked_name("an index", name) in self.indexes:
+            return self.order(name, self.indexes[name].definition)
+        if last is None or name not in last[1].indexes:
+            return Order(self.layout, name, UNSEEN, ())
+        return self.order(name, self.in_own_names(last[1].indexes[name].in_state("ready"), last[1]))
 
     def waits_for_migration(self, index: IndexDefinition, definition: Definition) -> bool:
         """Whether programs of the table's version might be unable to maintain a new index."""
@@ -249,46 +253,22 @@ class Schema(Generic[K, R]):
 
     # ---- types ------------------------------------------------------------------------------------------------------
 
-    def types_of(self, index: IndexDefinition, position: int) -> FieldTypes:
-        """The types of a column."""
-        if position >= len(index.fields):
-            return UNKNOWN
-        field = index.fields[position], index.each
-        if field not in self._field_types:
-            self._field_types[field] = field_types(self.record_type, self.codec_name, *field)
-        return self._field_types[field]
+    def order(self, name: str | None, index: IndexDefinition) -> Order:
+        """The order of an index. It stays the same object until the index changes."""
+        order = self._orders.get(name)
+        if order is None or order.index != index:
+            types = [field_types(self.record_type, self.codec_name, field, index.each) for field in index.fields]
+            order = self._orders[name] = Order(self.layout, name, index, types)
+        return order
+
+    @cached_property
+    def key_order(self) -> Order:
+        """The order of the records. Annotations may name classes that do not exist yet when the table is declared."""
+        return self.order(None, self.key.index)
 
     def stored_field(self, field: str, each: str | bool = False) -> StoredField:
         """A field of the record type, for the annex."""
         return stored_field(self.record_type, self.codec_name, field, each)
-
-    def checked_types(self, name: str | None, index: IndexDefinition, position: int, column: object) -> FieldTypes:
-        """The types of a column of a lookup. Raises TypeError if `column` has another type."""
-        types, given = self.types_of(index, position), values.type_name(column)
-        if given is not None and given not in types.names:
-            raise self.wrong_type(name, index, position, column, types.names)
-        return types
-
-    def wrong_type(
-        self, name: str | None, index: IndexDefinition, position: int, column: object, expected: Iterable[str]
-    ) -> TypeError:
-        """The error for a lookup whose `column` has none of the `expected` types."""
-        field = f"the field {index.fields[position]!r}" if position < len(index.fields) else "the value"
-        return TypeError(
-            f"{subject(self.layout.name, name)}: {field} has the type {' or '.join(sorted(expected))}, "
-            f"but {column!r:.80} has the type {values.type_name(column)}"
-        )
-
-    def compare_types(self, name: str | None, index: IndexDefinition, position: int, stored: Iterable[str]) -> None:
-        """Raises TableError if the record type excludes all `stored` types of a column. Keys would not be found."""
-        types, stored = self.types_of(index, position), sorted(stored)
-        if types.is_declared and types.names and stored and types.names.isdisjoint(stored):
-            remedy = "copy the records to a new table" if name is None else "replace the index"
-            text = (
-                f"has the field {index.fields[position]!r} as {' or '.join(stored)}, but the record type of this "
-                f"program declares {' or '.join(sorted(types.names))}: keep the type, or {remedy}"
-            )
-            raise TableError(text, table=self.layout.name, index=name)
 
     def compare_annex(self, definition: Definition, annex: Annex) -> None:
         """Raises TableError if the primary key or an index was created for other types."""
@@ -296,7 +276,7 @@ class Schema(Generic[K, R]):
         for name, fields in ((None, definition.key), *((name, definition.indexes[name].fields) for name in names)):
             index = self.key.index if name is None else self.index(definition, name, may_differ=True)
             for position, field in enumerate(fields):
-                self.compare_types(name, index, position, annex.fields.get(field, StoredField()).types)
+                self.order(name, index).compare_types(position, annex.fields.get(field, StoredField()).types)
 
     # ---- entries ----------------------------------------------------------------------------------------------------
 
@@ -318,21 +298,8 @@ class Schema(Generic[K, R]):
         matches = where_reader(index.constants, described) if index.constants else None
         if declared is not None and index.where is True:
             matches = declared.matches
-
-        def rows(record: Record[R]) -> Rows:
-            source = self.document(record.raw) if described else record.typed
-            return read(source) if matches is None or matches(source) else []
-
-        return Indexer(self.layout, name, index, rows)
-
-    def check_distinct(self, indexer: Indexer[R], record: Record[R]) -> None:
-        """Raises RecordError for a tuple of one element whose entry in a flat index is that of another value."""
-        types = self.types_of(indexer.index, 0)
-        if types.tuple_depth:
-            value = Field(indexer.index.fields[0]).read(record.typed)
-            if isinstance(value, tuple) and len(value) == 1 and (value[0] is None or not types.is_always_tuple):
-                text = f"{value!r:.80} would have the entry of {value[0]!r:.80}: add a second field to the index"
-                raise self.layout.record_error(record.primary, text, indexer.name)
+        rows = read if matches is None else lambda source: read(source) if matches(source) else []
+        return Indexer(self.layout, self.order(name, index), rows, self.document if described else None)
 
     def _read_from_documents(
         self, index: IndexDefinition, described: Iterable[StoredField | None], name: str
@@ -363,34 +330,37 @@ class Schema(Generic[K, R]):
         """See Codec."""
         return call_program(self.codec.decode, self.versions.upgraded(raw))
 
-    def decoded(self, primary: bytes, raw: bytes) -> Record[R]:
+    def typed(self, primary: bytes, raw: bytes) -> R:
         """The record in stored bytes. Raises RecordError."""
         try:
-            return Record(primary, raw, self.decode(raw))
+            return call_program(self.codec.decode, self.versions.upgraded(raw))
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
+
+    def decoded(self, primary: bytes, raw: bytes) -> Record[R]:
+        """Like `typed`, for an indexer."""
+        return Record(primary, raw, self.typed(primary, raw))
 
     def document(self, raw: bytes) -> Any:
         """A stored record in the program's version, without its type. Raises DECODE_ERRORS or KeyError."""
         return FORMATS[self.codec_name].decode(self.versions.upgraded(raw))
 
-    def key_of(self, record: R) -> object:
+    def key_of(self, record: R) -> Any:
         """The primary key in the fields of a record. Raises TableError."""
         try:
-            return values.value_of(tuple([field.read(record) for field in self._key_fields]))
+            return values.value_of(self._key_fields.read(record))
         except MissingFieldError as error:
             text = f"needs the field {error.args[0]!r}, which the record type of this program does not have"
             raise TableError(text, table=self.layout.name) from error
 
     def encoded(self, record: R) -> NewRecord[R]:
         """A record for `to_store`. Raises TypeError, or CodecError if the codec does not keep its primary key."""
-        body = self.codec.encode(record)
-        stored = self.codec.decode(body)
+        body, stored = self._round_trip(record)
         # A codec may accept another type, such as a dict for a Struct, whose fields cannot be compared.
         given = record if isinstance(record, type(stored)) else stored
         if not values.are_same([(before := self.key_of(given),)], [(key := self.key_of(stored),)]):
             raise CodecError(f"{subject(self.layout.name)}, primary key: {not_kept(before, key)}")
-        return NewRecord(given, Record(self.key.encode(cast("K", key)), body, stored))
+        return NewRecord(self.key.encode(key), body, stored, given)
 
     def to_store(self, new: NewRecord[R], old: bytes | None, definition: Definition) -> NewRecord[R]:
         """The record with the bytes that replace the stored bytes `old`.
@@ -398,7 +368,7 @@ class Schema(Generic[K, R]):
         Raises:
             RecordError, TableError: the write would lose data.
         """
-        primary, body, _typed = new.stored
+        primary, body = new.primary, new.raw
         if old is not None and (version := self.versions.of(old)[0]) > self.versions.newest:
             text = f"has the record {shown(primary)!r} in version {version}, but this program has"
             raise TableError(f"{text} {self.versions.newest}: update it", table=self.layout.name, code="version")
@@ -406,7 +376,7 @@ class Schema(Generic[K, R]):
             raw = self.versions.stored(body if old is None else self._merged(body, old), definition.version)
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
-        return new if raw is body else new._replace(stored=new.stored._replace(raw=raw))
+        return new if raw is body else structs.replace(new, raw=raw, is_converted=True)
 
     def unknown_fields(self, raw: bytes) -> set[str]:
         """The paths of the stored fields of a record that the record type lacks. Empty for an unreadable record."""

@@ -9,16 +9,17 @@ A key or an index value is a row of *columns*: the elements of a tuple, or one o
 """
 
 import math
-from collections.abc import Container, Iterable, Iterator, Sequence
-from contextlib import suppress
+from binascii import unhexlify
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Final
+from types import NoneType
+from typing import Any, Final
 from uuid import UUID
 
 from nokv.client.errors import CodecError
-from nokv.client.spaces.codecs import Int, Utf8, escaped, unescaped
+from nokv.client.spaces.codecs import Int, escaped, unescaped
 
 END: Final = b"\x00"
 """Ends a row or a nested tuple. It is below all tags, so a shorter row comes first."""
@@ -56,17 +57,26 @@ TYPE_NAMES: Final = {
     _TUPLE[0]: "tuple",
 }
 """The type of a column by its first byte. Values of different types are never equal."""
+CLASSES: Final[dict[str, tuple[type, ...]]] = {
+    "number": (int, float, Decimal),
+    "str": (str,),
+    "bytes": (bytes, bytearray),
+    "date": (date,),
+    "time": (time,),
+    "timedelta": (timedelta,),
+    "UUID": (UUID,),
+}
+"""The scalar types that follow from the class of a value alone."""
 
 _CONSTANTS: Final = {_NONE: None, _MINUS_INFINITY: -math.inf, _ZERO: 0, _INFINITY: math.inf}
 _EXPONENT_BIAS: Final = 1 << 15
-_TO_NIBBLES: Final = str.maketrans("0123456789", "123456789a")
+_TO_NIBBLES: Final = bytes.maketrans(b"0123456789", b"123456789a")
 _TO_DIGITS: Final = str.maketrans("123456789a", "0123456789")
 _INVERTED: Final = bytes(range(255, -1, -1))
 _MICROSECOND: Final = timedelta(microseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NAIVE_EPOCH: Final = _EPOCH.replace(tzinfo=None)
 _INT: Final = Int()
-_UTF8: Final = Utf8()
 
 
 def columns_of(value: object) -> tuple[object, ...]:
@@ -86,9 +96,11 @@ def encode(columns: Iterable[object], descending: Container[int] = ()) -> bytes:
         TypeError: a column has a type without an order, or a type that is not supported.
         CodecError: a column is NaN, or out of range.
     """
-    if not descending:
-        return b"".join(map(_column, columns))
-    return b"".join([inverted(one) if at in descending else one for at, one in enumerate(map(_column, columns))])
+    row = b""
+    for at, value in enumerate(columns):
+        column = _ENCODERS.get(type(value), _derived)(value)
+        row += inverted(column) if at in descending else column
+    return row
 
 
 def inverted(column: bytes) -> bytes:
@@ -98,9 +110,10 @@ def inverted(column: bytes) -> bytes:
 
 def are_same(rows: Sequence[Iterable[object]], others: Sequence[Iterable[object]]) -> bool:
     """Whether two lists have the same rows. An unsupported value is left to the error of its encoding."""
-    with suppress(TypeError, CodecError):
+    try:
         return rows == others or set(map(encode, rows)) == set(map(encode, others))
-    return True
+    except (TypeError, CodecError):
+        return True
 
 
 def shown(encoded: bytes) -> object:
@@ -115,12 +128,12 @@ def encode_prefix(prefix: str | bytes) -> bytes:
     """The bytes with which exactly the columns begin that begin with this text or these bytes."""
     if not isinstance(prefix, str | bytes):
         raise TypeError(f"a prefix must be str or bytes, not {type(prefix).__name__}")
-    return _column(prefix)[:-2]
+    return encode((prefix,))[:-2]
 
 
 def type_name(column: object) -> str | None:
     """The type of a column, or None for None. Raises as `encode` does."""
-    return TYPE_NAMES.get(_column(column)[0])
+    return TYPE_NAMES.get(encode((column,))[0])
 
 
 def type_range(column: object) -> tuple[bytes, bytes]:
@@ -138,7 +151,7 @@ def bound_columns(columns: Iterable[object], before: bytes = b"") -> Iterator[tu
             yield before, column
         if isinstance(column, tuple):
             yield from bound_columns(column, before + _TUPLE)
-        before += _column(column)
+        before += encode((column,))
 
 
 def decode(data: bytes) -> tuple[object, ...]:
@@ -153,43 +166,42 @@ def decode(data: bytes) -> tuple[object, ...]:
         raise CodecError(f"the bytes are not a key or an index value of a table: {error}") from error
 
 
-def _column(value: object) -> bytes:
-    match value:
-        case Enum():
-            return _column(value.value)
-        case str():
-            return _TEXT + escaped(_UTF8.encode(value))
-        case int() if 0 < value < 1 << 64:
-            digits = f"{value:d}"
-            return _POSITIVE + _magnitude(digits, len(digits) - 1)
-        case int() | Decimal():
-            return _number(Decimal(value))
-        case float():  # by its shortest digits, because the exact value of 0.1 has 55
-            return _number(Decimal(value if value.is_integer() else float.__repr__(value)))
-        case None:
-            return _NONE
-        case bytes() | bytearray():
-            return _BYTES + escaped(bytes(value))
-        case datetime() if value.utcoffset() is None:
-            return _NAIVE_TIME + _INT.encode((value - _NAIVE_EPOCH) // _MICROSECOND)
-        case datetime():
-            return _TIME + _INT.encode((value - _EPOCH) // _MICROSECOND)
-        case date():
-            return _DATE + _INT.encode(value.toordinal())
-        case time() if value.utcoffset() is None:
-            return _TIME_OF_DAY + _INT.encode((datetime.combine(_EPOCH, value, UTC) - _EPOCH) // _MICROSECOND)
-        case time():
-            raise CodecError("a time with an offset has no order within a day: use a naive time or a datetime")
-        case timedelta():
-            return _DURATION + _INT.encode(value // _MICROSECOND)
-        case UUID():
-            return _UUID + value.bytes
-        case tuple():
-            return _TUPLE + encode(value) + END
+def _derived(value: object) -> bytes:
+    """A column whose class is not in `_ENCODERS`."""
+    if isinstance(value, Enum):
+        return encode((value.value,))
+    for kind, encoder in _ENCODERS.items():
+        if isinstance(value, kind):
+            return encoder(value)
     raise TypeError(
         f"{type(value).__name__} is not supported in keys and indexes: use str, bytes, a number, None, "
         "datetime, date, time, timedelta, UUID, Enum, or a tuple of these"
     )
+
+
+def _text(text: str) -> bytes:
+    try:
+        return _TEXT + escaped(text.encode())
+    except UnicodeEncodeError as error:
+        raise CodecError(str(error)) from error
+
+
+def _datetime(value: datetime) -> bytes:
+    tag, epoch = (_NAIVE_TIME, _NAIVE_EPOCH) if value.utcoffset() is None else (_TIME, _EPOCH)
+    return tag + _INT.encode((value - epoch) // _MICROSECOND)
+
+
+def _time_of_day(value: time) -> bytes:
+    if value.utcoffset() is not None:
+        raise CodecError("a time with an offset has no order within a day: use a naive time or a datetime")
+    return _TIME_OF_DAY + _INT.encode((datetime.combine(_EPOCH, value, UTC) - _EPOCH) // _MICROSECOND)
+
+
+def _integer(number: int) -> bytes:
+    if not 0 < number < 1 << 64:
+        return _number(Decimal(number))
+    digits = b"%d" % number
+    return _POSITIVE + _magnitude(digits, len(digits) - 1)
 
 
 def _number(number: Decimal) -> bytes:
@@ -201,14 +213,32 @@ def _number(number: Decimal) -> bytes:
         return _ZERO
     if not -_EXPONENT_BIAS <= number.adjusted() < _EXPONENT_BIAS:
         raise CodecError(f"the exponent {number.adjusted()} of the number does not fit into 16 bits")
-    magnitude = _magnitude("".join(map(str, number.as_tuple().digits)), number.adjusted())
+    magnitude = _magnitude("".join(map(str, number.as_tuple().digits)).encode(), number.adjusted())
     return _POSITIVE + magnitude if number > 0 else _NEGATIVE + magnitude.translate(_INVERTED)
 
 
-def _magnitude(digits: str, exponent: int) -> bytes:
+def _magnitude(digits: bytes, exponent: int) -> bytes:
     """The number d.ddd times 10 ** exponent: the exponent, 4 bits for each digit plus 1, and at least 4 zero bits."""
-    nibbles = digits.rstrip("0").translate(_TO_NIBBLES)
-    return (exponent + _EXPONENT_BIAS).to_bytes(2) + bytes.fromhex(nibbles + ("0" if len(nibbles) % 2 else "00"))
+    nibbles = digits.rstrip(b"0").translate(_TO_NIBBLES)
+    return (exponent + _EXPONENT_BIAS).to_bytes(2) + unhexlify(nibbles + (b"0" if len(nibbles) % 2 else b"00"))
+
+
+_ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
+    str: _text,
+    int: _integer,
+    Decimal: _number,
+    # By its shortest digits, because the exact value of 0.1 has 55.
+    float: lambda value: _number(Decimal(value if value.is_integer() else float.__repr__(value))),
+    NoneType: lambda _value: _NONE,
+    bytes: lambda value: _BYTES + escaped(bytes(value)),
+    bytearray: lambda value: _BYTES + escaped(bytes(value)),
+    datetime: _datetime,  # before its base class
+    date: lambda value: _DATE + _INT.encode(value.toordinal()),
+    time: _time_of_day,
+    timedelta: lambda value: _DURATION + _INT.encode(value // _MICROSECOND),
+    UUID: lambda value: _UUID + value.bytes,
+    tuple: lambda value: _TUPLE + encode(value) + END,
+}
 
 
 def _row(data: bytes, at: int) -> tuple[tuple[object, ...], int]:

@@ -262,26 +262,27 @@ class _Typed(Generic[T]):
         self.strict: Final = strict
         self.keeps_order: Final = kind in (date, UUID)  # texts of a fixed width
         self._encode_untyped: Callable[[object], bytes] = encoding.Encoder().encode
-        self._forms: tuple[Callable[[T], bytes], ...]
-        """The ways to encode a value. The first one that keeps the value is used."""
+        self._round_trip: Callable[[T], tuple[bytes, T]]
         self._decode: Callable[[bytes], T]
         self._exact: Convert | None
         self._lossless: Convert
         self._is_kept: Callable[[T, T, bytes], bool]
         """A quick test of the given value, the read value and the bytes. If it fails, all parts are compared."""
         if not uses_pydantic(kind):
-            self._forms, self._decode = (self._encode_untyped,), encoding.Decoder(kind).decode
+            self._round_trip, self._decode = partial(self._checked, self._encode_untyped), encoding.Decoder(kind).decode
             rules = Conversions(kind)
             self._exact, self._lossless = rules.exact, rules.lossless
             self._is_kept = self._quick_test(rules)
             return
         model = PydanticJson(kind)
-        self._forms, self._decode = (model.own_form, model.input_form), model.decode
+        forms: list[Callable[[T], bytes]] = [model.own_form, model.input_form]
+        self._decode = model.decode
         self._exact, self._lossless = None, lossless_for_pydantic
         self._is_kept = lambda value, read, _data: not strict and is_same_flat_model(value, read)
         if encoding is msgspec.msgpack:  # by way of JSON, because strict models accept dates and tuples only from JSON
-            self._forms = tuple(partial(_as_msgpack, form) for form in self._forms)
+            forms = [partial(_as_msgpack, form) for form in forms]
             self._decode = lambda data: model.decode(_as_json(data))
+        self._round_trip = partial(self._first_kept, forms)
 
     def encode(self, value: T) -> bytes:
         """The encoded value.
@@ -290,12 +291,7 @@ class _Typed(Generic[T]):
             TypeError: the format does not support a type in the value.
             CodecError: the value does not match the declared type, or would lose data. The message names the field.
         """
-        for form in self._forms[:-1]:
-            try:
-                return self._checked(form, value)
-            except CodecError:
-                continue
-        return self._checked(self._forms[-1], value)
+        return self._round_trip(value)[0]
 
     def decode(self, data: bytes) -> T:
         """The value. CodecError if it does not match the declared type."""
@@ -321,7 +317,16 @@ class _Typed(Generic[T]):
             and not (has_texts and read != value and has_bytes(value))
         )
 
-    def _checked(self, form: Callable[[T], bytes], value: T) -> bytes:
+    def _first_kept(self, forms: Sequence[Callable[[T], bytes]], value: T) -> tuple[bytes, T]:
+        """Use the first way to encode a value that keeps the value."""
+        for form in forms[:-1]:
+            try:
+                return self._checked(form, value)
+            except CodecError:
+                continue
+        return self._checked(forms[-1], value)
+
+    def _checked(self, form: Callable[[T], bytes], value: T) -> tuple[bytes, T]:
         try:
             data = form(value)
         except _FAILURES as error:
@@ -332,7 +337,7 @@ class _Typed(Generic[T]):
             raise CodecError(f"the value does not have the type of its codec: {error}") from error
         try:
             if self._is_kept(value, read, data):
-                return data
+                return data, read
         except (*_FAILURES, ArithmeticError, TypeError):
             pass
         try:
@@ -343,7 +348,7 @@ class _Typed(Generic[T]):
             raise CodecError(f"the value cannot be encoded: {error}") from error
         if found is not None:
             raise CodecError(str(found))
-        return data
+        return data, read
 
     def _unencodable(self, value: object) -> Path:
         """The path of a text or a number that the format does not support, or else of the whole value."""
@@ -376,6 +381,13 @@ class Msgpack(_Typed[T]):
 
     def __init__(self, kind: type[T], *, strict: bool = False) -> None:
         super().__init__(kind, msgspec.msgpack, strict=strict)
+
+
+def round_trip_of(codec: Codec[T]) -> Callable[[T], tuple[bytes, T]]:
+    """A function that returns the bytes of a value, and the value that they are decoded to."""
+    if type(codec) in (Json, Msgpack):  # a subclass may have its own methods
+        return cast("_Typed[T]", codec)._round_trip
+    return lambda value: (data := codec.encode(value), codec.decode(data))
 
 
 def _is_plain(kind: object) -> bool:

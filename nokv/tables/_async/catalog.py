@@ -106,7 +106,7 @@ async def _define(tx: AsyncTxn, schema: Schema[Any, R], restored: Container[str]
         before = schema.definition(raw)
         annex = layout.decoded_annex(found.get(layout.annex)).for_fields_of(before)
         schema.compare_annex(before, annex)
-        if schema.types_of(schema.key.index, 0).is_declared:  # a program without a record type may only want to read
+        if schema.key_order.types_of(0).is_declared:  # a program without a record type may only want to read
             await check_key_types(tx, schema)
         if before.version < newest:
             await try_migrations(tx, schema, before)

@@ -17,7 +17,8 @@ from nokv.tables._async.catalog import create, missing_indexes, try_migrations
 from nokv.tables._async.writes import write
 from nokv.tables.definition import Annex, BuildPosition, Definition
 from nokv.tables.errors import TableError
-from nokv.tables.schema import NewRecord, Schema
+from nokv.tables.indexes import NewRecord
+from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
@@ -99,11 +100,11 @@ async def _convert_batch(tx: AsyncTxn, schema: Schema[Any, R], size: int) -> Rea
 
 def _converted(schema: Schema[Any, R], primary: bytes, raw: bytes) -> NewRecord[R]:
     """Raises RecordError."""
-    typed = schema.decoded(primary, raw).typed
+    typed = schema.typed(primary, raw)
     try:
         record = schema.encoded(typed)
     except (CodecError, TypeError) as error:
         raise schema.layout.record_error(primary, str(error)) from error
-    if record.stored.primary != primary:
+    if record.primary != primary:
         raise schema.layout.record_error(primary, f"the migration changes its key to {schema.key_of(typed)!r:.80}")
     return record

@@ -8,24 +8,22 @@ import base64
 import hashlib
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from typing import Any, Final, Generic, NoReturn, TypeVar, cast
+from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
-from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
+from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
-from nokv.proto.kv import Follow
 from nokv.tables._async.conditions import check_declared_types, check_types
 from nokv.tables.bounds import Bounds, selected
-from nokv.tables.definition import IndexDefinition
 from nokv.tables.errors import PageTokenError, RecordError, subject
+from nokv.tables.indexes import Order
 from nokv.tables.results import Page
-from nokv.tables.schema import Schema
+from nokv.tables.schema import UNSEEN, Schema
 
 R = TypeVar("R")
 
@@ -33,8 +31,8 @@ FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """Records that an iteration fetches at once. It begins with few, because many loops end early."""
 _DIGEST_BYTES: Final = 6
-_UNSEEN: Final = IndexDefinition((), False, 0, "ready")
-"""Stands for an index that the program does not declare, until it has read the definition."""
+
+Target = AsyncClient | AsyncTxn | AsyncSnapshot
 
 
 class AsyncSelection(Generic[R]):
@@ -50,22 +48,22 @@ class AsyncSelection(Generic[R]):
 
     def __init__(
         self,
-        target: AsyncReadable,
+        target: Target,
         schema: Schema[Any, R],
-        index: str | None,
+        order: Order,
         bounds: Bounds,
         *,
         reverse: bool,
         errors: OnCodecError = "strict",
     ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        """Raises UsageError, TypeError or CodecError if an argument is invalid."""
         self._target = target
         self._schema = schema
-        self._index = index
+        self._index = order.name
         self._bounds = bounds
         self._reverse = reverse
         self._on_error = codec_error_handler(errors)
-        self._selected = selected(schema, index, schema.probable_index(index) or _UNSEEN, bounds)
+        self._selected = selected(order, bounds)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
@@ -111,8 +109,8 @@ class AsyncSelection(Generic[R]):
         found = 0
         async with one_snapshot(self._target) as view:
             self._follow(await view.get(self._schema.layout.definition))
-            for low, high in self._selected.ranges:
-                async for _ in view.scan(low, high, keys_only=True, page=10_000):
+            for one in self._selected.ranges:
+                async for _ in view.scan(one.start, one.end, keys_only=True, page=10_000):
                     found += 1
             await self._check_types(view, is_empty=not found)
         return found
@@ -126,7 +124,7 @@ class AsyncSelection(Generic[R]):
         """
         if not isinstance(size, int) or size < 1:
             raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
-        if after is not None and self._selected.definition is _UNSEEN:
+        if after is not None and self._selected.order.index is UNSEEN:
             self._follow(await self._target.get(self._schema.layout.definition))
         pairs, stored = await self._read(self._target, None if after is None else self._key_of(after), size + 1)
         return Page(
@@ -134,37 +132,32 @@ class AsyncSelection(Generic[R]):
         )
 
     async def _read(
-        self, target: AsyncReadable, after: bytes | None, limit: int
+        self, target: Target, after: bytes | None, limit: int
     ) -> tuple[list[KV], dict[bytes, bytes | None]]:
         """The next entries (the next records if there is no index), and the values of the keys that they name.
 
-
         The same round trip reads the definition, which must allow the lookup.
         """
-        layout, used = self._schema.layout, self._selected.ranges
-        ranges = used[::-1] if self._reverse else used
+        used, key = self._selected, self._schema.layout.definition
+        ranges = used.ranges[::-1] if self._reverse else used.ranges
         if after is not None:
-            ranges = [
-                (low, min(high, after)) if self._reverse else (max(low, successor(after)), high) for low, high in ranges
-            ]
-        wanted = [KeyRange(low, high) for low, high in ranges if low < high] or [NO_RANGE]
-        follow = None if self._index is None else Follow(layout.records, 1)
+            rest = (b"", after) if self._reverse else (successor(after), b"")
+            ranges = [part for one in ranges if not (part := one.within(*rest)).is_empty]
+        if len(ranges) > 1 and isinstance(target, AsyncClient):
+            async with target.snapshot() as snapshot:
+                return await self._read(snapshot, after, limit)
         pairs: list[KV] = []
         stored: dict[bytes, bytes | None] = {}
-        async with one_snapshot(target) if len(wanted) > 1 else nullcontext(target) as view:
-            for one in wanted:
-                if len(pairs) < limit:
-                    query = Query(
-                        (layout.definition,), one, limit - len(pairs), self._reverse, follow, layout.definition
-                    )
-                    found = await cast("AsyncClient | AsyncTxn | AsyncSnapshot", view).lookup(query)
-                    pairs += found.pairs
-                    stored |= found.values
-            self._follow(stored[layout.definition])
-            if self._selected.ranges == used:
-                await self._check_types(view, is_empty=not pairs)
-                return pairs, stored
-        return await self._read(target, after, limit)
+        for one in ranges or [NO_RANGE]:
+            if left := limit - len(pairs):
+                found = await target.lookup(Query((key,), one, left, self._reverse, used.order.follow, key))
+                pairs += found.pairs
+                stored |= found.values
+        self._follow(stored[key])
+        if self._selected.ranges != used.ranges:
+            return await self._read(target, after, limit)
+        await self._check_types(target, is_empty=not pairs)
+        return pairs, stored
 
     def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None]) -> Iterator[R]:
         prefix = self._schema.layout.records
@@ -173,7 +166,7 @@ class AsyncSelection(Generic[R]):
             raw = value if self._index is None else stored[prefix + primary]
             if raw is not None:  # an entry lacks its record while a restore is running
                 try:
-                    record = self._schema.decoded(primary, raw).typed
+                    record = self._schema.typed(primary, raw)
                 except RecordError as error:
                     self._on_error(error)
                 else:
@@ -181,19 +174,18 @@ class AsyncSelection(Generic[R]):
 
     def _follow(self, stored_definition: bytes | None) -> None:
         """Select the keys by the stored index. Raises an error unless the definition allows the lookup."""
-        schema, (equal, *limits) = self._schema, self._bounds
-        index = schema.ready_index(schema.definition(stored_definition), self._index)
-        if index.fields and (used := len(equal) + any(limit is not None for limit in limits)) > len(index.fields):
-            text = f"is ordered by ({', '.join(index.fields)}), but the lookup has conditions on {used} fields"
-            raise UsageError(f"{subject(schema.layout.name, self._index)} {text}")
-        if index != self._selected.definition or self._selected.definition is _UNSEEN:
-            self._selected = selected(schema, self._index, index, self._bounds)
+        order, bounds = self._schema.ready_order(stored_definition, self._index), self._bounds
+        fields, used = order.index.fields, len(bounds.equal) + self._selected.rows[0].is_bound
+        if fields and used > len(fields):
+            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
+            raise UsageError(f"{subject(self._schema.layout.name, self._index)} {text}")
+        if order is not self._selected.order:
+            self._selected = selected(order, bounds)
 
-    async def _check_types(self, view: AsyncReadable, *, is_empty: bool) -> None:
-        index = self._selected.definition
-        await check_types(view, self._schema, self._index, index, self._selected.rows)
+    async def _check_types(self, view: Target, *, is_empty: bool) -> None:
+        await check_types(view, self._selected.order, self._selected.rows)
         if is_empty:
-            await check_declared_types(view, self._schema, self._index, index)
+            await check_declared_types(view, self._selected.order)
 
     def _token(self, key: bytes) -> str:
         digest = hashlib.sha256(b"%d %d %s" % (self._reverse, len(self._selected.base), key)).digest()[:_DIGEST_BYTES]
@@ -210,6 +202,6 @@ class AsyncSelection(Generic[R]):
         raise PageTokenError(f"{token!r:.80} is not a token of this lookup: {text}")
 
 
-def one_snapshot(target: AsyncReadable) -> AbstractAsyncContextManager[AsyncReadable]:
+def one_snapshot(target: Target) -> AbstractAsyncContextManager[Target]:
     """A new snapshot of a client, or the given transaction or snapshot."""
     return target.snapshot() if isinstance(target, AsyncClient) else nullcontext(target)

@@ -16,8 +16,8 @@ from nokv.tables._async.expiry import NEVER, Expiry, expiry_in, write_with
 from nokv.tables.changes import EntryPlan, new_entries, old_entries
 from nokv.tables.definition import DECODE_ERRORS, Definition
 from nokv.tables.errors import TableError, UniqueError
-from nokv.tables.indexes import BAD_RECORD, Indexer, Record
-from nokv.tables.schema import NewRecord, Prepared, Schema
+from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord, Record
+from nokv.tables.schema import Prepared, Schema
 
 R = TypeVar("R")
 
@@ -60,7 +60,7 @@ async def write(
         raise UniqueError(table=layout.name, value=key, keys=(key, key), key=taken)
     writes: dict[bytes, bytes | None] = dict.fromkeys(found)
     new = [schema.to_store(one, found.get(layout.records + primary), definition) for primary, one in puts.items()]
-    writes.update((layout.records + one.stored.primary, one.stored.raw) for one in new)
+    writes.update((layout.records + one.primary, one.raw) for one in new)
     expiry = Expiry(ttl)
     if mode == "keep_ttl" and found:
         (kept,) = found

@@ -48,11 +48,12 @@ def build(db: Client, schema: Schema[Any, R], name: str, on_progress: OnProgress
 
 def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[bytes, KV]) -> list[tuple[bytes, bytes]]:
     """The entries of stored records, each with the encoded primary key. Raises BAD_RECORD."""
-    return [
-        (entry, primary)
-        for primary, (_key, raw) in records.items()
-        for entry in indexer.stable_entries(schema.decoded(primary, raw), schema.decoded(primary, raw))
-    ]
+    found = []
+    for primary, (_key, raw) in records.items():
+        entries = indexer.entries(schema.decoded(primary, raw))
+        indexer.check_stable(entries, schema.decoded(primary, raw))
+        found += [(entry, primary) for entry in entries]
+    return found
 
 
 def find_duplicates(db: Client, schema: Schema[Any, R], indexer: Indexer[R]) -> UniqueError | None:

@@ -8,7 +8,7 @@ have only other types. A program asks them until it has found the type once.
 """
 
 from collections.abc import Iterator, Iterable
-from typing import Any, Final
+from typing import Final
 
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
@@ -17,49 +17,46 @@ from nokv.client.routing.key_range import prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.bounds import Row, mirrored
-from nokv.tables.definition import IndexDefinition
-from nokv.tables.schema import Schema
+from nokv.tables.indexes import Order
 
 _TIMES: Final = ("naive datetime", "aware datetime")
 
 
-def check_types(
-    view: Readable, schema: Schema[Any, Any], name: str | None, index: IndexDefinition, rows: Iterable[Row]
-) -> None:
-    """Raises TypeError. `name` None: the primary key."""
+def check_types(view: Readable, order: Order, rows: Iterable[Row]) -> None:
+    """Raises TypeError."""
     asked = set()
-    for columns, is_bound in rows:
-        for position, column in enumerate(columns):
-            given = values.type_name(column)
-            if given is None or (use := (name, position, given)) in schema.types_found or use in asked:
+    for row in rows:
+        for position, column in enumerate(row.columns):
+            if (position, type(column)) in order.declared:
                 continue
-            types = schema.checked_types(name, index, position, column)
+            given = values.type_name(column)
+            if given is None or (use := (position, given)) in order.types_found or use in asked:
+                continue
+            types = order.checked_types(position, column)
             # Fields of dicts often mix types, and a value that no record has yet is a valid question.
-            may_be_absent = name is not None and index.fields and not is_bound
+            may_be_absent = order.name is not None and order.index.fields and not row.is_bound
             if given not in _TIMES and (types.is_declared or may_be_absent):
                 continue
             asked.add(use)
-            base = _prefix(schema, name) + values.encode(columns[:position], index.descending)
-            stored = _stored_type(view, base, column, is_descending=position in index.descending)
+            base = order.prefix + values.encode(row.columns[:position], order.index.descending)
+            stored = _stored_type(view, base, column, is_descending=position in order.index.descending)
             if stored == given:
-                schema.types_found.add(use)
+                order.types_found.add(use)
             elif stored is not None and (not types.is_declared or stored in _TIMES):
-                raise schema.wrong_type(name, index, position, column, [stored])
+                raise order.wrong_type(position, column, [stored])
 
 
-def check_declared_types(
-    view: Readable, schema: Schema[Any, Any], name: str | None, index: IndexDefinition
-) -> None:
+def check_declared_types(view: Readable, order: Order) -> None:
     """Raises TableError if the type of a field has changed since the keys were stored. A program asks only once."""
-    if name in schema.types_compared:
+    if order.is_compared:
         return
-    if any(schema.types_of(index, position).is_declared for position in range(len(index.fields))):
-        prefix = _prefix(schema, name)
+    if any(order.types_of(position).is_declared for position in range(len(order.index.fields))):
+        prefix = order.prefix
         # None comes first, and says nothing about the type.
-        for key, _ in _first_key(view, prefix, prefix_end(prefix), reverse=0 not in index.descending):
+        for key, _ in _first_key(view, prefix, prefix_end(prefix), reverse=0 not in order.index.descending):
             for position, column in enumerate(values.columns_of(values.shown(key[len(prefix) :]))):
-                schema.compare_types(name, index, position, filter(None, [values.type_name(column)]))
-    schema.types_compared.add(name)
+                order.compare_types(position, filter(None, [values.type_name(column)]))
+    order.is_compared = True
 
 
 def _stored_type(view: Readable, base: bytes, column: object, *, is_descending: bool) -> str | None:
@@ -78,7 +75,3 @@ def _first_key(view: Readable, low: bytes, high: bytes, *, reverse: bool = False
     if isinstance(view, Txn):  # the commit must not depend on this read
         return view.scan(low, high, limit=1, reverse=reverse, keys_only=True, isolation="snapshot")
     return view.scan(low, high, limit=1, reverse=reverse, keys_only=True)
-
-
-def _prefix(schema: Schema[Any, Any], name: str | None) -> bytes:
-    return schema.layout.records if name is None else schema.layout.entries(name)

@@ -20,7 +20,8 @@ from nokv.tables._sync.catalog import create, missing_indexes, try_migrations
 from nokv.tables._sync.writes import write
 from nokv.tables.definition import Annex, BuildPosition, Definition
 from nokv.tables.errors import TableError
-from nokv.tables.schema import NewRecord, Schema
+from nokv.tables.indexes import NewRecord
+from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
@@ -102,11 +103,11 @@ def _convert_batch(tx: Txn, schema: Schema[Any, R], size: int) -> Reached:
 
 def _converted(schema: Schema[Any, R], primary: bytes, raw: bytes) -> NewRecord[R]:
     """Raises RecordError."""
-    typed = schema.decoded(primary, raw).typed
+    typed = schema.typed(primary, raw)
     try:
         record = schema.encoded(typed)
     except (CodecError, TypeError) as error:
         raise schema.layout.record_error(primary, str(error)) from error
-    if record.stored.primary != primary:
+    if record.primary != primary:
         raise schema.layout.record_error(primary, f"the migration changes its key to {schema.key_of(typed)!r:.80}")
     return record

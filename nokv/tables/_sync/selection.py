@@ -11,24 +11,22 @@ import base64
 import hashlib
 from collections.abc import Iterator, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Final, Generic, NoReturn, TypeVar, cast
+from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
-from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
+from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
-from nokv.proto.kv import Follow
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables.bounds import Bounds, selected
-from nokv.tables.definition import IndexDefinition
 from nokv.tables.errors import PageTokenError, RecordError, subject
+from nokv.tables.indexes import Order
 from nokv.tables.results import Page
-from nokv.tables.schema import Schema
+from nokv.tables.schema import UNSEEN, Schema
 
 R = TypeVar("R")
 
@@ -36,8 +34,8 @@ FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """Records that an iteration fetches at once. It begins with few, because many loops end early."""
 _DIGEST_BYTES: Final = 6
-_UNSEEN: Final = IndexDefinition((), False, 0, "ready")
-"""Stands for an index that the program does not declare, until it has read the definition."""
+
+Target = Client | Txn | Snapshot
 
 
 class Selection(Generic[R]):
@@ -53,22 +51,22 @@ class Selection(Generic[R]):
 
     def __init__(
         self,
-        target: Readable,
+        target: Target,
         schema: Schema[Any, R],
-        index: str | None,
+        order: Order,
         bounds: Bounds,
         *,
         reverse: bool,
         errors: OnCodecError = "strict",
     ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        """Raises UsageError, TypeError or CodecError if an argument is invalid."""
         self._target = target
         self._schema = schema
-        self._index = index
+        self._index = order.name
         self._bounds = bounds
         self._reverse = reverse
         self._on_error = codec_error_handler(errors)
-        self._selected = selected(schema, index, schema.probable_index(index) or _UNSEEN, bounds)
+        self._selected = selected(order, bounds)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
@@ -114,8 +112,8 @@ class Selection(Generic[R]):
         found = 0
         with one_snapshot(self._target) as view:
             self._follow(view.get(self._schema.layout.definition))
-            for low, high in self._selected.ranges:
-                for _ in view.scan(low, high, keys_only=True, page=10_000):
+            for one in self._selected.ranges:
+                for _ in view.scan(one.start, one.end, keys_only=True, page=10_000):
                     found += 1
             self._check_types(view, is_empty=not found)
         return found
@@ -129,7 +127,7 @@ class Selection(Generic[R]):
         """
         if not isinstance(size, int) or size < 1:
             raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
-        if after is not None and self._selected.definition is _UNSEEN:
+        if after is not None and self._selected.order.index is UNSEEN:
             self._follow(self._target.get(self._schema.layout.definition))
         pairs, stored = self._read(self._target, None if after is None else self._key_of(after), size + 1)
         return Page(
@@ -137,37 +135,32 @@ class Selection(Generic[R]):
         )
 
     def _read(
-        self, target: Readable, after: bytes | None, limit: int
+        self, target: Target, after: bytes | None, limit: int
     ) -> tuple[list[KV], dict[bytes, bytes | None]]:
         """The next entries (the next records if there is no index), and the values of the keys that they name.
 
-
         The same round trip reads the definition, which must allow the lookup.
         """
-        layout, used = self._schema.layout, self._selected.ranges
-        ranges = used[::-1] if self._reverse else used
+        used, key = self._selected, self._schema.layout.definition
+        ranges = used.ranges[::-1] if self._reverse else used.ranges
         if after is not None:
-            ranges = [
-                (low, min(high, after)) if self._reverse else (max(low, successor(after)), high) for low, high in ranges
-            ]
-        wanted = [KeyRange(low, high) for low, high in ranges if low < high] or [NO_RANGE]
-        follow = None if self._index is None else Follow(layout.records, 1)
+            rest = (b"", after) if self._reverse else (successor(after), b"")
+            ranges = [part for one in ranges if not (part := one.within(*rest)).is_empty]
+        if len(ranges) > 1 and isinstance(target, Client):
+            with target.snapshot() as snapshot:
+                return self._read(snapshot, after, limit)
         pairs: list[KV] = []
         stored: dict[bytes, bytes | None] = {}
-        with one_snapshot(target) if len(wanted) > 1 else nullcontext(target) as view:
-            for one in wanted:
-                if len(pairs) < limit:
-                    query = Query(
-                        (layout.definition,), one, limit - len(pairs), self._reverse, follow, layout.definition
-                    )
-                    found = cast("Client | Txn | Snapshot", view).lookup(query)
-                    pairs += found.pairs
-                    stored |= found.values
-            self._follow(stored[layout.definition])
-            if self._selected.ranges == used:
-                self._check_types(view, is_empty=not pairs)
-                return pairs, stored
-        return self._read(target, after, limit)
+        for one in ranges or [NO_RANGE]:
+            if left := limit - len(pairs):
+                found = target.lookup(Query((key,), one, left, self._reverse, used.order.follow, key))
+                pairs += found.pairs
+                stored |= found.values
+        self._follow(stored[key])
+        if self._selected.ranges != used.ranges:
+            return self._read(target, after, limit)
+        self._check_types(target, is_empty=not pairs)
+        return pairs, stored
 
     def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None]) -> Iterator[R]:
         prefix = self._schema.layout.records
@@ -176,7 +169,7 @@ class Selection(Generic[R]):
             raw = value if self._index is None else stored[prefix + primary]
             if raw is not None:  # an entry lacks its record while a restore is running
                 try:
-                    record = self._schema.decoded(primary, raw).typed
+                    record = self._schema.typed(primary, raw)
                 except RecordError as error:
                     self._on_error(error)
                 else:
@@ -184,19 +177,18 @@ class Selection(Generic[R]):
 
     def _follow(self, stored_definition: bytes | None) -> None:
         """Select the keys by the stored index. Raises an error unless the definition allows the lookup."""
-        schema, (equal, *limits) = self._schema, self._bounds
-        index = schema.ready_index(schema.definition(stored_definition), self._index)
-        if index.fields and (used := len(equal) + any(limit is not None for limit in limits)) > len(index.fields):
-            text = f"is ordered by ({', '.join(index.fields)}), but the lookup has conditions on {used} fields"
-            raise UsageError(f"{subject(schema.layout.name, self._index)} {text}")
-        if index != self._selected.definition or self._selected.definition is _UNSEEN:
-            self._selected = selected(schema, self._index, index, self._bounds)
+        order, bounds = self._schema.ready_order(stored_definition, self._index), self._bounds
+        fields, used = order.index.fields, len(bounds.equal) + self._selected.rows[0].is_bound
+        if fields and used > len(fields):
+            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
+            raise UsageError(f"{subject(self._schema.layout.name, self._index)} {text}")
+        if order is not self._selected.order:
+            self._selected = selected(order, bounds)
 
-    def _check_types(self, view: Readable, *, is_empty: bool) -> None:
-        index = self._selected.definition
-        check_types(view, self._schema, self._index, index, self._selected.rows)
+    def _check_types(self, view: Target, *, is_empty: bool) -> None:
+        check_types(view, self._selected.order, self._selected.rows)
         if is_empty:
-            check_declared_types(view, self._schema, self._index, index)
+            check_declared_types(view, self._selected.order)
 
     def _token(self, key: bytes) -> str:
         digest = hashlib.sha256(b"%d %d %s" % (self._reverse, len(self._selected.base), key)).digest()[:_DIGEST_BYTES]
@@ -213,6 +205,6 @@ class Selection(Generic[R]):
         raise PageTokenError(f"{token!r:.80} is not a token of this lookup: {text}")
 
 
-def one_snapshot(target: Readable) -> AbstractContextManager[Readable]:
+def one_snapshot(target: Target) -> AbstractContextManager[Target]:
     """A new snapshot of a client, or the given transaction or snapshot."""
     return target.snapshot() if isinstance(target, Client) else nullcontext(target)

@@ -10,7 +10,7 @@ part of this transaction.
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
+from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
@@ -30,15 +30,15 @@ from nokv.tables._sync import catalog, migration
 from nokv.tables._sync.check import check
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.expiry import expiry_of
-from nokv.tables._sync.selection import Selection
+from nokv.tables._sync.selection import Selection, Target
 from nokv.tables._sync.writes import Mode, write
 from nokv.tables.bounds import Bounds, Row
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError
-from nokv.tables.indexes import Index
+from nokv.tables.indexes import Index, NewRecord
 from nokv.tables.records.versions import Migrations
 from nokv.tables.results import BuildProgress, CheckReport
-from nokv.tables.schema import NewRecord, Schema, UnknownFields
+from nokv.tables.schema import Schema, UnknownFields
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -76,6 +76,8 @@ class Table(View, Generic[K, R]):
         UsageError: a name is invalid, or the record type lacks a field.
         TypeError: an argument has the wrong type.
     """
+
+    _target: Target
 
     def __init__(
         self,
@@ -193,9 +195,10 @@ class Table(View, Generic[K, R]):
             RecordError: the record cannot be decoded.
             NokvError: a request has failed.
         """
-        primary = self._schema.key.encode(key)
-        raw = (self._read({primary: key}, for_update=for_update, isolation=isolation)).get(primary)
-        return None if raw is None else self._schema.decoded(primary, raw).typed
+        schema = self._schema
+        stored = schema.layout.records + (primary := schema.key.encode(key))
+        raw = (self._read({stored: key}, for_update=for_update, isolation=isolation)).get(stored)
+        return None if raw is None else schema.typed(primary, raw)
 
     def get_many(
         self,
@@ -206,16 +209,17 @@ class Table(View, Generic[K, R]):
         errors: OnCodecError = "strict",
     ) -> dict[K, R]:
         """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get` and `find`."""
-        on_error, wanted = codec_error_handler(errors), {self._schema.key.encode(key): key for key in _listed(keys)}
+        on_error, prefix = codec_error_handler(errors), self._schema.layout.records
+        wanted = {prefix + self._schema.key.encode(key): key for key in _listed(keys)}
         if len(set(wanted.values())) < len(wanted):
             raise UsageError(
                 "two keys have the same local time in the hour that repeats, so a dict cannot hold both: "
                 "convert the times to UTC"
             )
         records = {}
-        for primary, raw in (self._read(wanted, for_update=for_update, isolation=isolation)).items():
+        for stored, raw in (self._read(wanted, for_update=for_update, isolation=isolation)).items():
             try:
-                records[wanted[primary]] = self._schema.decoded(primary, raw).typed
+                records[wanted[stored]] = self._schema.typed(stored[len(prefix) :], raw)
             except RecordError as error:
                 on_error(error)
         return records
@@ -231,10 +235,10 @@ class Table(View, Generic[K, R]):
         elif (expiry := expiry_of(target, stored)) is None:
             left = 0.0
         else:
-            ts = target.start_ts if isinstance(target, Txn) else cast("Snapshot", target).ts
+            ts = target.start_ts if isinstance(target, Txn) else target.ts
             left = (expiry.at_ms - physical_ms(Ts(ts))) / 1000 if expiry.at_ms else expiry.ttl
         if left == 0 or self._schema.last_stored is None:
-            self._read({self._schema.key.encode(key): key})
+            self._read({stored: key})
         return left
 
     def find(
@@ -263,8 +267,8 @@ class Table(View, Generic[K, R]):
         Raises:
             UsageError, TypeError, CodecError: an argument is invalid.
         """
-        name, bounds = checked_name("an index", index), Bounds(equal, prefix, start, end)
-        return Selection(self._target, self._schema, name, bounds, reverse=reverse, errors=errors)
+        order, bounds = self._schema.probable_order(index), Bounds(equal, prefix, start, end)
+        return Selection(self._target, self._schema, order, bounds, reverse=reverse, errors=errors)
 
     def scan(
         self,
@@ -276,8 +280,8 @@ class Table(View, Generic[K, R]):
         errors: OnCodecError = "strict",
     ) -> Selection[R]:
         """The records in the order of their primary keys. The arguments are those of `find`, for the primary key."""
-        bounds = Bounds(equal, prefix, start, end)
-        return Selection(self._target, self._schema, None, bounds, reverse=reverse, errors=errors)
+        order, bounds = self._schema.key_order, Bounds(equal, prefix, start, end)
+        return Selection(self._target, self._schema, order, bounds, reverse=reverse, errors=errors)
 
     def count(self) -> int:
         """The number of records. This reads all their keys."""
@@ -320,7 +324,7 @@ class Table(View, Generic[K, R]):
         self._client("watch")
         columns = values.columns_of(values.value_of(equal))
         for position, column in enumerate(columns):
-            self._schema.checked_types(None, self._schema.key.index, position, column)
+            self._schema.key_order.checked_types(position, column)
         return self._records().watch(
             prefix=values.encode(columns),
             since=since,
@@ -378,15 +382,17 @@ class Table(View, Generic[K, R]):
         changed: dict[bytes, NewRecord[R]] = {}
 
         def change(tx: Txn) -> R | None:
-            if (raw := (self.on(tx)._read({primary: key})).get(primary)) is None:
+            if (
+                raw := (self.on(tx)._read({(stored := schema.layout.records + primary): key})).get(stored)
+            ) is None:
                 return None
             if (new := changed.get(raw)) is None:  # a wrong guess about the entries must not repeat the function
-                result = function(record := schema.decoded(primary, raw).typed)
+                result = function(record := schema.typed(primary, raw))
                 new = changed[raw] = schema.encoded(record if result is None else result)
-            if new.stored.primary != primary:
+            if new.primary != primary:
                 text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
                 raise UsageError(f"the function of update {text}")
-            write(tx, self._schema, {new.stored.primary: new}, (), None, "keep_ttl")
+            write(tx, self._schema, {new.primary: new}, (), None, "keep_ttl")
             return new.given
 
         return self._transact(change)
@@ -404,7 +410,7 @@ class Table(View, Generic[K, R]):
     def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
         schema = self._schema
-        puts = {record.stored.primary: record for record in map(schema.encoded, records)}
+        puts = {record.primary: record for record in map(schema.encoded, records)}
         deletes = [schema.key.encode(key) for key in keys]
         if keys:
             self._check_keys(keys)
@@ -420,39 +426,38 @@ class Table(View, Generic[K, R]):
     def _read(
         self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None
     ) -> dict[bytes, bytes]:
-        """The stored records by their encoded primary keys.
+        """The records by their stored keys. `keys` has the primary key for each stored key.
 
         A record that is found shows that the table exists, and plain gets are the cheapest reads. Only the definition
         can explain a missing record. So after a miss, the next reads ask for the definition in the same request.
         """
-        schema, layout, target = self._schema, self._schema.layout, self._target
-        if (for_update or isolation is not None) and not isinstance(target, Txn):
+        schema, target = self._schema, self._target
+        if isinstance(target, Txn):  # it always reads the definition, which a write will need
+            if for_update:
+                target.lock(*keys)
+        elif for_update or isolation is not None:
             raise UsageError("for_update or isolation needs a transaction: use table.on(tx)")
-        stored = [layout.records + primary for primary in keys]
-        options: dict[str, Any] = {} if isolation is None else {"isolation": isolation}
-        if for_update:
-            cast("Txn", target).lock(*stored)
-        found: dict[bytes, bytes] = {}
-        is_trusted = schema.hits >= TRUSTED_HITS and not isinstance(target, Txn)  # a write needs the definition
-        if is_trusted:
-            if len(stored) != 1:
-                found = target.get_many(stored, **options)
-            elif (raw := target.get(stored[0], **options)) is not None:
-                found = {stored[0]: raw}
-        if not is_trusted or len(found) < len(stored):
-            query = Query([*stored, layout.definition], stable=layout.definition)
-            result = cast("Txn", target).lookup(query, **options)
-            schema.definition(result.values[layout.definition])
-            found = result.present(stored)
-        schema.hits = schema.hits + 1 if len(found) == len(stored) else 0
-        if len(found) < len(stored):
-            self._check_keys(key for primary, key in keys.items() if layout.records + primary not in found)
-        return {key[len(layout.records) :]: raw for key, raw in found.items()}
+        elif schema.hits >= TRUSTED_HITS and len(keys) == 1:
+            (stored,) = keys
+            if (raw := target.get(stored)) is not None:
+                return {stored: raw}
+        elif schema.hits >= TRUSTED_HITS and len(found := target.get_many(list(keys))) == len(keys):
+            return found
+        query = Query([*keys, schema.layout.definition], stable=schema.layout.definition)
+        if isinstance(target, Txn):
+            result = target.lookup(query, isolation=isolation)
+        else:
+            result = target.lookup(query)
+        schema.definition(result.values[query.stable])
+        found = result.present(keys)
+        schema.hits = schema.hits + 1 if len(found) == len(keys) else 0
+        if len(found) < len(keys):
+            self._check_keys(key for stored, key in keys.items() if stored not in found)
+        return found
 
     def _check_keys(self, keys: Iterable[K]) -> None:
-        index, rows = self._schema.key.index, (Row(values.columns_of(key)) for key in keys)
-        check_types(self._target, self._schema, None, index, rows)
-        check_declared_types(self._target, self._schema, None, index)
+        check_types(self._target, self._schema.key_order, (Row(values.columns_of(key)) for key in keys))
+        check_declared_types(self._target, self._schema.key_order)
 
     def _records(self) -> SpaceCalls[K, R]:
         return SpaceCalls(self._target, self._schema.layout.records, self._schema.key, self._schema)
@@ -464,7 +469,7 @@ class Table(View, Generic[K, R]):
 
 
 def _checked_target(target: Readable) -> Readable:
-    if not isinstance(target, Client | Txn | Snapshot):
+    if not isinstance(target, Target):
         raise TypeError(f"Table needs one of Client, Txn and Snapshot, not {type(target).__name__}")
     return target
 

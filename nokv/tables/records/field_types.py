@@ -8,7 +8,7 @@ import dataclasses
 import types
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints, is_typeddict
@@ -45,15 +45,9 @@ _UNTYPED: Final[dict[CodecName, FieldTypes]] = {
     "msgpack": FieldTypes(frozenset({"number", "str", "bytes", "aware datetime"}), False),
     "other": UNKNOWN,
 }
-_CLASSES: Final[tuple[tuple[type | types.UnionType, tuple[str, ...]], ...]] = (
-    (int | float | Decimal, ("number",)),
-    (str, ("str",)),
-    (bytes | bytearray, ("bytes",)),
-    (datetime, ("naive datetime", "aware datetime")),
-    (date, ("date",)),
-    (time, ("time",)),
-    (timedelta, ("timedelta",)),
-    (UUID, ("UUID",)),
+_CLASSES: Final[tuple[tuple[tuple[type, ...], tuple[str, ...]], ...]] = (
+    ((datetime,), ("naive datetime", "aware datetime")),
+    *((classes, (name,)) for name, classes in values.CLASSES.items()),
 )
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
 

@@ -5,7 +5,7 @@ an index on a new field does not stop older programs.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -22,45 +22,40 @@ class MissingFieldError(Exception):
     """A record lacks the field in `args`."""
 
 
-class Field:
-    """Reads one field. A missing key of a dict, and a field of None, are None."""
+class Fields:
+    """Reads fields of a record. A missing key of a dict, and a field of None, are None."""
 
-    def __init__(self, name: str, each: str | bool = False, stored: StoredField | None = None) -> None:
-        """`each`: see IndexDefinition. `stored`: read documents instead of records."""
-        self._name = name
-        self._stored = stored
-        steps = list(enumerate(steps_of(name, each)))
-        at = next((level for level, step in steps if step == ELEMENT), len(steps))
-        self.is_of_elements: Final = at < len(steps)
-        self._outer, self._inner = steps[:at], steps[at + 1 :]
+    def __init__(
+        self, names: Iterable[str], stored: Mapping[str, StoredField] | None = None, each: str | bool = False
+    ) -> None:
+        """`stored`: read documents instead of records. `each`: see IndexDefinition."""
+        self._paths = []
+        for name in names:
+            steps = list(enumerate(steps_of(name, each)))
+            start = next((level + 1 for level, step in steps if step == ELEMENT), 0)
+            self._paths.append((name, start > 0, steps[start:], stored.get(name) if stored else None))
 
-    def read(self, record: object, element: object = None) -> object:
-        """The value in a record, or in one of its `elements`. Raises MissingFieldError or ValueError."""
-        found = self._follow(element, self._inner) if self.is_of_elements else self._follow(record, self._outer)
-        kind = None if self._stored is None or found is None else READ_AS.get(self._stored.read_as)
-        return found if kind is None else msgspec.convert(found, kind)
-
-    def elements(self, record: object) -> Iterable[object]:
-        """The elements of the list. Raises MissingFieldError or TypeError."""
-        return elements_of(self._follow(record, self._outer))
-
-    def _follow(self, found: object, steps: list[tuple[int, str]]) -> object:
-        for level, name in steps:
-            if found is None or found is UNSET:
-                return None
-            if isinstance(found, dict):
-                if name not in found and self._stored is not None:
-                    if level not in self._stored.defaults:
-                        raise MissingFieldError(self._name)
-                    found = self._stored.defaults[level]
-                else:
-                    found = found.get(name)
-            else:
+    def read(self, record: object, element: object = None) -> tuple[object, ...]:
+        """The values in a record and in one element of its list. Raises MissingFieldError or ValueError."""
+        row = []
+        for name, is_of_element, steps, stored in self._paths:
+            found = element if is_of_element else record
+            for level, step in steps:
+                if found is None or found is UNSET:
+                    break
                 try:
-                    found = getattr(found, name)
+                    if not isinstance(found, dict):
+                        found = getattr(found, step)
+                    elif stored is None or step in found:
+                        found = found.get(step)
+                    elif (found := stored.defaults.get(level, UNSET)) is UNSET:
+                        raise MissingFieldError(name)
                 except AttributeError as error:
-                    raise MissingFieldError(self._name) from error
-        return None if found is UNSET else found
+                    raise MissingFieldError(name) from error
+            if stored is not None and found is not None and stored.read_as in READ_AS:
+                found = msgspec.convert(found, READ_AS[stored.read_as])
+            row.append(None if found is UNSET else found)
+        return tuple(row)
 
 
 def elements_of(found: object) -> Iterable[object]:
@@ -74,16 +69,17 @@ def elements_of(found: object) -> Iterable[object]:
 
 def rows_reader(index: IndexDefinition, stored: Mapping[str, StoredField]) -> Callable[[Any], Rows]:
     """The reader of the fields of an index. `stored` is empty, or has all fields for reading documents."""
-    fields = [Field(name, index.each, stored.get(name)) for name in index.fields]
+    read = Fields(index.fields, stored, index.each).read
     if index.is_flat:
-        return lambda record: [values.columns_of(fields[0].read(record))]
-    if not index.each:
-        return lambda record: [tuple([field.read(record) for field in fields])]
-    elements = next(field.elements for field in fields if field.is_of_elements)
-    return lambda record: [tuple([field.read(record, one) for field in fields]) for one in elements(record)]
+        return lambda record: [values.columns_of(read(record)[0])]
+    if not isinstance(each := index.each, str):
+        return lambda record: [read(record)]
+    inner = next(name for name in index.fields if ELEMENT in steps_of(name, each))
+    read_list = Fields([each], {each: StoredField(defaults=stored[inner].defaults)} if inner in stored else None).read
+    return lambda record: [read(record, one) for one in elements_of(read_list(record)[0])]
 
 
 def where_reader(where: Mapping[str, object], stored: Mapping[str, StoredField]) -> Callable[[Any], bool]:
     """Tells whether a record has the values of a partial index. `stored`: as for `rows_reader`."""
-    fields, wanted = [Field(name, stored=stored.get(name)) for name in where], values.encode(where.values())
-    return lambda record: values.encode([field.read(record) for field in fields]) == wanted
+    fields, wanted = Fields(where, stored), values.encode(where.values())
+    return lambda record: values.encode(fields.read(record)) == wanted

@@ -12,8 +12,10 @@ from nokv.client.errors import CodecError
 
 def may_lose_fields(stored: object, new: object) -> bool:
     """Whether `stored` has a field that `new` lacks. This needs no `known`, and is false for most writes."""
-    if isinstance(stored, dict):
-        return isinstance(new, dict) and any(key not in new or may_lose_fields(stored[key], new[key]) for key in stored)
+    if isinstance(stored, dict) and isinstance(new, dict):
+        for key, value in stored.items():
+            if key not in new or (value != new[key] and may_lose_fields(value, new[key])):
+                return True
     return isinstance(stored, list) and stored != new and any(isinstance(one, dict | list) for one in stored)
 
 

@@ -98,7 +98,7 @@ class Versions:
 
     def of(self, raw: bytes) -> tuple[int, bytes]:
         """The version of a stored record, and its bytes without the header."""
-        header = _HEADER.match(raw) if self._format is not None else None
+        header = _HEADER.match(raw) if raw[:1] == b"\xc1" and self._format is not None else None
         return (1, raw) if header is None else (int(header[1]), raw[header.end() :])
 
     def upgraded(self, raw: bytes) -> bytes:

@@ -5,7 +5,6 @@
 and takes the timestamp if there is none yet. The client reads the rest at this timestamp."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -49,21 +48,24 @@ class Lookups:
         cursor = Cursor(query.range, reverse=query.reverse)
         cursor.done |= not query.limit
         with begin() as ctx:
-            found = self._first_step(ctx, query, cursor, ts)
-            missing = self._next_step(ctx, query, cursor, found)
+            found, is_complete = self._first_step(ctx, query, cursor, ts)
+            missing = not is_complete and self._next_step(ctx, query, cursor, found)
         while missing:
             with begin() as ctx:
                 missing = self._next_step(ctx, query, cursor, found)
         return found
 
-    def _first_step(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> Found:
+    def _first_step(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> tuple[Found, bool]:
+        """The beginning of the result, and whether it is known to be complete."""
         is_new = ts in (NEW, LATEST)
         if (
             not cursor.done or ((is_new or query.stable) and self._are_together(query))
         ) and self._sender.older_nodes.allows(_LOOKUP):
-            with suppress(UnsupportedError):
+            try:
                 return self._ask_leader(ctx, query, cursor, ts)
-        return Found(self._reads.new_timestamp(ctx) if is_new else ts, [], {}, {})
+            except UnsupportedError:
+                pass
+        return Found(self._reads.new_timestamp(ctx) if is_new else ts, [], {}, {}), False
 
     def _are_together(self, query: Query) -> bool:
         """Whether one request probably reads the keys. Otherwise their regions are better asked all at once."""
@@ -72,13 +74,13 @@ class Lookups:
         route = self._cache.lookup(query.keys[0])
         return route is not None and route.region.covers_all([key for key in query.keys if key != query.stable])
 
-    def _ask_leader(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> Found:
-        requested = query.range
+    def _ask_leader(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> tuple[Found, bool]:
+        requested, is_whole = query.range, False
         limits = self._sender.session.limits
 
         def build(region: Region) -> bytes:
-            nonlocal requested
-            keys = tuple([key for key in query.keys[: min(BATCH_KEYS, limits.batch_keys_max)] if region.covers(key)])
+            nonlocal requested, is_whole
+            keys = tuple(filter(region.covers, query.keys[: min(BATCH_KEYS, limits.batch_keys_max)]))
             requested = query.range if cursor.done else cursor.clip(region)
             is_whole = len(keys) == len(query.keys) and requested == query.range
             at = ctx.read_ts or (ts if is_whole and query.limit <= limits.scan_page_keys_max else NEW)
@@ -92,11 +94,13 @@ class Lookups:
         reply = self._sender.call(
             ctx, _LOOKUP, locate, at, build, _decode, self._check_refusal, resolve_lock=self._reads.resolve_lock
         )
+        cursor.done |= len(reply.page.pairs) == query.limit
         if not cursor.done:
             cursor.advance(requested, reply.page)
         if ts == reply.ts != LATEST and not reply.page.pairs:
             self._reads.check_history(ctx, ts)
-        return Found(reply.ts, pairs_of(reply.page), reply.values, dict(reply.expiries))
+        found = Found(reply.ts, pairs_of(reply.page), reply.values, dict(reply.expiries))
+        return found, is_whole and reply.is_complete and cursor.done
 
     def _next_step(self, ctx: CallContext, query: Query, cursor: Cursor, found: Found) -> bool:
         """Read a further page or further keys, if any are missing. Returns whether more may be missing then."""

@@ -84,7 +84,7 @@ A transaction within one region needs no locks: one log entry checks and writes.
 timestamp when it proposes the entry:
 
     commit_ts > start_ts               as for every transaction
-    commit_ts > every read timestamp   so no answered read changes. `observed_ts` names the timestamp at which a request
+    commit_ts > every read timestamp   so no answered read changes. A footprint names the timestamp at which a request
                                        reads, for writes too. A new leader does not know the reads of its predecessors,
                                        so it begins with a fresh timestamp from the oracle
     commit_ts < every future           so a transaction that starts after the reply sees the write, and no other
@@ -171,6 +171,7 @@ What is left out, and why
 Files
 -----
     evaluate       entry point: evaluates one request
+    footprint      the keys, timestamps and cost of a request
     validate       checks of a request that need no data
     limits         limits per node, and limits that must be equal on all replicas
     records        bytes of locks, commit records and transaction records

@@ -27,7 +27,7 @@ from nokv.mvcc.two_phase.prewrite_updates import prewrite_updates
 from nokv.mvcc.two_phase.resolve import resolve
 from nokv.mvcc.two_phase.rollback import rollback
 from nokv.mvcc.two_phase.txn_status import check_txn_status, heartbeat
-from nokv.mvcc.validate import keys_of, observed_ts, range_of, validate
+from nokv.mvcc.validate import validate
 from nokv.mvcc.watch.changes import changes
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto.errors import ErrorDetail, SnapshotTooOld
@@ -59,7 +59,7 @@ from nokv.proto.kv import (
 )
 from nokv.storage.engine import Engine, Reader
 
-__all__ = ["NEEDS_COMMIT_TS", "evaluate", "evaluate_read", "keys_of", "observed_ts", "range_of", "validate"]
+__all__ = ["NEEDS_COMMIT_TS", "evaluate", "evaluate_read", "validate"]
 
 NEEDS_COMMIT_TS: Final = frozenset(
     {

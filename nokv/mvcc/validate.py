@@ -1,9 +1,6 @@
 """Checks that need only the request and no data. A command that cannot be applied must be refused before it is
 proposed, because an entry in the log must have a result on every replica. A request that passes can be evaluated on
 any state.
-
-`keys_of` and `range_of` return the keys that a request affects. nokv.workers compares these keys with the region's
-range.
 """
 
 from collections.abc import Sequence
@@ -11,15 +8,16 @@ from typing import Final, assert_never
 
 from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import LIMITS, Limits
-from nokv.mvcc.records import NO_TS, TXN_SIZE_MAX
+from nokv.mvcc.records import TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
 from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT
 from nokv.proto.frame import DECODE_ERRORS
-from nokv.proto.ids import LATEST, Ts, physical_ms, start_of_step
+from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
     FORMAT_OF,
     NAME_DIGITS,
     SPANS_MAX,
+    WRITE_KINDS,
     AtomicOp,
     AtomicRequest,
     BatchGetRequest,
@@ -34,6 +32,7 @@ from nokv.proto.kv import (
     GetRequest,
     KvRequest,
     LookupRequest,
+    Mark,
     Mutation,
     MutationOp,
     OnePhaseRequest,
@@ -47,7 +46,6 @@ from nokv.proto.kv import (
     TxnHeartbeatRequest,
     Until,
     WithExpiry,
-    are_within,
     integer_of,
     name_at,
 )
@@ -166,117 +164,19 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
 
 def format_of(kind: int, request: KvRequest) -> int:
     """The data format that the cluster must have for a valid request."""
-    mutations: Sequence[Mutation] = ()
-    if isinstance(request, OnePhaseRequest | PrewriteRequest):
-        mutations = request.mutations
+    return EXPIRY_FORMAT if kind in WRITE_KINDS and _names_expiry(request) else FORMAT_OF.get(kind, FIRST_FORMAT)
+
+
+def _names_expiry(request: KvRequest) -> bool:
+    changes: Sequence[Mutation | Mark] = ()
+    if isinstance(request, (OnePhaseRequest, PrewriteRequest)):
+        changes = request.mutations
     elif isinstance(request, SequenceRequest) and request.claim is not None:
-        mutations = request.claim.marks_of(b"")
-    conditions = request.conditions if isinstance(request, ConditionalWriteRequest) else ()
-    parts = [
-        *(mutation.ttl_ms for mutation in mutations),
-        *(step for mutation in mutations if mutation.op is _UPDATE for step in decode_steps(mutation.value)),
-        *(condition.value for condition in conditions),
-    ]
-    is_older = {Until, Assign, WithExpiry}.isdisjoint(map(type, parts))
-    return FORMAT_OF.get(kind, FIRST_FORMAT) if is_older else EXPIRY_FORMAT
-
-
-def keys_of(request: KvRequest) -> tuple[bytes, ...]:
-    """The keys that must be in the region. The result is empty for a request that names a range or only spans."""
-    match request:
-        case GetRequest() | AtomicRequest():
-            return (request.key,)
-        case SequenceRequest():
-            return (request.receipt,)
-        case BatchGetRequest() | LookupRequest() | CommitRequest() | BatchRollbackRequest():
-            return request.keys
-        case ResolveLockRequest():
-            return request.keys + tuple(key for decided in request.others for key in decided.keys)
-        case OnePhaseRequest() | PrewriteRequest():
-            return tuple(mutation.key for mutation in request.mutations)
-        case CheckTxnStatusRequest() | TxnHeartbeatRequest():
-            return (request.primary,)
-        case ScanRequest() | ChangesRequest() | RefreshRequest() | DeleteRangeRequest() | GcRequest():
-            return ()
-        case _:
-            assert_never(request)
-
-
-def range_of(request: KvRequest) -> tuple[bytes, bytes] | None:
-    """The range (start, end) of a request that names a range. b"" means the region's own bound. None for all other
-    requests."""
-    match request:
-        case ScanRequest() | ChangesRequest() | DeleteRangeRequest():
-            return request.start, request.end
-        case LookupRequest() if request.limit:
-            return request.start, request.end
-        case GcRequest():
-            return request.start, b""
-        case ResolveLockRequest() if not request.keys:
-            return request.start, b""
-        case _:
-            return None
-
-
-def spans_of(request: KvRequest) -> Sequence[Span]:
-    """The keys and ranges that a request depends on, besides `keys_of` and `range_of`."""
-    match request:
-        case ConditionalWriteRequest():
-            return (*request.reads, *(condition.span for condition in request.conditions))
-        case ExtendedOnePhaseRequest() | RefreshRequest():
-            return request.reads
-        case SequenceRequest():
-            return request.spans
-        case _:
-            return ()
-
-
-def is_within(request: KvRequest, region_start: bytes, region_end: bytes) -> bool:
-    """Whether everything that the request names lies in the region. `region_end` b"": the region has no end."""
-    if type(request) is GetRequest:  # fast path: case `get-16b-1r` of the benchmarks
-        return region_start <= request.key and (not region_end or request.key < region_end)
-    bounds = range_of(request)
-    if bounds is not None:  # an empty end means the end of the region
-        start, end = bounds
-        if start < region_start or (region_end and (start >= region_end or end > region_end)):
-            return False
-    if (spans := spans_of(request)) and not are_within(spans, region_start, region_end):
-        return False
-    keys = keys_of(request)
-    return not keys or (region_start <= min(keys) and (not region_end or max(keys) < region_end))
-
-
-def observed_ts(request: KvRequest) -> Ts:
-    """The timestamp at which the request reads data. 0 if the leader need not remember this timestamp.
-
-    When the region's leader serves or proposes the request, it treats this timestamp as a read timestamp, and assigns
-    only higher commit timestamps afterwards. Writes have a read timestamp too, because the result of a check or of a
-    delete_range must remain valid at start_ts.
-    """
-    match request:
-        case GetRequest() | BatchGetRequest() | ScanRequest() | LookupRequest() | ChangesRequest() | RefreshRequest():
-            return request.ts if request.ts != LATEST else NO_TS
-        case ExtendedOnePhaseRequest():  # its reads are refreshed in the step of its commit timestamp
-            return max(request.start_ts, start_of_step(request.min_commit_ts))
-        case OnePhaseRequest() | PrewriteRequest() | AtomicRequest() | SequenceRequest() | DeleteRangeRequest():
-            return request.start_ts
-        case _:
-            return NO_TS
-
-
-def requested_commit_ts(request: KvRequest) -> Ts:
-    """The commit timestamp that the request contains, or a lower bound for it. 0 if the request contains neither."""
-    match request:
-        case OnePhaseRequest() | PrewriteRequest():
-            return request.min_commit_ts
-        case CommitRequest():
-            return request.commit_ts
-        case ResolveLockRequest():
-            return max(request.commit_ts, max((decided.commit_ts for decided in request.others), default=NO_TS))
-        case CheckTxnStatusRequest():
-            return request.caller_start_ts if request.caller_start_ts != LATEST else NO_TS
-        case _:
-            return NO_TS
+        changes = request.claim.marks
+    for change in changes:
+        if type(change.ttl_ms) is Until or (change.op is _UPDATE and Assign in map(type, decode_steps(change.value))):
+            return True
+    return type(request) is ConditionalWriteRequest and WithExpiry in [type(one.value) for one in request.conditions]
 
 
 # ---- requests -------------------------------------------------------------------------------------------------------
@@ -335,7 +235,7 @@ def _prewrite(request: PrewriteRequest, limits: Limits) -> Refusal | None:
 
 def _resolve(request: ResolveLockRequest, limits: Limits) -> Refusal | None:
     refusal = (
-        _txn_keys(keys_of(request), limits)
+        _txn_keys([*request.keys, *(key for other in request.others for key in other.keys)], limits)
         or bounds_fault(request.start, b"")
         or _decided("", request.keys, request.start_ts, request.commit_ts)
     )

@@ -29,8 +29,9 @@ from nokv.access.draining import Purpose, purpose_of
 from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
+from nokv.mvcc.footprint import Footprint
 from nokv.mvcc.limits import LIMITS, Limits
-from nokv.mvcc.validate import format_of, is_within, keys_of, observed_ts, requested_commit_ts, spans_of, validate
+from nokv.mvcc.validate import format_of, validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import ServerIsBusy
@@ -42,20 +43,15 @@ from nokv.proto.kv import (
     PLAIN_KINDS,
     READ_KINDS,
     STAMPED_KINDS,
-    AtomicRequest,
-    BatchGetRequest,
     BatchRollbackRequest,
     ChangesRequest,
     CheckTxnStatusRequest,
     CommitRequest,
     DeleteRangeRequest,
-    ExtendedOnePhaseRequest,
     GcRequest,
     GetRequest,
     KvRequest,
     LookupRequest,
-    MutationOp,
-    OnePhaseRequest,
     PrewriteRequest,
     ReadMode,
     ReadRequest,
@@ -89,15 +85,6 @@ KEY_WORK_BYTES: Final = 128
 """Each key of a request adds this many bytes, besides its own length, towards the size limit of an entry
 (limits.entry_batch_bytes). So an entry of 1 MiB with several requests has at most 8,192 keys, and takes about 100 ms to
 apply."""
-
-RANGE_KEYS: Final = 1024
-"""A command over a range counts as this many keys. Such a command may read thousands of keys (nokv.mvcc.validate), at a
-microsecond each."""
-
-REFRESHED_RANGE_KEYS: Final = 256
-"""The ranges that a commit refreshes count as this many keys (ApplyLimits.refresh_visited_max, at 1 µs each)."""
-
-BLIND_OPS: Final = frozenset({MutationOp.PUT, MutationOp.DELETE})
 
 BEGINNINGS: Final = frozenset(NEEDS_COMMIT_TS - {DeleteRangeRequest})
 """Requests that begin a write. All other writes end transactions or clean up."""
@@ -190,10 +177,10 @@ class Admission:
         self._format = max(self._format, data_format)
 
     def admit(
-        self, address: bytes, frame: Frame, request: KvRequest, effects: Effects, arrived_ms: int, now_ms: int
+        self, address: bytes, frame: Frame, footprint: Footprint, effects: Effects, arrived_ms: int, now_ms: int
     ) -> Replica | None:
         """Give a read or write to its region's replica. Returns the replica, or None if the request has its answer."""
-        meter, kind, waited_ms = self.meter, frame.kind, now_ms - arrived_ms
+        meter, request, kind, waited_ms = self.meter, footprint.request, frame.kind, now_ms - arrived_ms
         frame.deadline_ms -= waited_ms
         prefetched = kind in STAMPED_KINDS
         if prefetched and kind in PLAIN_KINDS:
@@ -217,16 +204,17 @@ class Admission:
         if replica is None:
             return self._refuse(address, frame, self._not_here(region_id), effects)
         region = replica.machine.region
+        is_unconfirmed = not prefetched and footprint.read_ts > self._issued.limit_ts
         detail: errors.ErrorDetail | None
         if request.epoch != region.epoch:
             detail = errors.EpochNotMatch(region_id, (region, *self._split_off(replica)))
-        elif not is_within(request, region.start, region.end):
+        elif not footprint.is_within(region.start, region.end):
             detail = errors.EpochNotMatch(region_id, (region,))
         elif self._format < NEWEST_FORMAT and (needed := format_of(kind, request)) > self._format:
             detail = errors.FormatTooLow(needed) if replica.leads else replica.not_leader()
-        elif not prefetched and replica.leads and (ts := self._unconfirmed_ts(address, kind, request)):
+        elif is_unconfirmed and replica.leads and self._awaits_oracle(address, kind, request):
             meter.requests -= 1  # it is counted when it returns
-            self._issued.wait(address, self._users.at(address), frame, region, Ts(ts), effects, now_ms)
+            self._issued.wait(address, self._users.at(address), frame, region, footprint.read_ts, effects, now_ms)
             return None
         elif type(request) is LookupRequest and request.ts in (0, LATEST):
             if request.ts and self._answer_at_once(address, frame, request, replica, effects):
@@ -236,10 +224,10 @@ class Admission:
             read: ReadRequest = request  # type: ignore[assignment]  # READ_KINDS decode to nothing else
             detail = self._offer_read(address, frame, read, replica, effects, now_ms)
         else:
-            detail = self._offer_write(address, frame, request, replica, effects, now_ms, prefetched)
+            detail = self._offer_write(address, frame, footprint, replica, effects, now_ms, prefetched)
         if detail is not None:
             return self._refuse(address, frame, detail, effects)
-        calls = 1 if type(request) is GetRequest else calls_of(request)
+        calls = footprint.calls
         effects.pending[waiting] = (kind, meter.now_us - waited_ms * 1000, frame.trace, calls)
         meter.requests += calls - 1
         if kind in READ_KINDS:
@@ -308,13 +296,14 @@ class Admission:
         self,
         address: bytes,
         frame: Frame,
-        request: KvRequest,
+        footprint: Footprint,
         replica: Replica,
         effects: Effects,
         now_ms: int,
         prefetched: bool,
     ) -> errors.ErrorDetail | None:
-        if isinstance(request, GcRequest) and not self._config.gc.by_clients:
+        request, start_ts, commit_ts = footprint.request, footprint.read_ts, footprint.commit_ts
+        if type(request) is GcRequest and not self._config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
         if self.disk_full and purpose_of(request, drains=frame.drains) > self._accepted_purpose():
             if not replica.leads:
@@ -323,42 +312,36 @@ class Admission:
         if self.draining and replica.leads and len(replica.region.peers) > 1:
             return errors.ShuttingDown(self._store_id)
         throttle = self._throttle
-        if throttle and type(request) in BEGINNINGS and (busy := throttle.refusal(keys_of(request), now_ms)):
+        if throttle and type(request) in BEGINNINGS and (busy := throttle.refusal(footprint.keys, now_ms)):
             self.meter.throttled += 1
             return busy
-        start_ts, commit_ts = observed_ts(request), requested_commit_ts(request)
         if start_ts and (detail := self._unissued("start_ts", start_ts, replica, effects, now_ms)):
             return detail
         if commit_ts > start_ts and (detail := self._unissued("commit_ts", commit_ts, replica, effects, now_ms)):
             return detail
         if self.oracle_clock is not None and (detail := self._lives_too_long(request, replica, effects, now_ms)):
             return detail
-        user_clock = self.oracle_clock if self._users.at(address) else None
+        user_clock = self.oracle_clock if self.oracle_clock and self._users.at(address) else None
         if user_clock and replica.leads and (too_long := self._user_locks.refusal(request, user_clock.time_ms(now_ms))):
             return too_long
         if prefetched and (silent := self._timestamps.refusal(replica, effects, now_ms)):
             return silent
         queues = self._wait_queues
-        if queues.regions and (
-            reserved := queues.admit(
-                address, frame, request, now_ms, prefetched=prefetched and has_no_snapshot(request)
-            )
-        ):
+        if queues.regions and (reserved := queues.admit(address, frame, footprint, now_ms, prefetched=prefetched)):
             return reserved
         send_ms = (frame.end - frame.start) // SLOW_LINK_BYTES_PER_S * 1000
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.command_timeout_ms + send_ms)
         write = PendingWrite(address, frame.request_id, deadline_ms, frame.whole, start_ts)
         write.assign_ts = type(request) in NEEDS_COMMIT_TS
-        write.observes = not is_blind(request)
-        write.refreshes = type(request) is ExtendedOnePhaseRequest and bool(request.reads)
-        write.work_bytes = work_bytes_of(request)
+        write.observes, write.refreshes = footprint.observes, footprint.refreshes
+        write.work_bytes = footprint.work * KEY_WORK_BYTES if footprint.work > 1 else 0
         write.is_awaited = type(request) in ENDINGS or (bool(queues.regions) and queues.has_queued(address, frame))
         overtaken: list[PendingWrite] = []
         if not prefetched and (earlier := replica.proposals.prefetched_of(address)):
             if write.observes:
-                overtaken = list(overwritten_by(request, earlier))
+                overtaken = list(overwritten_by(footprint, earlier))
             else:
-                prefetched = next(overwritten_by(request, earlier), None) is not None
+                prefetched = next(overwritten_by(footprint, earlier), None) is not None
         if write.assign_ts and not prefetched and replica.proposals.must_stamp:
             prefetched = not isinstance(request, PrewriteRequest) and not self._timestamps.is_silent
         if user_clock and isinstance(request, PrewriteRequest):
@@ -366,10 +349,7 @@ class Admission:
         elif user_clock and start_ts > self._issued.limit_ts:
             prefetched = True
         if prefetched:
-            write.prefetched, write.keys = (
-                True,
-                keys_of(request) if not write.observes or has_no_snapshot(request) else (),
-            )
+            write.prefetched, write.keys = True, () if write.observes and footprint.has_snapshot else footprint.keys
         if type(request) is SequenceRequest and request.claim is not None:
             assert isinstance(replica.machine, RegionStateMachine)
             write.complete = partial(_with_free_items, replica.machine, frame, request)
@@ -382,19 +362,16 @@ class Admission:
             replica.refuse_writes(overtaken, ServerIsBusy(OVERTAKEN), effects)
         return None
 
-    def _unconfirmed_ts(self, address: bytes, kind: int, request: KvRequest) -> int:
-        """The timestamp for which a request must wait (issued_timestamps.py), or 0.
+    def _awaits_oracle(self, address: bytes, kind: int, request: KvRequest) -> bool:
+        """Whether a request must wait until the oracle has confirmed its timestamp (issued_timestamps.py).
 
         Writes read at their start_ts, so those of users are checked too. If possible, such a write waits for a new
         timestamp instead, which proves the same and keeps the order of writes. With `gc.by_clients`, a test chooses
         safe points in the future, and must read above them.
         """
-        ts = observed_ts(request)
-        if ts <= self._issued.limit_ts:
-            return 0
         if not self._users.at(address):
-            return ts if kind in READ_KINDS and not self._config.gc.by_clients else 0
-        return ts if kind in READ_KINDS or isinstance(request, PrewriteRequest) or self._timestamps.is_silent else 0
+            return kind in READ_KINDS and not self._config.gc.by_clients
+        return kind in READ_KINDS or isinstance(request, PrewriteRequest) or self._timestamps.is_silent
 
     def _unissued(
         self, field: str, ts: Ts, replica: Replica, effects: Effects, now_ms: int
@@ -480,68 +457,16 @@ def _with_free_items(
     return encode(frame.kind, frame.request_id, frame.region_id, encode_body(machine.with_free_items(claim, ts, taken)))
 
 
-def has_no_snapshot(request: KvRequest) -> bool:
-    """Whether the start_ts of a write only identifies it, and says nothing about its age."""
-    return (
-        request.blind if isinstance(request, OnePhaseRequest) else isinstance(request, AtomicRequest | SequenceRequest)
-    )
-
-
-def is_blind(request: KvRequest) -> bool:
-    """Whether a write is independent of the data at its start_ts. Such a write commits above all existing versions."""
-    if isinstance(request, ExtendedOnePhaseRequest):
-        return not spans_of(request) and all(mutation.op is MutationOp.UPDATE for mutation in request.mutations)
-    if isinstance(request, OnePhaseRequest):
-        return request.blind and all(mutation.op in BLIND_OPS for mutation in request.mutations)
-    return isinstance(request, AtomicRequest)
-
-
-def overwritten_by(request: KvRequest, writes: Sequence[PendingWrite]) -> Iterator[PendingWrite]:
-    """The prefetched writes with a key that the request begins to write."""
+def overwritten_by(later: Footprint, writes: Sequence[PendingWrite]) -> Iterator[PendingWrite]:
+    """The prefetched writes with a key that a later request begins to write."""
+    request = later.request
     if isinstance(request, DeleteRangeRequest):
         start, end = request.start, request.end
         return (write for write in writes if any(start <= key and (not end or key < end) for key in write.keys))
     if type(request) not in BEGINNINGS:
         return iter(())
-    keys = set(keys_of(request))
+    keys = set(later.keys)
     return (write for write in writes if not keys.isdisjoint(write.keys))
-
-
-def calls_of(request: KvRequest) -> int:
-    """The number of calls in a request. Clients combine calls of concurrent tasks."""
-    match request:
-        case ExtendedOnePhaseRequest():
-            return 1
-        case OnePhaseRequest():
-            return len(request.mutations)
-        case BatchGetRequest():
-            return max(1, len(request.keys))
-        case ResolveLockRequest():
-            return 1 + len(request.others)
-        case _:
-            return 1
-
-
-def work_bytes_of(request: KvRequest) -> int:
-    """The cost of applying a write, as extra bytes that count towards the size limit of an entry. Small requests can
-    cause much work."""
-    match request:
-        case ExtendedOnePhaseRequest():
-            spans = spans_of(request)
-            has_range = any(end is not None for _, end in spans)
-            keys = len(request.mutations) + len(spans) + (REFRESHED_RANGE_KEYS if has_range else 0)
-        case SequenceRequest():
-            claim = request.claim
-            keys = len(request.appended) if claim is None else claim.limit * (1 + len(claim.prefixes))
-        case OnePhaseRequest() | PrewriteRequest():
-            keys = len(request.mutations)
-        case CommitRequest() | BatchRollbackRequest() | ResolveLockRequest():
-            keys = len(keys_of(request)) or RANGE_KEYS
-        case DeleteRangeRequest():
-            keys = RANGE_KEYS
-        case _:
-            keys = 1
-    return keys * KEY_WORK_BYTES if keys > 1 else 0
 
 
 SECOND_MS: Final = 1000

@@ -18,6 +18,7 @@ import msgspec
 from nokv.access.policy import is_enabled
 from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
+from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.mvcc.limits import Limits
 from nokv.proto.control import (
     Assign,
@@ -34,7 +35,7 @@ from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, Unk
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
-from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, KvRequest
+from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
 from nokv.proto.placement.compaction import decode_request
 from nokv.proto.replication.link import (
     FROM_CLIENT,
@@ -72,9 +73,6 @@ from nokv.workers.replica.states import Activity
 from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.snapshots.replica_hash import answer_replica_hash
-
-NOT_SAMPLED: Final = frozenset({Kind.SPLIT_REGION, Kind.MERGE_REGION, Kind.REPLICA_HASH})
-"""Requests that do not count as load of a region."""
 
 _assign_decoder: Final = msgspec.msgpack.Decoder(Assign)
 _stores_decoder: Final = msgspec.msgpack.Decoder(Stores)
@@ -348,30 +346,28 @@ class Worker:
 
     def _client_frame(self, address: bytes, frame: Frame, arrived_ms: int, now_ms: int) -> int:
         """See arrivals.Handle."""
-        kind = PLAIN_KINDS.get(frame.kind, frame.kind)
-        if kind not in NOT_SAMPLED:
-            self._loads.countdown -= 1
-            if not self._loads.countdown:
-                self._loads.sample(frame if kind == frame.kind else frame.with_kind(kind))
-        decoder = REQUEST_DECODERS.get(kind)
+        decoder = REQUEST_DECODERS.get(PLAIN_KINDS.get(frame.kind, frame.kind))
         if decoder is None:
             frame.deadline_ms -= now_ms - arrived_ms
             self._other_request(address, frame, now_ms)
             return REQUEST_KEYS
         try:
-            request = decoder.decode(frame.body)
+            footprint = footprint_of(decoder.decode(frame.body))
         except DECODE_ERRORS as error:
             self.host.meter.bad_input += 1
             self._refuse(address, frame, MalformedFrame(str(error)))
             return REQUEST_KEYS
-        cost = known_cost(request, frame.end - frame.start)
-        if not self._large.holds(address, frame, request, cost, arrived_ms, now_ms):
-            self._admit(address, frame, request, arrived_ms, now_ms)
+        self._loads.countdown -= 1
+        if not self._loads.countdown:
+            self._loads.sample(frame, footprint)
+        cost = known_cost(footprint, frame.end - frame.start)
+        if not self._large.holds(address, frame, footprint, cost, arrived_ms, now_ms):
+            self._admit(address, frame, footprint, arrived_ms, now_ms)
         return REQUEST_KEYS + min(cost, SMALL_COST_MAX)  # a large request is only decoded in this pass
 
-    def _admit(self, address: bytes, frame: Frame, request: KvRequest, arrived_ms: int, now_ms: int) -> None:
+    def _admit(self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int) -> None:
         host = self.host
-        replica = self.admission.admit(address, frame, request, host.effects, arrived_ms, now_ms)
+        replica = self.admission.admit(address, frame, footprint, host.effects, arrived_ms, now_ms)
         if replica is None:
             return
         if frame.kind in READ_KINDS and not replica.reads.unasked:

@@ -10,10 +10,11 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS, evaluate, evaluate_read
+from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.records import NO_TS
 from nokv.mvcc.sequence import free_names
-from nokv.mvcc.validate import is_within, observed_ts, requested_commit_ts, validate
+from nokv.mvcc.validate import validate
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
 from nokv.proto.ids import LATEST, TS_STEP, Ts
 from nokv.proto.kv import UNISSUED_START_TS, KvReply, KvRequest, LookupRequest, ReadRequest, SequenceRequest
@@ -35,13 +36,15 @@ class Leader:
 
     def serve(self, request: KvRequest, *, prefetched: bool = False) -> KvReply | ErrorDetail:
         """Answer one request. `prefetched`: see kv.STAMPED_KINDS."""
-        refusal = validate(request, LIMITS) or self._misrouted(request)
+        footprint = footprint_of(request)
+        refusal = validate(request, LIMITS) or self._misrouted(footprint)
         if refusal is not None:
             return refusal
         if isinstance(request, LookupRequest) and request.ts in (0, LATEST):
             request = replace(request, ts=self._new_ts())
-        ts = self._new_ts() if prefetched else observed_ts(request)
-        if prefetched and ts <= observed_ts(request):
+            footprint.read_ts = request.ts
+        ts = self._new_ts() if prefetched else footprint.read_ts
+        if prefetched and ts <= footprint.read_ts:
             return UNISSUED_START_TS
         self.read_ts_max = max(self.read_ts_max, ts)
         region = self.region
@@ -54,7 +57,7 @@ class Leader:
             self.read_ts_max = max(self.read_ts_max, self._new_ts())
         # As on a node, a leader only knows the timestamps that have reached its own region.
         ts_limit = Ts(self.read_ts_max - self.read_ts_max % TS_STEP + TS_STEP - 1)
-        self.written_ts = max(self.written_ts, ts_limit, requested_commit_ts(request))
+        self.written_ts = max(self.written_ts, ts_limit, footprint.commit_ts)
         return evaluate(
             self._engine,
             request,
@@ -64,8 +67,8 @@ class Leader:
             region_end=region.end,
         )
 
-    def _misrouted(self, request: KvRequest) -> EpochNotMatch | None:
+    def _misrouted(self, footprint: Footprint) -> EpochNotMatch | None:
         """Check the epoch, then every key of the request against the region's range."""
         region = self.region
-        inside = request.epoch == region.epoch and is_within(request, region.start, region.end)
+        inside = footprint.request.epoch == region.epoch and footprint.is_within(region.start, region.end)
         return None if inside else EpochNotMatch(region.id, (region,))

@@ -5,28 +5,9 @@ The work of a range request is known only from its reply: most scans ask for a f
 
 from typing import Final
 
+from nokv.mvcc.footprint import Footprint
 from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES
-from nokv.proto.kv import (
-    REPLY_DECODERS,
-    BatchGetRequest,
-    BatchRollbackRequest,
-    ChangesReply,
-    ChangesRequest,
-    CommitRequest,
-    DeleteRangeReply,
-    DeleteRangeRequest,
-    GetRequest,
-    KvRequest,
-    LookupReply,
-    LookupRequest,
-    OnePhaseRequest,
-    PrewriteRequest,
-    RefreshRequest,
-    ResolveLockRequest,
-    ScanReply,
-    ScanRequest,
-    SequenceRequest,
-)
+from nokv.proto.kv import REPLY_DECODERS, ChangesReply, DeleteRangeReply, LookupReply, ScanReply
 
 REQUEST_KEYS: Final = 4
 """Receiving and answering any request takes as long as writing this many keys."""
@@ -38,27 +19,10 @@ SHORT_PAGE_KEYS: Final = 32
 """Assumed cost of a page with a higher limit, until its connection turns out to read long pages."""
 
 
-def known_cost(request: KvRequest, size_bytes: int) -> int:
+def known_cost(footprint: Footprint, size_bytes: int) -> int:
     """The cost of a request by its keys, its bytes or its page, whichever is highest."""
-    if isinstance(request, GetRequest):
-        return 1
-    if isinstance(request, (OnePhaseRequest, PrewriteRequest)):
-        keys = len(request.mutations)
-    elif isinstance(request, (LookupRequest, BatchGetRequest, CommitRequest, BatchRollbackRequest, ResolveLockRequest)):
-        keys = len(request.keys)
-    elif isinstance(request, SequenceRequest):
-        keys = len(request.appended) if request.claim is None else request.claim.limit * len(request.claim.marks)
-    else:
-        keys = len(request.reads) if isinstance(request, RefreshRequest) else 1
-    limit = page_limit(request)
-    return max(keys, size_bytes // BYTES_PER_KEY, limit if limit <= SMALL_COST_MAX else SHORT_PAGE_KEYS)
-
-
-def page_limit(request: KvRequest) -> int:
-    """The number of keys that a range request may find; 0 for other requests."""
-    if isinstance(request, (LookupRequest, ScanRequest, ChangesRequest, DeleteRangeRequest)):
-        return max(0, request.limit)
-    return 0
+    page = footprint.page if footprint.page <= SMALL_COST_MAX else SHORT_PAGE_KEYS
+    return max(footprint.size, size_bytes // BYTES_PER_KEY, page)
 
 
 def page_cost(kind: int, reply_frame: bytes, limit: int) -> int:

@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
-from nokv.mvcc.validate import keys_of
+from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.proto.frame import HEADER, Frame, Kind
-from nokv.proto.kv import DeleteRangeRequest, KvRequest, ScanRequest
+from nokv.proto.kv import DeleteRangeRequest, ScanRequest
 from nokv.workers.effects import Effects
-from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost, page_limit
+from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost
 from nokv.workers.fairness.fair_queue import FORGET_MS, FairQueue, Queued, Refuse, UserOf
 from nokv.workers.pacing import NOTHING_DUE_MS, SHARE_MAX
 
@@ -53,33 +53,33 @@ YIELDING_PAGE_KEYS: Final = 334
 _BACKGROUND_KINDS: Final = frozenset({int(Kind.KV_CHANGES), int(Kind.KV_TXN_HEARTBEAT), int(Kind.KV_CHECK_TXN_STATUS)})
 """Requests that clients repeat while they wait. Large requests do not yield to them."""
 
-Admit = Callable[[bytes, Frame, KvRequest, int, int], None]
+Admit = Callable[[bytes, Frame, Footprint, int, int], None]
 """Admits (client address, frame, its request, time of its arrival, present time)."""
 
 
 class _Held(Queued):
     """A decoded request that waits for its turn."""
 
-    __slots__ = ("_keys", "cost", "request")
+    __slots__ = ("_keys", "cost", "footprint")
 
-    def __init__(self, address: bytes, frame: Frame, arrived_ms: int, request: KvRequest, cost: int) -> None:
+    def __init__(self, address: bytes, frame: Frame, arrived_ms: int, footprint: Footprint, cost: int) -> None:
         super().__init__(address, frame, arrived_ms)
-        self.request: Final = request
+        self.footprint: Final = footprint
         self.cost: Final = cost
         self._keys: frozenset[bytes] | None = None
 
-    def must_precede(self, later: KvRequest) -> bool:
+    def must_precede(self, later: Footprint) -> bool:
         """Whether this request may write a key of a later write."""
-        own = self.request
+        own = self.footprint.request
         if type(own) not in NEEDS_COMMIT_TS:
             return False
-        if isinstance(later, DeleteRangeRequest):
+        if isinstance(later.request, DeleteRangeRequest):
             return True
         if isinstance(own, DeleteRangeRequest):
             return False  # it leaves the keys that were written after its start_ts
         if self._keys is None:
-            self._keys = frozenset(keys_of(own))
-        return not self._keys.isdisjoint(keys_of(later))
+            self._keys = frozenset(self.footprint.keys)
+        return not self._keys.isdisjoint(later.keys)
 
 
 class _InFlight(NamedTuple):
@@ -104,25 +104,27 @@ class LargeRequests:
         self._busy_ms = 0  # duration of all passes with a request in flight
         self._pass_share = 1.0  # lowest share of the requests that this pass has admitted or answered
 
-    def holds(self, address: bytes, frame: Frame, request: KvRequest, cost: int, arrived_ms: int, now_ms: int) -> bool:
+    def holds(
+        self, address: bytes, frame: Frame, footprint: Footprint, cost: int, arrived_ms: int, now_ms: int
+    ) -> bool:
         """Queue a request if it is large. Otherwise the caller admits it. `cost`: see costs.known_cost."""
-        limit = page_limit(request)
+        limit = footprint.page
         small_max = LOW_PRIORITY_SMALL_COST_MAX if frame.has_low_priority else SMALL_COST_MAX
         is_bulk = frame.has_low_priority or address in self._bulk
         if cost > small_max:
             self._bulk[address] = now_ms
-        elif not (is_bulk and limit > small_max) and not (self.queue.count and self._must_follow(address, request)):
+        elif not (is_bulk and limit > small_max) and not (self.queue.count and self._must_follow(address, footprint)):
             if not is_bulk and frame.kind not in _BACKGROUND_KINDS:
                 self._yield_until_ms = min(max(self._yield_until_ms, now_ms) + YIELD_MS, now_ms + YIELD_MS_MAX)
             if limit > SMALL_COST_MAX:
                 self._pages[address, frame.request_id] = frame.kind, limit
             return False
-        self.queue.add(_Held(address, frame, arrived_ms, request, max(cost, min(limit, PAGE_COST_MAX))), now_ms)
+        self.queue.add(_Held(address, frame, arrived_ms, footprint, max(cost, min(limit, PAGE_COST_MAX))), now_ms)
         return True
 
-    def _must_follow(self, address: bytes, request: KvRequest) -> bool:
-        is_write = type(request) in NEEDS_COMMIT_TS
-        return is_write and any(held.must_precede(request) for held in self.queue.waiting_of(address))
+    def _must_follow(self, address: bytes, footprint: Footprint) -> bool:
+        is_write = type(footprint.request) in NEEDS_COMMIT_TS
+        return is_write and any(held.must_precede(footprint) for held in self.queue.waiting_of(address))
 
     def due_ms(self, now_ms: int) -> int:
         """The time at which the next request can be admitted, unless a reply allows it sooner."""
@@ -140,14 +142,14 @@ class LargeRequests:
             self.queue.serve_next(self._serve, now_ms)
 
     def _serve(self, held: _Held, now_ms: int) -> int:
-        frame, request, cost = held.frame, held.request, held.cost
+        frame, footprint, request, cost = held.frame, held.footprint, held.footprint.request, held.cost
         if now_ms < self._yield_until_ms and isinstance(request, ScanRequest) and request.limit > YIELDING_PAGE_KEYS:
-            request, cost = replace(request, limit=YIELDING_PAGE_KEYS), YIELDING_PAGE_KEYS
+            footprint, cost = footprint_of(replace(request, limit=YIELDING_PAGE_KEYS)), YIELDING_PAGE_KEYS
         share = self._pass_share = LOW_PRIORITY_SHARE if frame.has_low_priority else SHARE
         self._in_flight[held.address, frame.request_id] = _InFlight(cost, share, now_ms - self._busy_ms + IDLE_MS_MAX)
-        if limit := page_limit(request):
+        if limit := footprint.page:
             self._pages[held.address, frame.request_id] = frame.kind, limit
-        self._admit(held.address, frame, request, held.arrived_ms, now_ms)
+        self._admit(held.address, frame, footprint, held.arrived_ms, now_ms)
         return cost * (LOW_PRIORITY_WEIGHT if frame.has_low_priority else 1)
 
     def end_pass(self, effects: Effects, began_ms: int) -> None:

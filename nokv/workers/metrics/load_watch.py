@@ -14,10 +14,10 @@ from operator import attrgetter
 from random import Random
 from typing import Final, NamedTuple
 
-from nokv.mvcc.validate import keys_of, range_of
-from nokv.proto.frame import DECODE_ERRORS, Frame
+from nokv.mvcc.footprint import Footprint
+from nokv.proto.frame import Frame
 from nokv.proto.ids import RegionId, WorkerId
-from nokv.proto.kv import READ_KINDS, REQUEST_DECODERS
+from nokv.proto.kv import READ_KINDS
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stats import HotKey, Skew
@@ -141,27 +141,20 @@ class LoadWatch:
 
     # ---- requests ----------------------------------------------------------------------------------------------------
 
-    def sample(self, frame: Frame) -> None:
+    def sample(self, frame: Frame, footprint: Footprint) -> None:
         """Record keys of a request."""
         self._requests += self._distance
         self.countdown = self._distance = 1 + self._rng.randrange(2 * self._mean_distance - 1)
         if self._requests > 2 * SAMPLES_PER_S * self._mean_distance:
             self._mean_distance *= 2  # the load has risen since the last measurement
         region_id = RegionId(frame.region_id)
-        known, decoder = self._known.get(region_id), REQUEST_DECODERS.get(frame.kind)
-        replica = self._replicas.get(region_id)
-        if known is None or decoder is None or replica is None:
+        known, replica = self._known.get(region_id), self._replicas.get(region_id)
+        if known is None or replica is None:
             return
-        try:
-            request = decoder.decode(frame.body)
-        except DECODE_ERRORS:
-            return  # admission refuses and counts an invalid request
-        bounds = range_of(request)
-        keys = keys_of(request) if bounds is None else (bounds[0],)
+        keys = footprint.keys if footprint.bounds is None else footprint.bounds[:1]
         taken = keys if len(keys) <= KEYS_PER_SAMPLE_MAX else self._rng.sample(keys, KEYS_PER_SAMPLE_MAX)
-        for key in taken:
-            if replica.region.covers(key):
-                known.samples.add(key, is_write=frame.kind not in READ_KINDS, weight=len(keys) / len(taken))
+        for key in filter(replica.region.covers, taken):
+            known.samples.add(key, is_write=frame.kind not in READ_KINDS, weight=len(keys) / len(taken))
         known.load = None
         self._load_changed[region_id] = replica
 

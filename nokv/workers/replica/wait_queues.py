@@ -29,8 +29,8 @@ from typing import Final
 import msgspec
 
 from nokv.access.shares import LimitedUsers, Shares
+from nokv.mvcc.footprint import Footprint
 from nokv.mvcc.key_state import read_lock
-from nokv.mvcc.validate import keys_of
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, Term, Ts
@@ -38,7 +38,6 @@ from nokv.proto.kv import (
     AtomicRequest,
     BatchRollbackRequest,
     CommitRequest,
-    KvRequest,
     OnePhaseRequest,
     PrewriteRequest,
     ResolveLockRequest,
@@ -441,17 +440,20 @@ class WaitQueues:
         return None
 
     def admit(
-        self, address: bytes, frame: Frame, write: KvRequest, now_ms: int, *, prefetched: bool
+        self, address: bytes, frame: Frame, footprint: Footprint, now_ms: int, *, prefetched: bool
     ) -> errors.ServerIsBusy | None:
         """Record a write that is about to be proposed, or return its refusal because of a reserved key."""
         queues = self.regions.get(RegionId(frame.region_id))
         if queues is None:
             return None
+        write = footprint.request
         if isinstance(write, CommitRequest | BatchRollbackRequest | ResolveLockRequest):
-            queues.note_unlock(address, frame, write.start_ts, keys_of(write))
+            queues.note_unlock(address, frame, write.start_ts, footprint.keys)
         elif isinstance(write, OnePhaseRequest | PrewriteRequest | AtomicRequest):
-            began_ts = queues.priority_of(address, frame) if prefetched else write.start_ts
-            key = queues.blocked_key(address, frame, keys_of(write), began_ts, now_ms)
+            began_ts = (
+                queues.priority_of(address, frame) if prefetched and not footprint.has_snapshot else write.start_ts
+            )
+            key = queues.blocked_key(address, frame, footprint.keys, began_ts, now_ms)
             return errors.ServerIsBusy(RESERVED, 0, key) if key else None
         return None
 

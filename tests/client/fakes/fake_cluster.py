@@ -15,9 +15,9 @@ from itertools import pairwise
 import msgspec
 from msgspec.structs import replace
 
-from nokv.mvcc.evaluate import evaluate, evaluate_read, observed_ts
+from nokv.mvcc.evaluate import evaluate, evaluate_read
+from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.sequence import free_names
-from nokv.mvcc.validate import is_within
 from nokv.proto import kv
 from nokv.proto.control import (
     Hello,
@@ -298,7 +298,8 @@ class FakeCluster:
             return self._not_leader(region.id)
         request = kv.REQUEST_DECODERS[received.kind].decode(received.body)
         if request.epoch != region.epoch or (
-            received.kind in (*kv.FORMAT_OF, Kind.KV_LOOKUP) and not is_within(request, region.start, region.end)
+            received.kind in (*kv.FORMAT_OF, Kind.KV_LOOKUP)
+            and not footprint_of(request).is_within(region.start, region.end)
         ):
             return EpochNotMatch(region.id, tuple(self.regions.values()))
         if isinstance(request, kv.LookupRequest) and request.ts in (0, LATEST):
@@ -308,7 +309,7 @@ class FakeCluster:
                 self.max_read = max(self.max_read, request.ts)
             bounds = {"region_start": region.start, "region_end": region.end}
             return evaluate_read(self.engine, request, safe_point=self.safe_point, **bounds)
-        self.max_read = max(self.max_read, self.next_ts() if received.prefetched else observed_ts(request))
+        self.max_read = max(self.max_read, self.next_ts() if received.prefetched else footprint_of(request).read_ts)
         commit_ts = Ts(max(getattr(request, "start_ts", 0), self.max_read) + 1)
         if isinstance(request, kv.SequenceRequest) and request.claim is not None:
             request = replace(request, names=free_names(self.engine, request, b"", commit_ts, region.end))

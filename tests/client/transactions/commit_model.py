@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 
 from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup, Phase, RegionRequest
-from nokv.mvcc.evaluate import evaluate, evaluate_read, keys_of, observed_ts
+from nokv.mvcc.evaluate import evaluate, evaluate_read
+from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.key_state import outcome_of
 from nokv.proto import kv
 from nokv.proto.control import RegionRoute
@@ -108,8 +109,8 @@ class CommitModel:
 
     def apply(self, write: kv.WriteRequest, region: Region | None = None) -> object:
         """Execute a write."""
-        at = (region or self.region_of(keys_of(write)[0])).id
-        self.max_read[at] = max(self.max_read.get(at, Ts(0)), observed_ts(write))
+        at = (region or self.region_of(footprint_of(write).keys[0])).id
+        self.max_read[at] = max(self.max_read.get(at, Ts(0)), footprint_of(write).read_ts)
         return evaluate(
             self.engine,
             write,

@@ -13,7 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from nokv.mvcc.evaluate import evaluate, evaluate_read, observed_ts
+from nokv.mvcc.evaluate import evaluate, evaluate_read
+from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
 from nokv.mvcc.records import CommitRecord, TxnRecordTag, WriteKind, decode_commit, decode_lock, decode_txn_record
 from nokv.mvcc.watch.recent_changes import RecentChanges
@@ -441,7 +442,7 @@ def test_an_answered_read_never_changes(sequence: list[Draw]) -> None:
                     if not isinstance(reply, KeyIsLocked):
                         assert answers.setdefault((key, at), reply) == reply
         if request is not None:
-            read_ts_max = max(read_ts_max, observed_ts(request))
+            read_ts_max = max(read_ts_max, footprint_of(request).read_ts)
             evaluate(engine, request, commit_ts=Ts(read_ts_max + 1), ts_limit=Ts(now + 15))
             # A leader may only assign timestamps below the next timestamp of the oracle.
             now = Ts(max(now, (read_ts_max // 16 + 1) * 16))

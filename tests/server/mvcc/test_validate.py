@@ -5,7 +5,8 @@ from typing import get_args
 import msgspec
 import pytest
 
-from nokv.mvcc.evaluate import NEEDS_COMMIT_TS, evaluate, evaluate_read, keys_of, observed_ts, range_of, validate
+from nokv.mvcc.evaluate import NEEDS_COMMIT_TS, evaluate, evaluate_read, validate
+from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
 from nokv.proto.ids import LATEST, U64_MAX, Ts
@@ -305,9 +306,9 @@ def test_latest_raises_no_lock_above_all_timestamps() -> None:
 def test_each_request_has_the_expected_keys_range_and_observed_timestamp(
     request_: KvRequest, keys: tuple[bytes, ...], span: tuple[bytes, bytes] | None, observed: Ts
 ) -> None:
-    assert keys_of(request_) == keys
-    assert range_of(request_) == span
-    assert observed_ts(request_) == observed
+    assert footprint_of(request_).keys == keys
+    assert footprint_of(request_).bounds == span
+    assert footprint_of(request_).read_ts == observed
 
 
 def test_every_kind_of_request_is_tried_here() -> None:

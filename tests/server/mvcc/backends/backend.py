@@ -10,7 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
 
-from nokv.mvcc.evaluate import evaluate, evaluate_read, observed_ts, validate
+from nokv.mvcc.evaluate import evaluate, evaluate_read, validate
+from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
 from nokv.mvcc.records import NO_TS
 from nokv.proto.errors import (
@@ -93,7 +94,7 @@ class Leader:
         refusal = validate(request, self.limits)
         if refusal is not None:
             return refusal
-        observed = observed_ts(request)
+        observed = footprint_of(request).read_ts
         if isinstance(request, ReadRequest):
             answer = evaluate_read(self.engine, request, limits=self.limits)
             self.read_ts_max = max(self.read_ts_max, observed)

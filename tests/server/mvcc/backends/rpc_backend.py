@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from nokv.mvcc.validate import observed_ts
+from nokv.mvcc.footprint import footprint_of
 from nokv.proto.control import ReplicaHashReply, ReplicaHashRequest
 from nokv.proto.errors import (
     DeadlineExceeded,
@@ -144,7 +144,7 @@ class RpcBackend(Operations):
 
         Otherwise writes would wait for a later timestamp of the oracle (`Proposals.note_read`), which is a day behind.
         """
-        ts = observed_ts(request)
+        ts = footprint_of(request).read_ts
         if ts % TS_STEP == TS_STEP - 1:
             self.ask(GetRequest(FIRST_EPOCH, b"any", Ts(ts + 1)))
 

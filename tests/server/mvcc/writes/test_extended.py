@@ -4,9 +4,9 @@ are tested in tests/client/transactions."""
 import pytest
 from msgspec.structs import replace
 
+from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS
 from nokv.mvcc.records import LockRecord, WriteKind, decode_lock, encode_lock
-from nokv.mvcc.validate import is_within
 from nokv.proto import errors, kv
 from nokv.proto.ids import end_of_step
 from nokv.proto.region import FIRST_EPOCH
@@ -209,4 +209,4 @@ def test_an_invalid_request_is_refused(request_: kv.KvRequest) -> None:
 )
 def test_a_region_refreshes_only_spans_that_lie_completely_inside_it(span: kv.Span, inside: bool) -> None:
     for request in (refresh(10, 20, span), extended(10, put(b"e"), reads=(span,))):
-        assert is_within(request, b"d", b"m") == inside
+        assert footprint_of(request).is_within(b"d", b"m") == inside

@@ -4,6 +4,7 @@ import pytest
 
 from nokv.client.connections.link import request_frame
 from nokv.client.priority import LOW_PRIORITY_TRACE
+from nokv.mvcc.footprint import footprint_of
 from nokv.proto import kv
 from nokv.proto.frame import Kind, split
 from nokv.workers.effects import Effects
@@ -24,7 +25,9 @@ def share_of_large(*, small_every_ms, small_from=b"web", trace=1):
 
     def holds(address, keys, trace):
         frame = next(split(request_frame(now_ms, Kind.KV_BATCH_GET, 1, b"", 1.0, trace)))
-        return large.holds(address, frame, kv.BatchGetRequest(FIRST_EPOCH, (b"k",) * keys, 0), keys, now_ms, now_ms)
+        return large.holds(
+            address, frame, footprint_of(kv.BatchGetRequest(FIRST_EPOCH, (b"k",) * keys, 0)), keys, now_ms, now_ms
+        )
 
     large = LargeRequests(admit, bytes, lambda *refusal: pytest.fail(str(refusal)), lambda: now_ms)
     while (began_ms := now_ms) < RUN_MS:

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from nokv.config import NodeConfig, RaftSection
-from nokv.proto.frame import Kind, encode, encode_body, split
+from nokv.mvcc.footprint import footprint_of
+from nokv.proto.frame import Kind, encode, split
 from nokv.proto.ids import LATEST, RegionId, Ts, WorkerId
 from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
@@ -25,9 +26,8 @@ def watch_of(cluster: Cluster, store_id: int) -> LoadWatch:
     return LoadWatch(WorkerId(0), core.host, core.sizes, Random(1))
 
 
-def sample_get(watch: LoadWatch, key: bytes) -> None:
-    body = encode_body(GetRequest(FIRST_EPOCH, key, LATEST))
-    watch.sample(next(split(encode(Kind.KV_GET, 1, 1, body, deadline_ms=100))))
+def sample_get(watch: LoadWatch, key: bytes, region_id: int = 1) -> None:
+    watch.sample(next(split(encode(Kind.KV_GET, 1, region_id))), footprint_of(GetRequest(FIRST_EPOCH, key, LATEST)))
 
 
 def use_cpu(meter: Meter, cpu_us: int, until_ms: int) -> None:
@@ -133,12 +133,12 @@ def test_the_busiest_keys_and_the_regions_that_they_make_indivisible_are_reporte
     cluster, leader = written({b"a": b"1"})
     watch = watch_of(cluster, leader)
     watch.loads(0)
-    put = encode_body(OnePhaseRequest(FIRST_EPOCH, (Mutation(MutationOp.PUT, b"busy", b"v"),), Ts(5), blind=True))
+    put = footprint_of(OnePhaseRequest(FIRST_EPOCH, (Mutation(MutationOp.PUT, b"busy", b"v"),), Ts(5), blind=True))
     for second in range(1, 5):
         for number in range(35):
             sample_get(watch, b"hot" if number else b"rare")
         for _ in range(5):
-            watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1, put, deadline_ms=100))))
+            watch.sample(next(split(encode(Kind.KV_ONE_PHASE, 1, 1))), put)
         watch.loads(second * 1000)
     assert watch.hot() == watch.skewed() == (), "keys of refused requests must not be reported"
     for second in range(5, 30):
@@ -166,13 +166,14 @@ def test_the_cpu_time_of_a_copy_is_no_load_of_a_region(monkeypatch: pytest.Monke
     assert load.cost_us_per_s == pytest.approx(10_000, rel=0.1)
 
 
-def test_undecodable_requests_are_not_sampled() -> None:
+def test_requests_for_other_regions_are_not_sampled() -> None:
     cluster, leader = written({b"a": b"1"})
     watch = watch_of(cluster, leader)
     watch.loads(0)
-    for kind, region_id in ((Kind.KV_GET, 1), (Kind.STATUS, 1), (Kind.KV_GET, 9)):
-        watch.sample(next(split(encode(kind, 1, region_id, b"\xc1", deadline_ms=100))))
-    assert watch.loads(1000)[0].load_key == b""
+    for second in range(1, 6):
+        for number in range(40):
+            sample_get(watch, b"k%03d" % number, region_id=9)
+        assert watch.loads(second * 1000)[0].load_key == b""
 
 
 def test_a_heartbeat_contains_changed_loads() -> None:

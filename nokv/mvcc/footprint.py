@@ -1,0 +1,142 @@
+"""Describes a request by the keys, timestamps and work that it involves. A worker does this once, so that its queues,
+checks and statistics need not tell the kinds of requests apart.
+
+Every decoded request has a footprint, even if `validate` refuses it.
+"""
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final, assert_never
+
+from msgspec import Struct
+
+from nokv.mvcc.records import NO_TS
+from nokv.proto import kv
+from nokv.proto.ids import LATEST, Ts, start_of_step
+
+RANGE_KEYS: Final = 1024
+"""A command over a range counts as this many keys. It may read thousands (ApplyLimits), at a microsecond each."""
+REFRESHED_RANGE_KEYS: Final = 256
+"""The ranges that a commit refreshes count as this many keys (ApplyLimits.refresh_visited_max, at 1 µs each)."""
+
+_BLIND_OPS: Final = frozenset({kv.MutationOp.PUT, kv.MutationOp.DELETE})
+_UPDATES: Final = frozenset({kv.MutationOp.UPDATE})
+_key: Final = attrgetter("key")
+_op: Final = attrgetter("op")
+_span: Final = attrgetter("key", "end")
+
+
+class Footprint(Struct, gc=False):
+    """A request with all that a leader must know about it before the evaluation."""
+
+    request: kv.KvRequest
+    keys: tuple[bytes, ...] = ()
+    """The keys that it reads or writes."""
+    read_ts: Ts = NO_TS
+    """The timestamp at which it reads, or 0. The leader assigns only higher commit timestamps afterwards. Writes have
+    one too, because the result of a check or of a delete_range must remain valid at start_ts."""
+    commit_ts: Ts = NO_TS
+    """The commit timestamp that it contains, or a lower bound for it. 0: neither."""
+    bounds: tuple[bytes, bytes] | None = None
+    """The range that it reads or writes. An empty end means the end of the region."""
+    spans: Sequence[kv.Span] = ()
+    """Further keys and ranges that it depends on."""
+
+    observes: bool = True
+    """Whether it depends on the data at `read_ts`. Other writes commit above all existing versions."""
+    has_snapshot: bool = True
+    """False: the start_ts only identifies the write, and says nothing about its age."""
+    refreshes: bool = False
+    """Whether a write refreshes reads in its log entry."""
+
+    calls: int = 1
+    """The number of calls in it. Clients combine calls of concurrent tasks."""
+    size: int = 1
+    """The number of keys or items that it names."""
+    page: int = 0
+    """The number of keys that it may find in its range."""
+    work: int = 1
+    """The cost of applying a write, in keys. A small request can cause much work."""
+
+    def is_within(self, region_start: bytes, region_end: bytes) -> bool:
+        """Whether everything that the request names lies in the region. `region_end` b"": the region has no end."""
+        for key in self.keys:
+            if key < region_start or (region_end and key >= region_end):
+                return False
+        if self.bounds is not None:
+            start, end = self.bounds
+            if start < region_start or (region_end and (start >= region_end or end > region_end)):
+                return False
+        return not self.spans or kv.are_within(self.spans, region_start, region_end)
+
+
+def footprint_of(request: kv.KvRequest) -> Footprint:
+    """The footprint of a request."""
+    match request:
+        case kv.GetRequest():
+            return Footprint(request, (request.key,), _snapshot(request.ts))
+        case kv.OnePhaseRequest():
+            return _one_phase(request)
+        case kv.LookupRequest():
+            keys, page = request.keys, max(0, request.limit)
+            bounds = (request.start, request.end) if page else None
+            return Footprint(request, keys, _snapshot(request.ts), bounds=bounds, size=len(keys), page=page)
+        case kv.SequenceRequest():
+            keys, claim, spans = (request.receipt,), request.claim, request.spans
+            size = len(request.appended) if claim is None else claim.limit * len(claim.marks)
+            work = size if claim is None else size + claim.limit * (1 + len(claim.unless) + len(claim.unless_prefixed))
+            return Footprint(request, keys, request.start_ts, spans=spans, has_snapshot=False, size=size, work=work)
+        case kv.BatchGetRequest():
+            keys = request.keys
+            return Footprint(request, keys, _snapshot(request.ts), calls=len(keys) or 1, size=len(keys))
+        case kv.ScanRequest() | kv.ChangesRequest():
+            bounds = request.start, request.end
+            return Footprint(request, (), _snapshot(request.ts), bounds=bounds, page=max(0, request.limit))
+        case kv.AtomicRequest():
+            return Footprint(request, (request.key,), request.start_ts, observes=False, has_snapshot=False)
+        case kv.PrewriteRequest():
+            keys = tuple(map(_key, request.mutations))
+            return Footprint(request, keys, request.start_ts, request.min_commit_ts, size=len(keys), work=len(keys))
+        case kv.CommitRequest() | kv.BatchRollbackRequest():
+            keys, commit_ts = request.keys, request.commit_ts if isinstance(request, kv.CommitRequest) else NO_TS
+            return Footprint(request, keys, NO_TS, commit_ts, size=len(keys), work=len(keys) or RANGE_KEYS)
+        case kv.ResolveLockRequest():
+            keys = request.keys + tuple([key for decided in request.others for key in decided.keys])
+            commit_ts = max([request.commit_ts, *[decided.commit_ts for decided in request.others]])
+            bounds = None if request.keys else (request.start, b"")
+            calls, work = 1 + len(request.others), len(keys) or RANGE_KEYS
+            return Footprint(request, keys, NO_TS, commit_ts, bounds, calls=calls, size=len(request.keys), work=work)
+        case kv.RefreshRequest():
+            return Footprint(request, (), _snapshot(request.ts), spans=request.reads, size=len(request.reads))
+        case kv.CheckTxnStatusRequest():
+            return Footprint(request, (request.primary,), commit_ts=_snapshot(request.caller_start_ts))
+        case kv.TxnHeartbeatRequest():
+            return Footprint(request, (request.primary,))
+        case kv.DeleteRangeRequest():
+            bounds = request.start, request.end
+            return Footprint(request, (), request.start_ts, bounds=bounds, page=max(0, request.limit), work=RANGE_KEYS)
+        case kv.GcRequest():
+            return Footprint(request, bounds=(request.start, b""))
+        case _:
+            assert_never(request)
+
+
+def _one_phase(write: kv.OnePhaseRequest) -> Footprint:
+    keys, ops = tuple(map(_key, write.mutations)), map(_op, write.mutations)
+    found = Footprint(write, keys, write.start_ts, write.min_commit_ts, has_snapshot=not write.blind, size=len(keys))
+    if not isinstance(write, kv.ExtendedOnePhaseRequest):
+        found.calls = found.work = len(keys)
+        found.observes = not (write.blind and _BLIND_OPS.issuperset(ops))
+        return found
+    conditions = write.conditions if isinstance(write, kv.ConditionalWriteRequest) else ()
+    spans = found.spans = (*write.reads, *map(_span, conditions))
+    found.read_ts = max(write.start_ts, start_of_step(write.min_commit_ts))  # reads are refreshed in this step
+    found.observes = bool(spans) or not _UPDATES.issuperset(ops)
+    found.refreshes = type(write) is kv.ExtendedOnePhaseRequest and bool(spans)
+    ends = [end for _, end in spans if end is not None]
+    found.work = len(keys) + len(spans) + (REFRESHED_RANGE_KEYS if ends else 0)
+    return found
+
+
+def _snapshot(ts: Ts) -> Ts:
+    return NO_TS if ts == LATEST else ts

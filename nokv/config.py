@@ -39,7 +39,9 @@ REPLICAS_MAX: Final = 7
 """Most replicas that the cluster makes of a region. Seven survive three losses. A region may have two more while one
 is replaced."""
 LINK_NAME: Final = "link.ipc"
-"""Name of the first router's Unix socket in the run directory. The names of the other routers are not longer."""
+"""Name of the first router's Unix socket in the run directory. The names of the other sockets are not longer."""
+ORACLE_LINK_NAME: Final = "link.tso"
+"""Name of the manifest's Unix socket in the run directory."""
 COMPACTION_TURN_NAME: Final = "compaction.lock"
 """Name of the file in the run directory that the compacting worker locks."""
 IPC_PATH_BYTES_MAX: Final = 107
@@ -664,6 +666,11 @@ def link_path(config: NodeConfig, router: int = 0) -> str:
     """
     assert config.node.run_dir, "the supervisor chooses run_dir before any child starts"
     return f"{config.node.run_dir.rstrip('/')}/{link_name(router)}"
+
+
+def oracle_link_path(config: NodeConfig) -> str:
+    """Path of the Unix socket on which the manifest listens for the timestamp requests of workers."""
+    return link_path(config).removesuffix(LINK_NAME) + ORACLE_LINK_NAME
 
 
 # ---- addresses and CPU lists -----------------------------------------------------------------------------------------

@@ -48,7 +48,8 @@ from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor
 from nokv.workers.transport.connections import Transport
-from nokv.workers.transport.sockets import MANIFEST_IDENTITY, open_context, open_link, open_peer_sender
+from nokv.workers.transport.process_links import ProcessLinks
+from nokv.workers.transport.sockets import open_context, open_peer_sender
 
 ANY_HOST: Final = ("0.0.0.0:", "*:")
 """Prefixes of addresses that bind all interfaces. Other nodes cannot connect to such an address."""
@@ -142,7 +143,7 @@ def run(config: NodeConfig) -> bool:
         origins=partial(process.load_origins, config.node.run_dir),
     )
     context = open_context()
-    link = open_link(config, MANIFEST_IDENTITY)
+    link = ProcessLinks(config, worker_id=None)
     open_pipe = partial(open_peer_sender, context, config, node_keys(config.curve.dir))
     transport = Transport(config, core.hello_to, open_pipe, ConnectionMonitor())
     publish = publisher(config, "manifest", core.host.meter, core.report)

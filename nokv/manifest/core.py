@@ -54,6 +54,7 @@ from nokv.proto.replication.link import (
     FROM_COMBINER,
     FROM_FORMER_STORE,
     FROM_MISDIRECTED,
+    FROM_ORACLE_LINK,
     FROM_ROUTER,
     FROM_STORE,
     FROM_WORKER,
@@ -304,6 +305,8 @@ class ManifestCore:
             for frame in split(message):
                 if origin in (FROM_CLIENT, FROM_COMBINER):
                     self._client_frame(address, frame, now_ms)
+                elif origin == FROM_ORACLE_LINK:
+                    self._grants.request(frame, self.host.effects, now_ms, address)
                 elif origin == FROM_STORE:
                     self._peer_frame(frame, address[1:], now_ms)
                 elif origin == FROM_FORMER_STORE:

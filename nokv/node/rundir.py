@@ -14,7 +14,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from nokv.config import COMPACTION_TURN_NAME, IPC_PATH_BYTES_MAX, LINK_NAME, ROUTERS_MAX, ConfigError, link_name
+from nokv.config import (
+    COMPACTION_TURN_NAME,
+    IPC_PATH_BYTES_MAX,
+    LINK_NAME,
+    ORACLE_LINK_NAME,
+    ROUTERS_MAX,
+    ConfigError,
+    link_name,
+)
 from nokv.node import runtime_settings
 from nokv.runtime.installation import CODE_NAME
 from nokv.runtime.installation import PID_NAME as PID_NAME
@@ -82,7 +90,7 @@ def clear(path: Path) -> None:
     """Remove the node's files from the run directory, and the directory if it is then empty."""
     links = map(link_name, range(ROUTERS_MAX))
     own = EFFECTIVE_NAME, ORIGINS_NAME, PID_NAME, CODE_NAME, COMPACTION_TURN_NAME, FOUND_FILE, JOIN_FILE
-    for name in (*own, *links, runtime_settings.FILE_NAME):
+    for name in (*own, *links, ORACLE_LINK_NAME, runtime_settings.FILE_NAME):
         (path / name).unlink(missing_ok=True)
     status_file.clear(path)
     try:

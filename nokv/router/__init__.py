@@ -20,7 +20,7 @@ router, and each router has a link to each worker and to the manifest. Routers s
 - `curve`         key files and key pairs
 - `allow_lists`   follows changes of the lists of allowed keys
 - `sockets`       creates all sockets, with all options set explicitly
-- `link`          messages over a Unix socket between the router and each process of the node
+- `link`          messages over the Unix sockets between the processes of the node
 - `loop`          polls the sockets, reads, dispatches, and sends
 - `__main__`      arguments, signals, exit codes
 

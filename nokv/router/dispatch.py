@@ -48,6 +48,7 @@ from nokv.proto.replication.group_heartbeats import EVERY_WORKER
 from nokv.proto.replication.link import (
     CLIENT_PREFIX_BYTES,
     FORMER_STORE,
+    MANIFEST,
     MISDIRECTED,
     TO_CLIENT,
     TO_COMBINER,
@@ -58,6 +59,7 @@ from nokv.proto.replication.link import (
     client_prefix,
     combiner_address,
     worker_address,
+    worker_identity,
 )
 from nokv.proto.replication.region_changes import decode_new_regions
 from nokv.proto.stats import RouterStats
@@ -77,7 +79,6 @@ from nokv.router.frames import (
     FROM_CLIENTS,
     FROM_PEERS,
     FROM_REMOVED_STORES,
-    MANIFEST,
     PREFIX,
     Undeliverable,
     count_frames,
@@ -86,7 +87,6 @@ from nokv.router.frames import (
     join,
     process_name,
     walk,
-    worker_identity,
     worker_index,
 )
 from nokv.router.queues import Batch, LinkQueue, SlowClients

@@ -10,10 +10,8 @@ from typing import Final, NamedTuple
 
 from nokv.config import WORKERS_MAX
 from nokv.proto.frame import HEADER, HEADER_BYTES, MAGIC, VERSION, Kind, Plane, plane_allows
+from nokv.proto.replication.link import MANIFEST
 from nokv.router.queues import LinkQueue
-
-MANIFEST: Final = b"m"
-"""Name of the manifest for the router. The name of worker i is b"w<i>"."""
 
 HELLO_BYTES_MAX: Final = 1024
 """Longest HELLO frame of another store. The frame must be small, because it is used as a dictionary key."""
@@ -137,11 +135,6 @@ def hello_end(message: bytes) -> int:
     end: int = HEADER_BYTES + body_bytes
     fits = end <= len(message) and end <= HELLO_BYTES_MAX
     return end if prefix == PREFIX and kind == Kind.HELLO and fits else 0
-
-
-def worker_identity(index: int) -> bytes:
-    """The name of a worker for the router."""
-    return b"w%d" % index
 
 
 def worker_index(name: bytes) -> int | None:

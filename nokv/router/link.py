@@ -1,11 +1,12 @@
-"""The link between a router and the other processes of its node: one Unix socket for each process. Every request
-passes through a link, mostly in a separate message. A ZeroMQ socket would wake two more threads for each message and
-cost four to five times as much CPU time.
+"""The links between the processes of a node: Unix sockets from each router to each other process, and from the manifest
+to each worker. Every request passes through a link, mostly in a separate message. A ZeroMQ socket would wake two more
+threads for each message and cost four to five times as much CPU time.
 
 - No call blocks.
 - Messages arrive complete, in order and at most once.
 - If a process does not read, a limited number of messages waits for it. `send` refuses a message if too many
   messages are waiting.
+- The side that has connected keeps its unsent messages while the other side is down.
 - A process that connects again replaces its earlier connection.
 - Every process that can access the run directory may connect.
 
@@ -13,7 +14,7 @@ Grammar::
 
     message := bytes u32 (little-endian)  parts      `parts` is a MessagePack array of binaries
 
-The first message on a connection has one part, which is the sender's name: b"m" for the manifest, b"w3" for worker 3.
+The first message on a connection has one part, which is the sender's name, such as b"w3" for worker 3.
 """
 
 import errno
@@ -38,10 +39,7 @@ READS_MAX: Final = 16
 MESSAGE_BYTES_MAX: Final = 1 << 30
 """Longest message. A longer message is not sent. If a longer one is received, the connection is closed."""
 SPARES: Final = 16
-"""Number of file descriptors that the router reserves for its links. libzmq uses all free descriptors for waiting
-clients."""
-NEVER_MS: Final = 1 << 30
-"""A timeout that means that the process need not wake up for the link."""
+"""Number of file descriptors that a listener reserves for its links. Clients can take all free descriptors."""
 
 _LENGTH: Final = Struct("<I")
 _LENGTH_BYTES: Final = _LENGTH.size
@@ -61,61 +59,76 @@ def encode_message(parts: Sequence[bytes]) -> bytes:
     return _LENGTH.pack(len(encoded)) + encoded
 
 
-class _Connection:
-    """One end of a connection. `waiting`: encoded messages that the kernel has not accepted yet."""
+class Link:
+    """One end of a link. It outlives its connection."""
 
-    __slots__ = ("_blocked", "_chunks", "_poll", "_sent", "_wanted", "behind", "name", "socket", "waiting")
-
-    def __init__(self, connected: socket.socket, poll: select.epoll, waiting: deque[bytes]) -> None:
-        """`poll` watches the socket until it is closed."""
-        connected.setblocking(False)
-        self.socket: Final = connected
-        self.waiting: Final = waiting
+    def __init__(self, name: bytes, poll: select.epoll, waiting_max: int) -> None:
+        self.name = name
+        """Name of the other process. Empty until the name is known."""
         self._poll: Final = poll
-        self.name = b""
-        """Name of the other process. Empty until the name of the other process is known."""
+        self._waiting_max: Final = waiting_max
+        self.waiting: Final[deque[bytes]] = deque()
+        """Encoded messages that the kernel has not accepted yet."""
+        self.socket: socket.socket | None = None
+        self.is_broken = False
+        """Whether a send has failed. `receive` notices the end after reading the remaining data."""
         self.behind = False
         """Whether complete messages were read but not yet returned."""
         self._blocked = False
         self._sent = 0  # number of sent bytes of the first waiting message
         self._chunks: list[bytes] = []  # data that was read and not returned yet
         self._wanted = 0  # number of bytes at which the chunks contain a complete message
-        poll.register(connected, select.EPOLLIN)
 
-    def flush(self) -> None:
-        """Send waiting messages as far as the kernel accepts them.
+    def open(self, connected: socket.socket) -> None:
+        """Use a new connection."""
+        connected.setblocking(False)
+        self.socket = connected
+        self._poll.register(connected, select.EPOLLIN)
+        self._flush(connected)
 
-        Raises:
-            LinkClosedError: the other process has closed the connection.
-        """
-        waiting, send = self.waiting, self.socket.send
+    def send(self, parts: Sequence[bytes]) -> bool:
+        """Send a message, or queue it until the other process accepts it. Returns False if the message was dropped,
+        because it is too long or the queue is full."""
+        if len(self.waiting) >= self._waiting_max:
+            return False
+        message = encode_message(parts)
+        if len(message) > MESSAGE_BYTES_MAX:
+            return False
+        self.waiting.append(message)
+        if len(self.waiting) == 1 and self.socket is not None:
+            self._flush(self.socket)
+        return True
+
+    def _flush(self, connected: socket.socket) -> None:
+        """Send waiting messages as far as the kernel accepts them."""
+        waiting = self.waiting
         try:
             while waiting:
                 message = waiting[0]
-                self._sent += send(memoryview(message)[self._sent :] if self._sent else message)
+                self._sent += connected.send(memoryview(message)[self._sent :] if self._sent else message)
                 if self._sent == len(message):
                     waiting.popleft()
                     self._sent = 0
         except BlockingIOError:
             pass
-        except OSError as error:
-            with suppress(OSError):  # after any error, the link is closed once the remaining data is read
-                self.socket.shutdown(socket.SHUT_RDWR)
-            raise LinkClosedError from error
+        except OSError:
+            self.is_broken = True
+            with suppress(OSError):
+                connected.shutdown(socket.SHUT_RDWR)
         if self._blocked != bool(waiting):
             self._blocked = not self._blocked
-            self._poll.modify(self.socket, select.EPOLLIN | (select.EPOLLOUT if self._blocked else 0))
+            self._poll.modify(connected, select.EPOLLIN | (select.EPOLLOUT if self._blocked else 0))
 
-    def receive(self, most: int = maxsize) -> list[list[bytes]]:
+    def receive(self, most: int) -> list[list[bytes]]:
         """Return up to `most` received messages.
 
         Raises:
             LinkClosedError: the connection was closed and all of its messages were returned, or a message is invalid.
         """
+        assert self.socket is not None
         if self._blocked:
-            with suppress(LinkClosedError):  # there may be unread data
-                self.flush()
-        if not self.behind and not self._read():
+            self._flush(self.socket)
+        if not self.behind and not self._read(self.socket):
             return []
         data = self._chunks[0] if len(self._chunks) == 1 else b"".join(self._chunks)
         messages: list[list[bytes]] = []
@@ -139,12 +152,12 @@ class _Connection:
         self._chunks, self._wanted = [data[at:]] if at < size else [], end - at
         return messages
 
-    def _read(self) -> bool:
+    def _read(self, connected: socket.socket) -> bool:
         """Read from the socket. Returns whether there may be a complete message now."""
-        chunks, recv = self._chunks, self.socket.recv
+        chunks = self._chunks
         for read in range(READS_MAX):
             try:
-                chunk = recv(READ_BYTES)
+                chunk = connected.recv(READ_BYTES)
             except BlockingIOError:
                 break
             except OSError:
@@ -156,179 +169,117 @@ class _Connection:
                 break
         return bool(chunks) and (len(chunks) == 1 or self._wanted <= sum(map(len, chunks)))
 
-    def close(self) -> None:
+    def close(self, linger_ms: int = 0) -> None:
         """Close the connection. A partly sent message is dropped, because it must not arrive twice."""
+        assert self.socket is not None
+        if linger_ms:
+            self.socket.settimeout(linger_ms / 1000)
+            self._flush(self.socket)
         self._poll.unregister(self.socket)
         self.socket.close()
         if self._sent:
             self.waiting.popleft()
-
-
-class LinkEnd:
-    """The end of a link in a worker or the manifest. This end reconnects when the router restarts, and keeps unsent
-    messages."""
-
-    def __init__(
-        self,
-        path: str,
-        name: bytes,
-        *,
-        waiting_max: int,
-        retry_ms: int,
-        linger_ms: int,
-        shared_poll: select.epoll | None = None,
-    ) -> None:
-        """`name`: name of this process. `waiting_max`: maximum number of messages that wait while the router is down
-        or does not read. `shared_poll`: watches the links to all routers, and belongs to the caller."""
-        self._path: Final = path
-        self._name: Final = name
-        self._waiting_max: Final = waiting_max
-        self._retry_ms: Final = retry_ms
-        self._linger_s: Final = linger_ms / 1000
-        self._owns_poll: Final = shared_poll is None
-        self._poll: Final = select.epoll() if shared_poll is None else shared_poll
-        self.fd: Final = self._poll.fileno()
-        """Readable when there is something to receive."""
-        self._waiting: Final[deque[bytes]] = deque()
-        self._connection: _Connection | None = None
-        self.socket_fd = -1
-        """The descriptor that the epoll reports for this link; -1 while the link is not connected."""
-        self.look()
-
-    @property
-    def behind(self) -> bool:
-        """Whether more messages can be received, although the socket may not be readable."""
-        return self._connection is not None and self._connection.behind
-
-    def look(self) -> int:
-        """Connect if necessary. Returns the maximum number of milliseconds until the next call."""
-        if self._connection is not None:
-            return NEVER_MS
-        connected = _connect(self._path, encode_message([self._name]))
-        if connected is None:
-            return self._retry_ms
-        self._connection = _Connection(connected, self._poll, self._waiting)
-        self.socket_fd = connected.fileno()
-        self._flush()
-        return NEVER_MS
-
-    def send(self, parts: Sequence[bytes]) -> bool:
-        """Send a message, or queue it until the router accepts it. Returns False if the message was dropped, because
-        it is too long or the queue is full."""
-        if len(self._waiting) >= self._waiting_max:
-            return False
-        message = encode_message(parts)
-        if len(message) > MESSAGE_BYTES_MAX:
-            return False
-        self._waiting.append(message)
-        if len(self._waiting) == 1:
-            self._flush()
-        return True
-
-    def receive(self, most: int) -> list[list[bytes]]:
-        """Received messages, at most this number."""
-        if self._connection is None:
-            return []
-        try:
-            return self._connection.receive(most)
-        except LinkClosedError as closed:
-            if str(closed):  # an empty reason means that the router has ended, which the supervisor reports
-                log.warning("link to the router closed: %s", closed)
-            self._connection.close()
-            self._connection, self.socket_fd = None, -1
-            return []
-
-    def close(self) -> None:
-        """Send waiting messages within the linger time, and close."""
-        if self._connection is not None:
-            with suppress(OSError, LinkClosedError):
-                self._connection.socket.settimeout(self._linger_s)
-                self._connection.flush()
-            self._connection.close()
-            self._connection = None
-        if self._owns_poll:
-            self._poll.close()
-
-    def _flush(self) -> None:
-        if self._connection is not None:
-            try:
-                self._connection.flush()
-            except LinkClosedError:
-                return  # `receive` notices the end after reading the remaining data
+        self.socket, self._sent, self._chunks = None, 0, []
+        self.is_broken = self.behind = self._blocked = False
 
 
 class Links:
-    """The ends of all links in the router."""
+    """The links of one process: those that it has accepted, and those that it has connected."""
 
-    def __init__(self, path: str, poll: select.epoll, *, backlog: int, waiting_max: int) -> None:
-        """Listen at `path`, for this user only. All sockets are registered with `poll`, on which the caller waits.
-        `waiting_max`: maximum number of messages that wait for one process.
+    def __init__(self, poll: select.epoll, *, waiting_max: int) -> None:
+        """All sockets are registered with `poll`, on which the caller waits. `waiting_max`: maximum number of messages
+        that wait for one process."""
+        self._poll: Final = poll
+        self._waiting_max: Final = waiting_max
+        self.named: Final[dict[bytes, Link]] = {}
+        """Name of the other process -> link. An accepted link disappears with its connection."""
+        self.down: Final[set[Link]] = set()
+        """The links that wait for `reconnect`."""
+        self.behind: list[Link] = []
+        """The links with messages that `receive` has read but not returned."""
+        self._open: Final[dict[int, Link]] = {}  # by descriptor
+        self._targets: Final[dict[Link, tuple[str, bytes]]] = {}  # path and greeting
+        self._listeners: Final[dict[int, socket.socket]] = {}  # by descriptor
+        self._spares: Final[list[int]] = []
+
+    def listen(self, path: str, backlog: int) -> None:
+        """Accept links at `path`, for this user only.
 
         Raises:
             OSError: the path cannot be bound.
         """
-        self._path: Final = path
-        self._waiting_max: Final = waiting_max
-        self._listener: Final = _listen(path, backlog)
-        self._poll: Final = poll
-        self._poll.register(self._listener, select.EPOLLIN)
-        self._spares: Final[list[int]] = []
+        listener = _listen(path, backlog)
+        self._listeners[listener.fileno()] = listener
+        self._poll.register(listener, select.EPOLLIN)
         self.reserve()
-        self._connections: dict[int, _Connection] = {}  # descriptor -> connection
-        self._processes: dict[bytes, _Connection] = {}  # name of a process -> its connection
 
-    def receive(self, ready: Iterable[int]) -> list[list[bytes]]:
-        """Messages from one read of each connection that is `ready`, each preceded by the name of its sender. Other
-        descriptors in `ready` are ignored."""
-        received: list[list[bytes]] = []
+    def connect(self, name: bytes, path: str, *, own_name: bytes) -> Link:
+        """Add a link to the process that listens at `path`, now or later."""
+        link = self.named[name] = Link(name, self._poll, self._waiting_max)
+        self._targets[link] = path, encode_message([own_name])
+        self.down.add(link)
+        self.reconnect()
+        return link
+
+    def reconnect(self) -> None:
+        """Try to connect the links that are down."""
+        for link in tuple(self.down):
+            connected = _connect(*self._targets[link])
+            if connected is not None:
+                self.down.remove(link)
+                self._add(link, connected)
+
+    def receive(self, ready: Iterable[int], most: int = maxsize) -> list[list[bytes]]:
+        """Messages from one read of each link that is `ready`, each preceded by the name of its sender. Other
+        descriptors in `ready` are ignored. Each link with data gets an equal share of `most`, but at least one."""
+        links, self.behind = self.behind, []
         for descriptor in ready:
-            connection = self._connections.get(descriptor)
-            if connection is None:
-                if descriptor == self._listener.fileno():
-                    self._accept()
-                continue
+            if descriptor in self._listeners:
+                self._accept(self._listeners[descriptor])
+            elif (link := self._open.get(descriptor)) is not None and not link.behind:
+                links.append(link)
+        received: list[list[bytes]] = []
+        for link in links:
+            if link.socket is None:
+                continue  # a new connection has replaced the link
             try:
-                messages = connection.receive()
-                if messages and not connection.name:
-                    self._introduce(connection, messages.pop(0))
+                messages = link.receive(most // len(links) or 1)
+                if messages and not link.name:
+                    self._introduce(link, messages.pop(0))
             except LinkClosedError as closed:
-                self._drop(connection, closed)
+                self._drop(link, closed)
                 continue
+            if link.behind:
+                self.behind.append(link)
             for parts in messages:
-                parts.insert(0, connection.name)
+                parts.insert(0, link.name)
             received += messages
         return received
 
     def send(self, name: bytes, parts: Sequence[bytes]) -> bool:
-        """Send a message to a process. Returns False if the message was not accepted, because too many messages are
-        waiting.
+        """See Link.send.
 
         Raises:
             LinkClosedError: no process of this name is connected.
         """
-        connection = self._processes.get(name)
-        if connection is None:
+        link = self.named.get(name)
+        if link is None:
             raise LinkClosedError
-        if len(connection.waiting) >= self._waiting_max:
-            return False
-        connection.waiting.append(encode_message(parts))
-        if len(connection.waiting) == 1:
-            try:
-                connection.flush()
-            except LinkClosedError:
-                del self._processes[name]  # `receive` removes the connection after reading the remaining data
-                raise
-        return True
+        taken = link.send(parts)
+        if link.is_broken:
+            raise LinkClosedError
+        return taken
 
-    def close(self) -> None:
-        """Close all connections and remove the socket."""
-        for connection in self._connections.values():
-            connection.close()
-        self._listener.close()
+    def close(self, linger_ms: int = 0) -> None:
+        """Close all sockets. The waiting messages of each link have `linger_ms` to be sent."""
+        for link in self._open.values():
+            link.close(linger_ms)
+        for listener in self._listeners.values():
+            with suppress(OSError):
+                os.unlink(listener.getsockname())
+            listener.close()
         for spare in self._spares:
             os.close(spare)
-        with suppress(OSError):
-            os.unlink(self._path)
 
     def reserve(self) -> None:
         """Reserve file descriptors, because clients may have taken all other descriptors when a worker reconnects."""
@@ -336,12 +287,11 @@ class Links:
             while len(self._spares) < SPARES:
                 self._spares.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
 
-    def _accept(self) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         """Accept a connection. If accepting fails, the connection stays in the queue, and the next pass tries again."""
         while True:
             try:
-                connected, _address = self._listener.accept()
-                self._connections[connected.fileno()] = _Connection(connected, self._poll, deque())
+                self._add(Link(b"", self._poll, self._waiting_max), listener.accept()[0])
             except OSError as error:
                 if error.errno not in (errno.EMFILE, errno.ENFILE) or not self._spares:
                     return
@@ -350,7 +300,11 @@ class Links:
                 self.reserve()
                 return
 
-    def _introduce(self, connection: _Connection, parts: Sequence[bytes]) -> None:
+    def _add(self, link: Link, connected: socket.socket) -> None:
+        link.open(connected)
+        self._open[connected.fileno()] = link
+
+    def _introduce(self, link: Link, parts: Sequence[bytes]) -> None:
         """Read the first message. A process that has restarted replaces its earlier connection.
 
         Raises:
@@ -358,20 +312,25 @@ class Links:
         """
         if len(parts) != 1 or not parts[0]:
             raise LinkClosedError("the first message has no process name")
-        connection.name = parts[0]
-        before = self._processes.get(connection.name)
+        before = self.named.get(parts[0])
+        if before in self._targets:
+            raise LinkClosedError(f"the name {parts[0]!r} belongs to a process that listens")
         if before is not None:
             self._drop(before, LinkClosedError())
-        self._processes[connection.name] = connection
+        link.name = parts[0]
+        self.named[link.name] = link
 
-    def _drop(self, connection: _Connection, closed: LinkClosedError) -> None:
+    def _drop(self, link: Link, closed: LinkClosedError) -> None:
         if str(closed):  # an empty reason means that the process has ended, which the supervisor reports
-            log.warning("link with %r closed: %s", connection.name, closed)
-        del self._connections[connection.socket.fileno()]
-        if self._processes.get(connection.name) is connection:
-            del self._processes[connection.name]
-        connection.close()
-        self.reserve()
+            log.warning("link with %r closed: %s", link.name, closed)
+        assert link.socket is not None
+        del self._open[link.socket.fileno()]
+        link.close()
+        if link in self._targets:
+            self.down.add(link)
+        else:
+            self.named.pop(link.name, None)
+            self.reserve()
 
 
 def _connect(path: str, greeting: bytes) -> socket.socket | None:
@@ -392,8 +351,8 @@ def _connect(path: str, greeting: bytes) -> socket.socket | None:
 
 
 def _listen(path: str, backlog: int) -> socket.socket:
-    """Create a listening socket. A socket that a killed router has left at `path` is removed. The lock of the data
-    directory ensures that no other router uses the path."""
+    """Create a listening socket. A socket that a killed process has left at `path` is removed. The lock of the data
+    directory ensures that no other process uses the path."""
     listener = socket.socket(socket.AF_UNIX)
     umask = os.umask(0o077)
     try:

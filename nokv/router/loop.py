@@ -29,12 +29,11 @@ from msgspec.structs import replace
 from nokv.config import NodeConfig
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Routing
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.replication.link import TO_ROUTER
+from nokv.proto.replication.link import MANIFEST, TO_ROUTER
 from nokv.router.allow_lists import AllowLists
 from nokv.router.auth import Gate
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
-from nokv.router.frames import MANIFEST
 from nokv.router.guard import Guard
 from nokv.router.link import LinkClosedError
 from nokv.router.refusals import RefusalLog

@@ -191,7 +191,9 @@ def link_share(config: NodeConfig) -> int:
 def _open_link(config: NodeConfig, index: int, poll: select.epoll) -> Links:
     """Open the Unix socket to which workers and the manifest connect."""
     path, limits = link_path(config, index), config.router
+    links = Links(poll, waiting_max=link_share(config))
     try:
-        return Links(path, poll, backlog=limits.backlog, waiting_max=link_share(config))
+        links.listen(path, limits.backlog)
     except OSError as error:
         raise BindRefused(f"run directory: {path} cannot be bound: {error.strerror}") from error
+    return links

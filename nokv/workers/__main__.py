@@ -25,7 +25,8 @@ from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor
 from nokv.workers.transport.connections import Transport
-from nokv.workers.transport.sockets import open_context, open_link, open_peer_sender, worker_identity
+from nokv.workers.transport.process_links import ProcessLinks
+from nokv.workers.transport.sockets import open_context, open_peer_sender
 from nokv.workers.worker import Worker
 
 SWITCH_INTERVAL_S: Final = 0.0005
@@ -77,7 +78,7 @@ def run(config: NodeConfig, worker_id: WorkerId) -> None:
         claim=opened.directory.claim,
     )
     context = open_context()
-    link = open_link(config, worker_identity(worker_id))
+    link = ProcessLinks(config, worker_id)
     open_pipe = partial(open_peer_sender, context, config, node_keys(config.curve.dir))
     transport = Transport(config, core.hello_to, open_pipe, ConnectionMonitor())
     publish = publisher(

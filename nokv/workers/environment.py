@@ -127,7 +127,7 @@ class Syncer(Protocol):
 
 
 class Link(Protocol):
-    """The connection to the routers of this node, see nokv.router.link.LinkEnd."""
+    """The links to the other processes of this node, see ProcessLinks."""
 
     @property
     def fd(self) -> int: ...

@@ -64,7 +64,7 @@ class RegionHost(ReplicaHost):
         self.oracle_clock: Final = OracleClock()
         self.issued: Final = IssuedTimestamps(StoreId(config.node.store_id), incarnation)
         self.write_timestamps: Final = WriteTimestamps(
-            StoreId(config.node.store_id), incarnation, self.replicas, self.touch
+            StoreId(config.node.store_id), worker_id, incarnation, self.replicas, self.touch
         )
         self.collection_due_ms: int | None = None
         """Time of the next step of garbage collection, while there is garbage."""

@@ -40,6 +40,7 @@ from nokv.proto.placement.compaction import decode_request
 from nokv.proto.replication.link import (
     FROM_CLIENT,
     FROM_MANIFEST,
+    FROM_ORACLE_LINK,
     FROM_ROUTER,
     FROM_STORE,
     FROM_WORKER,
@@ -233,7 +234,7 @@ class Worker:
                 for frame in split(message):
                     if not self._arrivals.holds(address, frame, now_ms):
                         self._arrivals.pass_cost += self._client_frame(address, frame, now_ms, now_ms)
-            elif origin == FROM_STORE:
+            elif origin in (FROM_STORE, FROM_ORACLE_LINK):
                 for frame in split(message):
                     self._peer_frame(frame, now_ms)
             elif origin == FROM_MANIFEST:

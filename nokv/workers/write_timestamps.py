@@ -24,9 +24,9 @@ from typing import Final
 from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, RegionId, StoreId, Term
+from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, RegionId, StoreId, Term, WorkerId
 from nokv.proto.kv import ORACLE_IS_SILENT
-from nokv.proto.replication.link import TO_MANIFEST
+from nokv.proto.replication.link import oracle_address
 from nokv.workers.effects import Effects
 from nokv.workers.replica.replica import Replica
 
@@ -54,12 +54,14 @@ class WriteTimestamps:
     def __init__(
         self,
         store_id: StoreId,
+        worker_id: WorkerId,
         incarnation: Incarnation,
         replicas: Mapping[RegionId, Replica],
         touch: Callable[[Replica], None],
     ) -> None:
         """`touch`: see ReplicaHost.touch."""
         self._store_id: Final = store_id
+        self._address: Final = oracle_address(worker_id)
         self._replicas: Final = replicas
         self._touch: Final = touch
 
@@ -158,12 +160,12 @@ class WriteTimestamps:
             self._send(region_id, effects, now_ms)
 
     def _send(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
-        """Send the request to the oracle's store, or to this node's manifest, which forwards it. The router finds this
-        worker by the region in the grant."""
+        """Send the request to the oracle's store, or to this node's manifest, which answers or forwards it. For a
+        grant of another store, the router finds this worker by the region."""
         self._sent_ms, self._sent_for = now_ms, region_id
         request = PeerTsoRequest(self._store_id, region_id, NO_TERM, self._number, self._count)
         frame = encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(request))
         if self._oracle_store and self._oracle_store != self._store_id:
             effects.to_store(self._oracle_store, frame)
         else:
-            effects.local.append((TO_MANIFEST, frame))
+            effects.local.append((self._address, frame))

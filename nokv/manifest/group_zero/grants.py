@@ -43,7 +43,7 @@ ANSWERS: Final = frozenset({Kind.PEER_TSO_GRANT, Kind.PEER_IDS_GRANT, Kind.PEER_
 
 GRANT_ADDRESS: Final = Layout(">cQQQQ")
 """Encodes a waiting region leader as a client address. The fields are TIMESTAMP or IDS, store, region, term,
-version."""
+version. The link address for a local answer follows."""
 TIMESTAMP: Final = b"L"
 IDS: Final = b"I"
 GRANT_TIMEOUT_MS: Final = 2000
@@ -82,8 +82,9 @@ class Grants:
         self._listeners: Final[dict[tuple[StoreId, RegionId], int]] = {}
         """The number of announcements that are left for the worker of a region."""
 
-    def request(self, frame: Frame, effects: Effects, now_ms: int) -> None:
-        """Handle a PEER_TSO or PEER_IDS frame: answer it if this replica leads, else forward it.
+    def request(self, frame: Frame, effects: Effects, now_ms: int, local: bytes = TO_OWN_STORE) -> None:
+        """Handle a PEER_TSO or PEER_IDS frame: answer it if this replica leads, else forward it. `local`: the
+        link address for the answer to a worker of this node.
 
         Raises:
             one of DECODE_ERRORS: the body does not fit the kind of the frame.
@@ -91,7 +92,7 @@ class Grants:
         is_tso = frame.kind == Kind.PEER_TSO
         request = _peer_tso.decode(frame.body) if is_tso else region_changes.decode_ids_request(frame.body)
         if self._replica.leads:
-            self._serve(request, effects, now_ms)
+            self._serve(request, local, effects, now_ms)
             return
         leader = self._replica.not_leader().leader_store
         if leader and leader != self._store_id and frame.request_id != RELAYED:
@@ -99,7 +100,7 @@ class Grants:
             body = encode_body(request if is_own else self._relays.relay(request))
             effects.to_store(leader, encode(frame.kind, 0 if is_own else RELAYED, GROUP_ZERO, body))
 
-    def _serve(self, request: GrantRequest, effects: Effects, now_ms: int) -> None:
+    def _serve(self, request: GrantRequest, local: bytes, effects: Effects, now_ms: int) -> None:
         """Pass the request to the replica as if a client had sent it. `send` finds the reply by its address."""
         replica, until_ms = self._replica, now_ms + GRANT_TIMEOUT_MS
         self._next_id += 1
@@ -114,13 +115,13 @@ class Grants:
             reply = replica.read_at_once(wanted, self._clock_ms)
             if isinstance(reply, control.TsoReply):
                 grant = self._tso_grant(reply, request.region_id, request.term, request.version)
-                self._send_to(request.store_id, grant, effects)
+                self._send_to(request.store_id, local, grant, effects)
                 return
             address = GRANT_ADDRESS.pack(TIMESTAMP, request.store_id, request.region_id, request.term, request.version)
-            read = PendingRead(address, self._next_id, Kind.TSO, wanted, until_ms)
+            read = PendingRead(address + local, self._next_id, Kind.TSO, wanted, until_ms)
             accepted = replica.offer_read(read) is None
         else:
-            address = GRANT_ADDRESS.pack(IDS, request.store_id, request.region_id, request.term, 0)
+            address = GRANT_ADDRESS.pack(IDS, request.store_id, request.region_id, request.term, 0) + local
             command: control.ControlCommand = control.AllocIds(request.count)
             accepted = replica.propose_control(encode_body(command), Waiter(address, self._next_id, until_ms))
         if accepted:
@@ -138,7 +139,8 @@ class Grants:
     def send(self, effects: Effects) -> None:
         """Turn the replies for region leaders into frames to their regions."""
         for address in [address for address in effects.replies if address[:1] in (TIMESTAMP, IDS)]:
-            kind, store_id, region_id, term, version = GRANT_ADDRESS.unpack(address)
+            kind, store_id, region_id, term, version = GRANT_ADDRESS.unpack_from(address)
+            local = address[GRANT_ADDRESS.size :]
             for frame in split(b"".join(effects.replies.pop(address))):
                 if frame.kind != Kind.OK:
                     continue
@@ -149,15 +151,15 @@ class Grants:
                 else:
                     reply = msgspec.msgpack.decode(frame.body, type=control.TsoReply)
                     grant = self._tso_grant(reply, region_id, term, version)
-                self._send_to(store_id, grant, effects)
+                self._send_to(store_id, local, grant, effects)
 
     def _tso_grant(self, reply: control.TsoReply, region_id: RegionId, term: Term, version: int) -> bytes:
         grant = control.PeerTsoGrant(reply.first, term, version, reply.count, self._store_id)
         return encode(Kind.PEER_TSO_GRANT, 0, region_id, encode_body(grant))
 
-    def _send_to(self, store_id: StoreId, grant: bytes, effects: Effects) -> None:
+    def _send_to(self, store_id: StoreId, local: bytes, grant: bytes, effects: Effects) -> None:
         if store_id == self._store_id:
-            effects.local.append((TO_OWN_STORE, grant))
+            effects.local.append((local, grant))
         else:
             effects.to_store(store_id, grant)
 

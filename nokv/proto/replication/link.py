@@ -13,8 +13,10 @@ names the sender.
 | M | the manifest | the manifest |
 | W | a worker, followed by its number | the same worker |
 | R | all routers | a router |
+| O | the oracle, followed by the asking worker's number; from the manifest: that worker | the other side |
 
-The first router passes on all messages between the processes of the node. So these messages keep their order, even
+Frames with the address O use the link between the worker and the manifest. They are numbered and need no order. The
+first router passes on all other messages between the processes of the node. So these messages keep their order, even
 across different senders.
 """
 
@@ -31,6 +33,7 @@ MISDIRECTED: Final = b"A"
 TO_MANIFEST: Final = b"M"
 TO_WORKER: Final = b"W"
 TO_ROUTER: Final = b"R"
+TO_ORACLE: Final = b"O"
 
 FROM_CLIENT: Final = ord(TO_CLIENT)
 FROM_COMBINER: Final = ord(TO_COMBINER)
@@ -44,12 +47,26 @@ address, or uses the id of another store."""
 FROM_MANIFEST: Final = ord(TO_MANIFEST)
 FROM_WORKER: Final = ord(TO_WORKER)
 FROM_ROUTER: Final = ord(TO_ROUTER)
+FROM_ORACLE_LINK: Final = ord(TO_ORACLE)
 _ROUTER_BOUND: Final = (FROM_CLIENT, FROM_COMBINER)
+
+MANIFEST: Final = b"m"
+"""The name of the manifest for the router."""
+
+
+def worker_identity(worker_id: int) -> bytes:
+    """The name of a worker for the router."""
+    return b"w%d" % worker_id
 
 
 def worker_address(worker_id: int) -> bytes:
     """The address of a worker."""
     return TO_WORKER + b"%d" % worker_id
+
+
+def oracle_address(worker_id: int) -> bytes:
+    """The address of a worker's timestamp requests and of their grants. It is also the name of their link."""
+    return TO_ORACLE + b"%d" % worker_id
 
 
 CLIENT_PREFIX_BYTES: Final = 2
@@ -87,20 +104,30 @@ def combiner_address(router: int) -> bytes:
     return TO_COMBINER + bytes((router,))
 
 
-def by_router(parts: Sequence[bytes], routers: int) -> dict[int, list[bytes]]:
-    """Divide the (address, frames) pairs of a message among the routers. The pairs for each router keep their order."""
-    shares: dict[int, list[bytes]] = {}
+def router_link(router: int) -> bytes:
+    """The name of the link to a router: its index, as in the addresses of its clients."""
+    return bytes((router,))
+
+
+_FIRST_ROUTER: Final = router_link(0)
+
+
+def by_link(parts: Sequence[bytes], routers: int) -> dict[bytes, list[bytes]]:
+    """Divide the (address, frames) pairs of a message among the links. The pairs for each link keep their order."""
+    shares: dict[bytes, list[bytes]] = {}
     for at in range(0, len(parts), 2):
         address, frames = parts[at], parts[at + 1]
         tag = address[0]
-        if tag == FROM_ROUTER:
+        if tag in _ROUTER_BOUND:
+            name = address[1:2]
+        elif tag == FROM_ROUTER:
             for router in range(routers):
-                shares.setdefault(router, []).extend((address, frames))
+                shares.setdefault(router_link(router), []).extend((address, frames))
             continue
-        router = address[1] if tag in _ROUTER_BOUND else 0
-        share = shares.get(router)
-        if share is None:
-            shares[router] = [address, frames]
         else:
-            share += (address, frames)
+            name = address if tag == FROM_ORACLE_LINK else _FIRST_ROUTER
+        if name in shares:
+            shares[name] += (address, frames)
+        else:
+            shares[name] = [address, frames]
     return shares

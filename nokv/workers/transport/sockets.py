@@ -1,55 +1,26 @@
-"""Opens the links of a worker or manifest to its routers, and the sockets to other stores.
+"""Opens the sockets of a worker or manifest to other stores.
 
 All defaults of libzmq that could block, hide errors or queue without limit are replaced. TCP keepalive finds dead
 connections, because ZMTP heartbeats can abort the receiver (nokv.router.sockets).
 """
 
-import select
 from typing import Final
 
 import zmq
 
-from nokv.config import NodeConfig, link_path, router_count
+from nokv.config import NodeConfig
 from nokv.proto.control import StoreInfo
 from nokv.router.curve import KeyPair
-from nokv.router.link import LinkEnd
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
 from nokv.status.process_status import DialFault
-from nokv.workers.environment import Link
 from nokv.workers.transport.connection_monitor import CannotConnectError
-from nokv.workers.transport.router_links import RouterLinks
 
-MANIFEST_IDENTITY = b"m"
-LINK_RETRY_MS: Final = 20
-"""Time between two attempts to connect while the router starts."""
 SOCKETS_MAX: Final = 4096
 """Maximum number of sockets of one process. A process has two connections to each of 255 other stores, and each
 connection has two sockets for its events."""
 KEEPALIVE_S_MAX: Final = 32_767
 """Longest time between keepalive probes that Linux accepts."""
 Context = zmq.Context[zmq.Socket[bytes]]
-
-
-def worker_identity(worker_id: int) -> bytes:
-    """The identity of a worker for the router."""
-    return b"w%d" % worker_id
-
-
-def open_link(config: NodeConfig, identity: bytes) -> Link:
-    """Open the links to the routers of this node. A restarted process replaces the connections of its predecessor."""
-
-    def connect(router: int, poll: select.epoll | None) -> LinkEnd:
-        return LinkEnd(
-            link_path(config, router),
-            identity,
-            waiting_max=config.router.link_hwm,
-            retry_ms=LINK_RETRY_MS,
-            linger_ms=config.router.linger_ms,
-            shared_poll=poll,
-        )
-
-    routers = router_count(config)
-    return connect(0, None) if routers == 1 else RouterLinks(routers, connect)
 
 
 def open_context() -> Context:

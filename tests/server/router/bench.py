@@ -22,8 +22,7 @@ import zmq
 
 from nokv.config import link_path, to_json
 from nokv.proto.frame import Kind, encode, split
-from nokv.router.link import LinkEnd
-from tests.server.router.rig import Socket, node_config
+from tests.server.router.rig import LinkEnd, Socket, node_config
 from tests.server.router.wire import dispatcher, get, peer_hello, raft, routing, routing_message
 
 REGIONS, BODY, SECONDS = 64, b"x" * 150, 3.0
@@ -77,11 +76,11 @@ def micro(workers: int = 4) -> None:
 def serve(path: str, index: int, stop: Event) -> None:
     """Run an echo worker. The process with index -1 plays the manifest, which sends the routing table."""
     name = b"m" if index < 0 else b"w%d" % index
-    link = LinkEnd(path, name, waiting_max=1024, retry_ms=20, linger_ms=0)
+    link = LinkEnd(path, name, waiting_max=1024)
     workers = int(os.environ["BENCH_WORKERS"])
     push = routing_message(routing({i + 1: i % workers for i in range(REGIONS)}))[1:]
     while not stop.is_set():
-        link.look()
+        link.links.reconnect()
         if index < 0:
             link.send(push)
         out: list[bytes] = []

@@ -22,7 +22,7 @@ from nokv.proto.stats import RouterStats
 from nokv.router.auth import Gate
 from nokv.router.curve import KeyPair, node_keys
 from nokv.router.dispatch import Dispatcher
-from nokv.router.link import LinkEnd
+from nokv.router.link import Links
 from nokv.router.loop import Loop
 from nokv.router.sockets import BindRefused, Sockets
 from tests.server.router.wire import hello, routing, routing_message
@@ -63,12 +63,29 @@ def node_config(run_dir: str, curve_dir: str = "", **router: object) -> NodeConf
     return msgspec.structs.replace(config, router=msgspec.structs.replace(config.router, **router))
 
 
+class LinkEnd:
+    """A single link to a listener, which polls its socket itself."""
+
+    def __init__(self, path: str, name: bytes, *, waiting_max: int, linger_ms: int = 0) -> None:
+        self._poll, self._linger_ms = select.epoll(), linger_ms
+        self.links = Links(self._poll, waiting_max=waiting_max)
+        link = self.links.connect(b"router", path, own_name=name)
+        self.fd, self.send, self.waiting = self._poll.fileno(), link.send, link.waiting
+
+    def receive(self, most: int) -> list[list[bytes]]:
+        return [parts[1:] for parts in self.links.receive(dict(self._poll.poll(0)), most)]
+
+    def close(self) -> None:
+        self.links.close(self._linger_ms)
+        self._poll.close()
+
+
 class Process:
     """The connection of a worker or the manifest to the router, with blocking calls. The connection reads only when a
     test asks for a message."""
 
     def __init__(self, config: NodeConfig, name: bytes) -> None:
-        self._link = LinkEnd(link_path(config), name, waiting_max=1 << 20, retry_ms=0, linger_ms=0)
+        self._link = LinkEnd(link_path(config), name, waiting_max=1 << 20)
         self._received: deque[list[bytes]] = deque()
 
     def poll(self, wait_ms: int) -> bool:
@@ -88,7 +105,7 @@ class Process:
     def send(self, *parts: bytes) -> None:
         """Send a message, and wait until the kernel has accepted the data."""
         assert self._link.send(parts)
-        while self._link._waiting:
+        while self._link.waiting:
             select.select([self._link.fd], [], [])
             self._received += self._link.receive(1)
 

@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 
-from nokv.router.link import SPARES, LinkClosedError, LinkEnd, Links, encode_message
-from tests.server.router.rig import Rig, open_descriptors, wait_until
+from nokv.router.link import SPARES, LinkClosedError, Links, encode_message
+from tests.server.router.rig import LinkEnd, Rig, open_descriptors, wait_until
 
 pytestmark = pytest.mark.pure_python  # PolledLinks extends a class that is compiled otherwise
 
@@ -29,13 +29,14 @@ class PolledLinks(Links):
 
     def __init__(self, path: str, waiting_max: int) -> None:
         self.poll = select.epoll()
-        super().__init__(path, self.poll, backlog=16, waiting_max=waiting_max)
+        super().__init__(self.poll, waiting_max=waiting_max)
+        self.listen(path, backlog=16)
 
-    def receive(self, ready: Iterable[int] = ()) -> list[list[bytes]]:
-        return super().receive(dict(self.poll.poll(0)))
+    def receive(self, ready: Iterable[int] = (), most: int = 1 << 30) -> list[list[bytes]]:
+        return super().receive(dict(self.poll.poll(0)), most)
 
-    def close(self) -> None:
-        super().close()
+    def close(self, linger_ms: int = 0) -> None:
+        super().close(linger_ms)
         self.poll.close()
 
 
@@ -44,7 +45,7 @@ def links_at(path: str, waiting_max: int = 4) -> PolledLinks:
 
 
 def end_at(path: str, name: bytes = b"w0", waiting_max: int = 4) -> LinkEnd:
-    return LinkEnd(path, name, waiting_max=waiting_max, retry_ms=20, linger_ms=200)
+    return LinkEnd(path, name, waiting_max=waiting_max, linger_ms=200)
 
 
 def collect(receive: Callable[[], list[list[bytes]]], count: int) -> list[list[bytes]]:
@@ -63,7 +64,7 @@ def collect(receive: Callable[[], list[list[bytes]]], count: int) -> list[list[b
 def test_messages_of_any_shape_arrive_whole_and_in_order(path: str) -> None:
     random = Random(5)
     links, end = links_at(path, 10_000), end_at(path, waiting_max=10_000)
-    assert collect(lambda: [[b""]] if links.receive() or b"w0" in links._processes else [], 1), (
+    assert collect(lambda: [[b""]] if links.receive() or b"w0" in links.named else [], 1), (
         "the router must know the worker"
     )
     sizes = (0, 1, 7, 300, 65_535, 65_536, 3_000_000)
@@ -89,12 +90,12 @@ def test_messages_of_any_shape_arrive_whole_and_in_order(path: str) -> None:
 
 def test_messages_that_were_read_but_not_returned_are_reported(path: str) -> None:
     links, end = links_at(path, 100), end_at(path)
-    wait_until(lambda: links.receive() or b"w0" in links._processes, "the router knows the worker")
+    wait_until(lambda: links.receive() or b"w0" in links.named, "the router knows the worker")
     for number in range(5):
         assert links.send(b"w0", [b"%d" % number])
-    assert end.receive(2) == [[b"0"], [b"1"]] and end.behind
-    assert end.receive(2) == [[b"2"], [b"3"]] and end.behind
-    assert end.receive(2) == [[b"4"]] and not end.behind
+    assert end.receive(2) == [[b"0"], [b"1"]] and end.links.behind
+    assert end.receive(2) == [[b"2"], [b"3"]] and end.links.behind
+    assert end.receive(2) == [[b"4"]] and not end.links.behind
     assert end.receive(2) == []
     end.close()
     links.close()
@@ -110,7 +111,7 @@ def test_messages_for_a_process_that_does_not_read_are_refused_and_none_is_lost(
     while end.send([page(to_router)]):
         to_router += 1
     there: list[list[bytes]] = []
-    wait_until(lambda: b"w0" in links._processes or there.extend(links.receive()), "the router knows the worker")
+    wait_until(lambda: b"w0" in links.named or there.extend(links.receive()), "the router knows the worker")
     while links.send(b"w0", [page(to_worker)]):
         to_worker += 1
     assert to_router >= 4 and to_worker >= 4
@@ -131,18 +132,18 @@ def test_messages_for_a_process_that_does_not_read_are_refused_and_none_is_lost(
 
 def test_a_restarted_router_receives_the_waiting_messages(path: str) -> None:
     end = end_at(path)
-    assert end.look() == 20, "the messages wait, because no router is connected yet"
+    assert end.links.down, "the messages wait, because no router is connected yet"
     assert end.send([b"first"])
     links = links_at(path)
-    end.look()
+    end.links.reconnect()
     assert collect(links.receive, 1) == [[b"w0", b"first"]]
     links.close()
-    wait_until(lambda: not end.receive(1) and end.look() == 20, "the worker notices the end of the router")
+    wait_until(lambda: not end.receive(1) and end.links.down, "the worker notices the end of the router")
     assert [end.send([b"%d" % number]) for number in range(5)] == [True] * 4 + [False], (
         "only the allowed number of messages may wait"
     )
     links = links_at(path)
-    end.look()
+    end.links.reconnect()
     assert collect(links.receive, 4) == [[b"w0", b"%d" % number] for number in range(4)]
     end.close()
     links.close()
@@ -161,7 +162,7 @@ def test_a_restarted_process_replaces_its_earlier_connection(path: str) -> None:
     second.send([b"last words"])
     second.close()
     assert collect(links.receive, 1) == [[b"w0", b"last words"]]
-    wait_until(lambda: links.receive() or not links._processes, "the router notices the end of the process")
+    wait_until(lambda: links.receive() or not links.named, "the router notices the end of the process")
     links.close()
 
 

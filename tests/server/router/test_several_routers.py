@@ -12,14 +12,14 @@ import pytest
 from nokv.config import NodeConfig, NodeSection, RouterSection, io_thread_count, link_path, router_count
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import Incarnation
-from nokv.proto.replication.link import by_router, client_prefix, combiner_address
+from nokv.proto.replication.link import by_link, client_prefix, combiner_address, oracle_address
 from nokv.router.dispatch import Dispatcher
 from nokv.router.link import Links
 from nokv.router.queues import LinkQueue, SlowClients
 from nokv.router.sockets import link_share
 from nokv.runtime import ports
 from nokv.testing.ports import PortLease, is_free
-from nokv.workers.transport.sockets import open_link
+from nokv.workers.transport.process_links import ProcessLinks
 from tests.server.router.rig import wait_until
 from tests.server.router.wire import get, links, routing, routing_message
 
@@ -103,8 +103,8 @@ def test_closed_connections_of_an_earlier_run_do_not_block_the_port(address: tup
 def test_replies_go_to_their_router_routing_to_all_and_local_messages_to_the_first() -> None:
     alice, twin = client_prefix(1) + b"alice", client_prefix(2) + b"alice"
     parts = [b"R", b"1", alice, b"2", b"M", b"3", twin, b"4", combiner_address(2), b"5", b"W1", b"6", b"P", b"7"]
-    shares = by_router(parts, 3)
-    assert {router: b"".join(share[1::2]) for router, share in shares.items()} == {0: b"1367", 1: b"12", 2: b"145"}
+    shares = by_link(parts, 3)
+    assert {router[0]: b"".join(share[1::2]) for router, share in shares.items()} == {0: b"1367", 1: b"12", 2: b"145"}
 
 
 def test_a_router_takes_no_reply_for_the_same_identity_at_another_router() -> None:
@@ -128,9 +128,15 @@ def test_a_worker_serves_every_router_and_a_restart_concerns_one_link(
     config = NodeConfig(node=NodeSection(run_dir=".", routers=2))
     with ExitStack() as opened:
         poll = opened.enter_context(select.epoll())
-        routers = [Links(link_path(config, index), poll, backlog=4, waiting_max=8) for index in range(2)]
+
+        def start_router(index: int) -> Links:
+            router = Links(poll, waiting_max=8)
+            router.listen(link_path(config, index), backlog=4)
+            return router
+
+        routers = [start_router(index) for index in range(2)]
         opened.callback(lambda: [router.close() for router in routers])
-        worker = opened.enter_context(closing(open_link(config, b"w0")))
+        worker = opened.enter_context(closing(ProcessLinks(config, 0)))
         arrived: list[tuple[int, bytes]] = []
 
         def has_arrived(*expected: tuple[int, bytes]) -> bool:
@@ -144,16 +150,34 @@ def test_a_worker_serves_every_router_and_a_restart_concerns_one_link(
 
         for number in (b"1", b"2"):
             assert routers[0].send(b"w0", [b"a" + number]) and routers[1].send(b"w0", [b"b" + number])
-        assert worker.receive(2) == [[b"a1"], [b"b1"]] and worker.behind
-        assert worker.receive(2) == [[b"a2"], [b"b2"]] and not worker.behind
+        assert sorted(worker.receive(2)) == [[b"a1"], [b"b1"]] and worker.behind
+        assert sorted(worker.receive(2)) == [[b"a2"], [b"b2"]] and not worker.behind
 
         arrived.clear()
         routers.pop().close()
         assert worker.receive(2) == []
         assert worker.send([b"R", b"c"])
         wait_until(lambda: has_arrived((0, b"c")), "the remaining router is served")
-        routers.append(Links(link_path(config, 1), poll, backlog=4, waiting_max=8))
+        routers.append(start_router(1))
         wait_until(lambda: has_arrived((0, b"c"), (1, b"c")), "the new router gets the waiting message")
+
+
+def test_workers_reach_the_oracle_without_a_router_and_after_its_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    config, address = NodeConfig(node=NodeSection(run_dir=".", routers=1)), oracle_address(1)
+    with closing(ProcessLinks(config, 0)) as other, closing(ProcessLinks(config, 1)) as worker:
+        for _start in range(2):
+            assert worker.send([address, b"request"])
+            with closing(ProcessLinks(config, None)) as manifest:
+                assert not manifest.send([address, b"grant for a worker that is down"])
+                worker.look()
+                other.look()
+                assert manifest.receive(9) + manifest.receive(9) == [[address, b"request"]]
+                assert manifest.send([address, b"grant"])
+                assert (worker.receive(9), other.receive(9)) == ([[address, b"grant"]], [])
+            assert worker.receive(9) == other.receive(9) == []
 
 
 # ---- limits ---------------------------------------------------------------------------------------------------------

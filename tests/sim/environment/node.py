@@ -24,7 +24,7 @@ from nokv.manifest.moves.rehoming import Rehoming
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
-from nokv.proto.replication.link import by_router
+from nokv.proto.replication.link import TO_ORACLE, by_link
 from nokv.proto.stores import StoreStart
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.status.process_status import router_name
@@ -40,7 +40,7 @@ from tests.sim.environment.disk import DiskPace, Part
 from tests.sim.environment.loop import VirtualLoop
 from tests.sim.environment.network import Network
 from tests.sim.environment.process import LoopProcess, Process, SimLink, SimSurroundings
-from tests.sim.environment.router import LINK_US, RouterProcess
+from tests.sim.environment.router import LINK_US, RouterProcess, send_to
 from tests.sim.environment.sites import Sites
 from tests.sim.trace import Trace
 
@@ -357,9 +357,7 @@ class Node:
         receive_max = (
             self.config.router.link_send_hwm + self.config.router.link_hwm
         )  # also for data that the kernel has not written yet
-        link = SimLink(
-            lambda parts: self._to_routers(process, identity, parts), process.arrived, receive_max=receive_max
-        )
+        link = SimLink(lambda parts: self._to_links(process, identity, parts), process.arrived, receive_max=receive_max)
         work = partial(_work_of, core.host.meter)
         surroundings = SimSurroundings(
             self._events,
@@ -439,11 +437,22 @@ class Node:
             self.data_format = data_format
         return self.data_format
 
-    def _to_routers(self, process: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
-        """Send a message of a process to the routers. Returns False if a pipe is full."""
-        shares = by_router(parts, len(self.router_names))
-        taken = [self._to_router(index, process, identity, share) for index, share in shares.items()]
-        return all(taken)
+    def _to_links(self, process: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
+        """Send a message of a process. Returns False if a pipe is full."""
+        taken = True
+        for name, share in by_link(parts, len(self.router_names)).items():
+            if name.startswith(TO_ORACLE):
+                taken &= self._to_process(process, b"w" + name[1:] if identity == b"m" else b"m", share)
+            else:
+                taken &= self._to_router(name[0], process, identity, share)
+        return taken
+
+    def _to_process(self, sender: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
+        receiver = self.links.get(identity)
+        if receiver is None or not receiver.alive or receiver.link is None or receiver.link.full:
+            return False
+        send_to(receiver, parts, self._events, sender.stall_us)
+        return True
 
     def _to_router(self, index: int, process: LoopProcess, identity: bytes, parts: list[bytes]) -> bool:
         router, unsent = self.children.get(self.router_names[index]), self._unsent[index]

@@ -126,19 +126,19 @@ class SimLink:
         self._arrived()
 
     def look(self) -> int:
-        """See nokv.router.link.LinkEnd. The node restores the connection when the router restarts."""
+        """See ProcessLinks. The node restores the connection when the router restarts."""
         return NEVER_US
 
     def send(self, parts: Sequence[bytes]) -> bool:
-        """See LinkEnd."""
+        """See ProcessLinks."""
         return self._send(list(parts))
 
     def receive(self, most: int) -> list[list[bytes]]:
-        """See LinkEnd."""
+        """See ProcessLinks."""
         return [self.inbox.popleft() for _ in range(min(most, len(self.inbox)))]
 
     def close(self) -> None:
-        """See LinkEnd."""
+        """See ProcessLinks."""
 
 
 class Flag:

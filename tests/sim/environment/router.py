@@ -127,8 +127,7 @@ class RouterProcess(Process):
                 if process.link.full:
                     dispatcher.link_full(identity, batches[at:], now_ms)
                     break
-                process.link.in_flight += 1
-                self._events.after(LINK_US + self.stall_us, _deliver, process, batch.parts)
+                send_to(process, batch.parts, self._events, self.stall_us)
 
     def kill(self) -> None:
         """See Process.kill. All connections of the router break."""
@@ -136,6 +135,13 @@ class RouterProcess(Process):
         connections, self.connections = self.connections, {}
         for connection in connections.values():
             connection.break_off("connection closed by the node")
+
+
+def send_to(process: LoopProcess, parts: list[bytes], events: VirtualLoop, stall_us: int) -> None:
+    """Send a message over a link. `stall_us`: for how long the sender is suspended first."""
+    assert process.link is not None
+    process.link.in_flight += 1
+    events.after(LINK_US + stall_us, _deliver, process, parts)
 
 
 def _deliver(process: LoopProcess, parts: list[bytes]) -> None:

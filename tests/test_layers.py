@@ -193,6 +193,7 @@ PURE = [
     "workers.metrics.status_report",
     "workers.oracle_clock",
     "workers.issued_timestamps",
+    "workers.jobs",
     "workers.user_locks",
     "workers.pacing",
     "workers.region_changes.moves.move_record",

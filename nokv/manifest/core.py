@@ -250,7 +250,7 @@ class ManifestCore:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a received snapshot, a move between workers or the founding waits for a checkpoint."""
-        return self.host.snapshots.wants_checkpoint or self.moves.wants_checkpoint or self.founders.wants_checkpoint
+        return self.host.jobs.wants_checkpoint or self.moves.wants_checkpoint or self.founders.wants_checkpoint
 
     # the manifest's checkpoints are small, and the catalog relies on most of them
     checkpoint_blocks_engine: Final = True
@@ -437,6 +437,8 @@ class ManifestCore:
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also tell followers about changes at once, and prepare a window of timestamps if a client waits."""
         logged = self.host.apply(now_ms)
+        if self.host.jobs.active and not self.host.checkpoint.blocks_engine:
+            logged |= self.host.jobs.step(self.host.effects, now_ms)
         if self._settings.follow_cluster():
             self._use_settings()
         revision = self._access.revision

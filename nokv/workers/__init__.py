@@ -54,7 +54,8 @@ The sub-packages:
     compaction/      returns the free space of the data file and of idle logs to the file system
     metrics/         counters, loads, sizes and reports
 
-Snapshots, moves, compactions and deletions of replicas yield to requests (pacing.py).
+Background work takes part in a pass only while it has something to do (jobs.py). Snapshots, moves, compactions and
+deletions of replicas yield to requests (pacing.py).
 
 All modules of this package follow these rules:
 

@@ -20,6 +20,8 @@ class Change(IntEnum):
     """A checkpoint has made the replica durable, or has truncated its log."""
     STATUS = 3
     """The replica has changed in a way that the manifest should know soon, such as its leader or its range."""
+    STOPPED = 4
+    """The replica has ended, or has left for another worker."""
 
 
 class Subscription(Generic[R]):

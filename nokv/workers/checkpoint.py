@@ -90,6 +90,8 @@ class Checkpoint:
         """Whether the helper thread works on a checkpoint, so that no other checkpoint can begin."""
         self.blocks_engine = False
         """Whether the engine must not be used."""
+        self.lacks_space = False
+        """Whether the last checkpoint has failed because the disk is full."""
 
     def advance(self, progress: Progress) -> None:
         """Enter the phase that follows."""
@@ -97,6 +99,7 @@ class Checkpoint:
         assert progress in TRANSITIONS[before], f"a checkpoint in phase {before.name} cannot become {progress.name}"
         self.phase = TRANSITIONS[before][progress]
         self.is_running = self.phase in _RUNS
+        self.lacks_space = self.phase in _LACKS_SPACE
         begins_transaction = before in _WRITES and progress is not Progress.DISK_FULL
         self.set_full(full=self.transaction_full and not begins_transaction)
 
@@ -104,11 +107,6 @@ class Checkpoint:
         """Record whether the open transaction is full."""
         self.transaction_full = full
         self.blocks_engine = self.phase in _WRITES or (full and self.phase is Phase.SYNCING)
-
-    @property
-    def lacks_space(self) -> bool:
-        """Whether the last checkpoint has failed because the disk is full."""
-        return self.phase in _LACKS_SPACE
 
     @property
     def is_stuck(self) -> bool:

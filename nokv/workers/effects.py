@@ -38,11 +38,6 @@ class Effects:
         self.answered: list[Ended] = []
         """The admitted requests that `replies` answers."""
 
-    @property
-    def empty(self) -> bool:
-        """Whether these effects contain nothing. If so, `ReplicaHost` reuses this object in the next pass."""
-        return not (self.peers or self.replies or self.local or self.group_messages or self.answered)
-
     def reply(self, address: bytes, request_id: int, frame: bytes) -> None:
         """Send the only reply to an admitted request. An empty address means that the client already has a reply."""
         if not address:

@@ -30,25 +30,17 @@ class LogSyncer:
         self._requests: Final[queue.SimpleQueue[int | None]] = queue.SimpleQueue()
         self.fd: Final = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
-        self._busy = False
+        self.busy = False
+        """Whether a sync is in progress, or has ended and `finished` was not called yet."""
         self._wanted = 0
         self._done = 0
-        self._finished = wal.durable_position
+        self.durable = wal.durable_position
+        """The log is known to be durable up to this position."""
         self._last_us = 0
         self._error: BaseException | None = None
 
         self._thread = threading.Thread(target=self._work, name="log-sync", daemon=True)
         self._thread.start()
-
-    @property
-    def durable(self) -> int:
-        """The log is known to be durable up to this position."""
-        return self._finished
-
-    @property
-    def busy(self) -> bool:
-        """Whether a sync is in progress, or has ended and `finished` was not called yet."""
-        return self._busy
 
     def request(self, position: int) -> None:
         """Sync the log at least up to `position`. REQUIRES: the log is flushed up to `position`."""
@@ -69,8 +61,8 @@ class LogSyncer:
             return None
         if self._error is not None:
             raise self._error
-        self._busy = False
-        self._finished = self._done
+        self.busy = False
+        self.durable = self._done
         result = self._done, self._last_us
         self._start()
         return result
@@ -81,8 +73,8 @@ class LogSyncer:
         self._thread.join(timeout=30)
 
     def _start(self) -> None:
-        if not self._busy and self._wanted > self._done:
-            self._busy = True
+        if not self.busy and self._wanted > self._done:
+            self.busy = True
             self._requests.put(self._wanted)
 
     def _work(self) -> None:

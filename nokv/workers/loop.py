@@ -241,13 +241,10 @@ class Loop:
         everything.register(syncer.fd, select.POLLIN)
         while not self._core.stopped:
             wait_ms = 0 if link.behind else min(self.wait_ms(), link.look())
-            if host.wants_sync:
-                ready = everything.poll(wait_ms)
-            else:
-                ready = without_sync.poll(wait_ms)
-                if syncer.busy:
-                    ready = everything.poll(0)
-            readable = dict(ready)
+            if syncer.busy and not host.wants_sync:
+                without_sync.poll(wait_ms)
+                wait_ms = 0
+            readable = dict(everything.poll(wait_ms))
             if link.behind:
                 readable[link.fd] = select.POLLIN
             self.run_once(readable)
@@ -255,10 +252,7 @@ class Loop:
 
     def wait_ms(self) -> int:
         """How long the loop may sleep if nothing arrives."""
-        due_ms = min(self._core.host.due_ms, self._tick_timer.due_ms)
-        if self._compactor is not None:
-            due_ms = min(due_ms, self._compactor.due_ms)
-        return max(0, due_ms - self._boot_ms())
+        return max(0, min(self._core.host.due_ms, self._tick_timer.due_ms) - self._boot_ms())
 
     # ---- one pass ----------------------------------------------------------------------------------------------------
 
@@ -302,7 +296,8 @@ class Loop:
                 self._flush()
             if effects is not NO_EFFECTS:
                 self._send(effects)
-        if self._compactor is not None and self._compactor.step(now_ms):
+        if self._compactor is not None and self._compactor.has_swept_logs:
+            self._compactor.has_swept_logs = False
             self._collect()
         if not core.host.checkpoint.is_running:
             self._maybe_checkpoint(now_ms)
@@ -393,7 +388,6 @@ class Loop:
         divisor = core.host.checkpoint.divisor = SMALL_CHECKPOINT_DIVISOR if is_small else 1
         is_large = dirty_bytes >= min(storage.checkpoint_bytes, TRANSACTION_BYTES_MAX) // divisor
         is_wanted = is_large or core.wants_checkpoint or now_ms >= core.host.pacer.checkpoint_due_ms
-        is_wanted = is_wanted or (compactor is not None and compactor.wants_checkpoint)
         if now_ms >= self._next_checkpoint_ms:
             is_due = is_wanted or dirty_bytes > 0
         else:

@@ -22,11 +22,9 @@ from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.change_tracker import Change
-from nokv.workers.effects import Effects
 from nokv.workers.hibernation.legacy import CompatibleHibernation
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.oracle_clock import OracleClock
-from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
@@ -52,7 +50,8 @@ class RegionHost(ReplicaHost):
         clock_ms: Callable[[], int],
         rng: Random,
     ) -> None:
-        super().__init__(config, engine, incarnation, clock_ms, neighbours=self)
+        super().__init__(config, engine, incarnation, clock_ms, neighbours=self, group_heartbeats=True)
+        self.durable_position = wal.durable_position
         self._limits = limits
         self._wal: Final = wal
         self._rng: Final = rng
@@ -66,11 +65,7 @@ class RegionHost(ReplicaHost):
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), worker_id, incarnation, self.replicas, self.touch
         )
-        self.collection_due_ms: int | None = None
-        """Time of the next step of garbage collection, while there is garbage."""
         self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
-        self.requests_due_ms = NOTHING_DUE_MS
-        """Time at which a queued request of a client gets its turn (nokv.workers.fairness)."""
 
     def set_limits(self, limits: Limits) -> None:
         """Answer reads within other limits from now on."""
@@ -193,11 +188,6 @@ class RegionHost(ReplicaHost):
         self.write_timestamps.tick(self.effects, now_ms)
         self.issued.tick(self.effects, now_ms)
 
-    def synced(self, position: int) -> None:
-        """See ReplicaHost."""
-        super().synced(position)
-        self.changes.moves.synced(position, self.effects)
-
     # ---- one pass of the loop ----------------------------------------------------------------------------------------
 
     def apply(self, now_ms: int) -> bool:
@@ -230,31 +220,7 @@ class RegionHost(ReplicaHost):
     def _before_reads(self, replica: Replica, now_ms: int) -> None:
         self.hibernation.renew_lease(replica, now_ms)
 
-    def take_effects(self) -> Effects:
-        """See ReplicaHost."""
-        if self.write_timestamps.waiting:
-            self.write_timestamps.ask(self.effects, self._clock_ms())
-        if self.effects.group_messages or self.hibernation.unsent:
-            self.hibernation.add_to(self.effects, self._clock_ms)
-        return super().take_effects()
-
-    def _new_effects(self) -> Effects:
-        return Effects(self.pending, group_heartbeats=True)
-
-    @property
-    def due_ms(self) -> int:
-        """See ReplicaHost."""
-        due_ms = min(self.requests_due_ms, self.changes.moves.due_ms, self.write_timestamps.due_ms(super().due_ms))
-        if self.collection_due_ms is None or self.checkpoint.blocks_engine:
-            return due_ms
-        return min(due_ms, self.collection_due_ms)
-
     @property
     def copies_data(self) -> bool:
         """See ReplicaHost."""
         return self.changes.moves.under_way or super().copies_data
-
-    @property
-    def wants_sync(self) -> bool:
-        """See ReplicaHost."""
-        return self.changes.moves.wants_sync or super().wants_sync

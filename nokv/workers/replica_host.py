@@ -25,15 +25,17 @@ from nokv.storage.raft_log import RaftLog
 from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
 from nokv.workers.effects import NO_EFFECTS, Effects, Pending
+from nokv.workers.jobs import Jobs
 from nokv.workers.metrics.meter import Meter
-from nokv.workers.pacing import Pacer
+from nokv.workers.pacing import NOTHING_DUE_MS, Pacer
 from nokv.workers.region_changes.leader_eviction import LeaderEviction
 from nokv.workers.replica.events import Event
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import open_replica
 from nokv.workers.replica.state_machine import StateMachine
 from nokv.workers.replica.states import Activity
-from nokv.workers.snapshots.receiver import Neighbours
+from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
+from nokv.workers.snapshots.sender import SnapshotSender
 from nokv.workers.snapshots.service import Snapshots
 
 READS_PASS_MS: Final = 20
@@ -65,7 +67,11 @@ class ReplicaHost:
         incarnation: Incarnation,
         clock_ms: Callable[[], int],
         neighbours: Neighbours,
+        *,
+        group_heartbeats: bool = False,
     ) -> None:
+        """`group_heartbeats`: see Effects."""
+        self._group_heartbeats: Final = group_heartbeats
         self.config = config
         self._engine: Final = engine
         self._clock_ms: Final = clock_ms
@@ -76,8 +82,20 @@ class ReplicaHost:
         self.tracker: Final = ChangeTracker(self.replicas)
         self.checkpoint: Final = Checkpoint()
         self.pacer: Final = Pacer(clock_ms)
+        self.jobs: Final = Jobs()
         self.snapshots: Final = Snapshots(
-            config, engine, self.replicas, neighbours, incarnation, self.meter, self.pacer
+            SnapshotSender(config, engine, incarnation, self.meter, self.pacer, self.jobs),
+            SnapshotReceiver(
+                config,
+                engine,
+                self.replicas,
+                neighbours,
+                self.meter,
+                self.pacer,
+                self.jobs,
+                self.checkpoint,
+                self.touch,
+            ),
         )
         self.leader_eviction: Final = LeaderEviction(config.raft, self.replicas, self.touch)
 
@@ -88,12 +106,16 @@ class ReplicaHost:
         self._sync_ended = False
         self._has_ticked = False
         self._in_checkpoint: list[tuple[Replica, LogIndex]] = []  # with their applied indexes
+        self.durable_position = 0
+        """The end of the last sync that the loop has reported."""
+        self.requests_due_ms = NOTHING_DUE_MS
+        """Time at which a waiting request of a client needs a pass. Set by the owner."""
         self.log_full = False
         """Whether the log could not be written because the disk is full. The loop tries again in each pass."""
 
         self.pending: Final[Pending] = {}
         """Admitted requests without an answer."""
-        self.effects = self._new_effects()
+        self.effects = Effects(self.pending, group_heartbeats=self._group_heartbeats)
         """The messages of this half of the pass so far."""
         self.events: Final[list[Event]] = []
         """What the last call of `apply` has done to regions."""
@@ -156,6 +178,7 @@ class ReplicaHost:
         self._awaiting_sync.pop(region_id, None)
         self.snapshots.remove(region_id)
         replica.stop(refusal, self.effects)
+        self.tracker.note(Change.STOPPED, {region_id: replica})
         return replica
 
     def touch(self, replica: Replica) -> None:
@@ -244,12 +267,14 @@ class ReplicaHost:
         """Release the messages that waited until the log is durable up to `position`."""
         effects = self.effects
         self.leader_eviction.synced(position, self._clock_ms())
-        self._sync_ended = True
+        self.durable_position, self._sync_ended = position, True
         for replica in tuple(self._awaiting_sync.values()):
             if replica.synced(position, effects):
                 self._touched[replica.region_id] = replica
             if not replica.pending_sync:
                 del self._awaiting_sync[replica.region_id]
+        for job in self.jobs.active:
+            job.synced(position, effects)
 
     # ---- one pass of the loop ----------------------------------------------------------------------------------------
 
@@ -258,21 +283,24 @@ class ReplicaHost:
         the log has new records."""
         effects, logged = self.effects, False
         self.meter.passes += 1
-        if self.snapshots.receiver.receiving:
-            for replica in self.snapshots.receiver.offer():
-                self.touch(replica)
+        if now_ms >= self.jobs.next_ms:
+            self.jobs.add_due(now_ms)
+        for job in self.jobs.active:
+            job.propose(effects, now_ms)
         for replica in self._touched.values():
             replica.propose(effects, now_ms)
             logged |= self._collect(replica, effects)
-        self.snapshots.send(effects, now_ms)
         return logged
 
     def apply(self, now_ms: int) -> bool:
         """Run the second half of a pass: apply committed entries and answer reads. Returns whether the log has new
-        records."""
-        touched, self._touched = self._touched, {}
+        records. The owner then follows the `events`, and lets the jobs take a step."""
         if self.events:
             self.events.clear()
+        if not (self._touched or self.jobs.active):  # jobs can fill the transaction too
+            self._sync_ended = self._has_ticked = False
+            return False
+        touched, self._touched = self._touched, {}
         self.tracker.note(Change.VISITED, touched)
         if self.checkpoint.blocks_engine:
             self._deferred.update(touched)
@@ -288,7 +316,6 @@ class ReplicaHost:
         entries may also wait for the next ones, at most until the next tick.
         """
         effects, checkpoint = self.effects, self.checkpoint
-        self.snapshots.step(effects, now_ms)
         sync_ended, has_ticked = self._sync_ended, self._has_ticked
         self._sync_ended = self._has_ticked = False
         # A transaction that cannot be committed anyway may grow to the full size, so that deletes continue for longer.
@@ -299,7 +326,7 @@ class ReplicaHost:
         logged, reads_until_ms = False, 0
         for replica in touched.values():
             if self.replicas.get(replica.region_id) is not replica:
-                continue  # the replica has ended because another replica has just installed a snapshot
+                continue  # the replica has ended while it waited for a checkpoint
             may_wait = not (replica.leads or has_ticked or replica.has_backlog or replica.reads.has_stale)
             if may_wait and not sync_ended and replica.pending_sync:
                 continue
@@ -345,20 +372,19 @@ class ReplicaHost:
     def take_effects(self) -> Effects:
         """Return the messages of this half of the pass. The host keeps empty effects and uses them again."""
         effects = self.effects
-        if effects.empty:
+        if not (effects.replies or effects.peers or effects.local or effects.group_messages or effects.answered):
             return NO_EFFECTS
-        self.effects = self._new_effects()
+        self.effects = Effects(self.pending, group_heartbeats=self._group_heartbeats)
         return effects
-
-    def _new_effects(self) -> Effects:
-        return Effects(self.pending)
 
     @property
     def due_ms(self) -> int:
         """Time at which the next pass has work even if no message arrives. 0: at once."""
         if self._touched and not self.checkpoint.transaction_full:
             return 0
-        due_ms = self.snapshots.due_ms(writable=not self.checkpoint.blocks_engine)
+        due_ms = self.requests_due_ms
+        for job in self.jobs.active:
+            due_ms = min(due_ms, job.due_ms)
         return min(due_ms, self.pacer.checkpoint_due_ms) if self.checkpoint.phase is Phase.IDLE else due_ms
 
     @property
@@ -368,8 +394,10 @@ class ReplicaHost:
 
     @property
     def wants_sync(self) -> bool:
-        """Whether a message waits for the sync in progress. If no message waits, the end of the sync need not wake the
-        loop."""
+        """Whether a message or a job waits for the sync in progress. Otherwise its end need not wake the loop."""
+        for job in self.jobs.active:
+            if job.wants_sync:
+                return True
         return any(map(Replica.wants_own_sync, self._awaiting_sync.values()))
 
     # ---- checkpoints (checkpoint.py) ---------------------------------------------------------------------------------

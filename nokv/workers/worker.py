@@ -108,6 +108,7 @@ class Worker:
         self._incarnation: Final = incarnation
         self._pid: Final = pid
         self._claim: Final = claim
+        self._clock_ms: Final = clock_ms
         self.store_id: Final = StoreId(config.node.store_id)
         self.engine: Final = engine
         self.wal: Final = wal
@@ -118,7 +119,7 @@ class Worker:
         self._changes: Final = host.changes
         self.users: Final = LimitedUsers()
         self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
-        self.change_waits: Final = ChangeWaits(engine, host.replicas, incarnation, self.users)
+        self.change_waits: Final = ChangeWaits(engine, host.replicas, host.tracker, incarnation, self.users)
         self.admission: Final = Admission(
             config,
             limits,
@@ -146,7 +147,7 @@ class Worker:
 
         self.cluster_id, self._nonce, self._node_run = ClusterId(0), b"", StoreStart()
         self._hellos: Final[dict[StoreId, bytes]] = {}
-        self._gc_due = self._drained = self.assigned = self.stopped = False
+        self._counts_sizes = self._drained = self.assigned = self.stopped = False
         self.stores: Stores = Stores(())
         self.stores_changed = False
         self._next_register_ms = self._next_heartbeat_ms = self._drain_until_ms = 0
@@ -187,10 +188,8 @@ class Worker:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a checkpoint must begin now, because a drain, a snapshot or a move waits for it."""
-        return (
-            self._drain_wants_checkpoint or self.host.snapshots.wants_checkpoint or self._changes.moves.wants_checkpoint
-        )
+        """Whether a checkpoint must begin now, because a drain or a job waits for it."""
+        return (self._drain_until_ms > 0 and self._drain_wants_checkpoint) or self.host.jobs.wants_checkpoint
 
     @property
     def checkpoint_blocks_engine(self) -> bool:
@@ -207,11 +206,12 @@ class Worker:
     @property
     def idle_ticks(self) -> int:
         """See Core."""
-        if self.host.issued.waiting:
+        host = self.host
+        has_requests = host.issued.waiting or self.wait_queues.regions or host.meter.queued
+        has_jobs = self._counts_sizes or (host.jobs.active and self._changes.moves.under_way)
+        if has_requests or has_jobs or self._drain_until_ms or not self.assigned:
             return 1
-        if not self.assigned or self._drain_until_ms or self._changes.moves.under_way or self.sizes.counting:
-            return 1
-        return 1 if self.wait_queues.regions or self.host.meter.queued else self.host.hibernation.idle_ticks
+        return host.hibernation.idle_ticks
 
     @property
     def _drain_wants_checkpoint(self) -> bool:
@@ -273,7 +273,9 @@ class Worker:
         self.host.oracle_clock.tick(wall_ms, now_ms)
         self._arrivals.queue.expire(now_ms)
         self._large.expire(now_ms)
-        self._gc_due = True
+        self.gc.tick()
+        self.host.jobs.add_at(self.sizes, self.sizes.next_step_ms)
+        self._counts_sizes = self.sizes.counting
         if not self.assigned:
             self._register(now_ms)
             return
@@ -287,7 +289,6 @@ class Worker:
         self._arrivals.fill_pass(now_ms)
         if self._large.queue.count and not self.host.checkpoint.blocks_engine:
             self._large.admit_next(now_ms)
-        self._changes.propose(now_ms)
         logged = self.host.propose(now_ms)
         return self._take_effects(), logged
 
@@ -296,44 +297,48 @@ class Worker:
         host = self.host
         logged, effects = host.apply(now_ms), host.effects
         self._large.end_pass(effects, now_ms)
-        self._plan_queued_requests(now_ms)
-        changed = self._changes.follow_ranges(now_ms) if host.events else []
-        self.change_waits.step(effects, now_ms)
         if host.events:
-            self._changes.follow_members(now_ms)
-            logged |= any(event.split_off for event in changed)
-            if any(event.split_off or event.absorbed for event in changed):
-                self._heartbeat(now_ms)  # clients and other stores need the new routes at once
+            logged |= self._follow_events(now_ms)
         if not host.checkpoint.blocks_engine:
             if self.wait_queues.regions:
                 self.wait_queues.step(effects, now_ms)
-            logged |= self._changes.step(now_ms)
-            if now_ms >= self.sizes.due_ms:
-                self.sizes.step(now_ms)
-            if self._gc_due:
-                self._gc_due = False
-                self.gc.tick(effects, now_ms)
-            if self.gc.collecting:
-                self.gc.collect(now_ms)
-        return self._take_effects(), logged
-
-    def _plan_queued_requests(self, now_ms: int) -> None:
-        host = self.host
+            if host.jobs.active:
+                logged |= host.jobs.step(effects, now_ms)
+        if self.change_waits.regions or now_ms >= self.change_waits.next_sweep_ms:
+            self.change_waits.step(effects, now_ms)
+        effects = self._take_effects()
         host.meter.queued = self._arrivals.queue.count + self._large.queue.count
+        has_waiting = host.meter.queued or host.write_timestamps.waiting
+        host.requests_due_ms = self._requests_due_ms(now_ms) if has_waiting else NOTHING_DUE_MS
+        return effects, logged
+
+    def _follow_events(self, now_ms: int) -> bool:
+        """Continue the changes of regions that this pass has applied. Returns whether the log has new records."""
+        changed = self._changes.follow_ranges(now_ms)
+        self._changes.follow_members(now_ms)
+        if any(event.split_off or event.absorbed for event in changed):
+            self._heartbeat(now_ms)  # clients and other stores need the new routes at once
+        return any(event.split_off for event in changed)
+
+    def _requests_due_ms(self, now_ms: int) -> int:
+        """Time at which a queued request gets its turn, or a write may ask for its timestamp."""
         if self._arrivals.queue.count:
-            host.requests_due_ms = 0
-        elif host.meter.queued and not host.checkpoint.blocks_engine:
-            host.requests_due_ms = self._large.due_ms(now_ms)
-        else:
-            host.requests_due_ms = NOTHING_DUE_MS
+            return 0
+        due_ms = NOTHING_DUE_MS if self.host.checkpoint.blocks_engine else self._large.due_ms(now_ms)
+        return self.host.write_timestamps.due_ms(due_ms)
 
     def _take_effects(self) -> Effects:
-        """Return the messages so far. Replies to requests of other stores become messages to these stores."""
-        effects = self.host.effects
+        """Complete the messages of half a pass, and return them. Replies to requests of other stores become messages to
+        these stores."""
+        host, effects = self.host, self.host.effects
         if effects.replies:
             self.gc.lock_cleanup.send_replies(effects)
             send_outcomes(effects, self.store_id)
-        return self.host.take_effects()
+        if host.write_timestamps.waiting:
+            host.write_timestamps.ask(effects, self._clock_ms())
+        if effects.group_messages or host.hibernation.unsent:
+            host.hibernation.add_to(effects, self._clock_ms)
+        return host.take_effects()
 
     def end_checkpoint(self, *, committed: bool) -> None:
         """End a checkpoint, and continue the work that has waited for a complete one."""

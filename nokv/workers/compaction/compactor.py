@@ -26,6 +26,8 @@ from nokv.storage.sizes.buckets import buckets_of
 from nokv.workers.compaction.idle_logs import IdleLogs
 from nokv.workers.compaction.policy import RETRY_MS, CompactionPolicy
 from nokv.workers.compaction.turn import Turn
+from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job
 from nokv.workers.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.worker import Worker
 
@@ -83,7 +85,7 @@ class _Run:
         self.ended_ms = 0
 
 
-class Compactor:
+class Compactor(Job):
     """The compactions of one worker. Times are monotonic milliseconds."""
 
     def __init__(self, worker: Worker, engine: LmdbEngine, turn: Turn, free_bytes: Callable[[], int]) -> None:
@@ -102,6 +104,11 @@ class Compactor:
         self._data_bytes, self._data_version = 0, (0, 0)
         self._space_deadline_ms = 0
         """Time until which the open commands wait for disk space. 0: they do not."""
+        self.wants_small_checkpoints = engine.has_holes
+        """Whether each checkpoint needs free disk space, although the file is large enough."""
+        self.has_swept_logs = False
+        """Whether logs may have been truncated since the loop has last reclaimed segments."""
+        worker.host.jobs.add(self)
 
     # ---- for the loop ------------------------------------------------------------------------------------------------
 
@@ -118,9 +125,9 @@ class Compactor:
         return copy is not None and copy.is_ready
 
     @property
-    def wants_small_checkpoints(self) -> bool:
-        """Whether each checkpoint needs free disk space, although the file is large enough."""
-        return self._engine.has_holes
+    def has_work(self) -> bool:
+        """See Job."""
+        return self._run is not None or bool(self._commands.open)
 
     @property
     def due_ms(self) -> int:
@@ -132,25 +139,29 @@ class Compactor:
             return min(self._next_check_ms, self._pace.due_ms)
         return self._next_check_ms
 
-    def step(self, now_ms: int) -> bool:
-        """Do the work of one pass. Returns whether logs may have been truncated, so that segments can be reclaimed."""
+    def step(self, effects: Effects, now_ms: int) -> bool:
+        """See Job."""
+        if self._run is not None:
+            self._work(self._run, now_ms)
+        if now_ms >= self._next_check_ms:
+            self._check(now_ms)
+            self._host.jobs.add_at(self, self._next_check_ms)
+        self.wants_small_checkpoints = self._engine.has_holes
+        return False
+
+    def _check(self, now_ms: int) -> None:
+        """Measure the file, begin or supervise a compaction, and truncate idle logs."""
         run = self._run
-        if (run is None and now_ms < self._next_check_ms) or self._host.checkpoint.blocks_engine:
-            return False
-        if run is not None:
-            self._work(run, now_ms)
-        if now_ms < self._next_check_ms:
-            return False
         is_busy = run is not None or self._commands.open or self._worker.admission.disk_full
         self._next_check_ms = now_ms + (BUSY_CHECK_MS if is_busy else CHECK_MS)
         if not self._worker.assigned:
-            return False
+            return
         self._measure(now_ms)
         if run is not None:
             self._supervise(run, now_ms)
         elif not (self._engine.is_compacting or self._begin_if_wanted(now_ms)):
             self._fill_holes(now_ms)
-        return self._sweep_logs(now_ms)
+        self.has_swept_logs |= self._sweep_logs(now_ms)
 
     # ---- sizes and logs ----------------------------------------------------------------------------------------------
 

@@ -23,6 +23,8 @@ from nokv.workers.effects import Effects
 from nokv.workers.gc.garbage_map import garbage_map_of
 from nokv.workers.gc.lock_cleanup import RETRY_MS, LockCleanup, propose_command
 from nokv.workers.gc.steps import StepLimits, plan_step
+from nokv.workers.jobs import Job
+from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
@@ -72,7 +74,7 @@ class _Progress:
         return max(machine.gc_state.safe_point, promised if epoch == machine.region.epoch else Ts(0))
 
 
-class GarbageCollector:
+class GarbageCollector(Job):
     """Collection in all regions that one worker leads. Times are monotonic milliseconds."""
 
     def __init__(self, config: GcSection, store_id: StoreId, engine: Engine, host: RegionHost) -> None:
@@ -89,6 +91,7 @@ class GarbageCollector:
         self._progress: dict[RegionId, _Progress] = {}
         self._visiting: Final[dict[RegionId, Replica]] = {}
         """Regions that this worker leads and that the next tick visits."""
+        self._is_visit_due = False
         self._unchecked: list[RegionId] = []
         self._checked_for = Ts(0), Ts(0)
         self.collecting: Final[dict[RegionId, Replica]] = {}
@@ -104,8 +107,32 @@ class GarbageCollector:
         """Use other settings from now on."""
         self._config = self.lock_cleanup.config = config
 
-    def tick(self, effects: Effects, now_ms: int) -> None:
-        """Clear the regions that this worker leads, and find those with garbage. REQUIRES: the engine is not blocked.
+    def tick(self) -> None:
+        """Visit the regions as soon as the engine may be used."""
+        self._is_visit_due = True
+        self._host.jobs.add(self)
+
+    @property
+    def has_work(self) -> bool:
+        """See Job."""
+        return bool(self.collecting)
+
+    @property
+    def due_ms(self) -> int:
+        """See Job."""
+        return self._next_step_ms if self.collecting and not self._host.checkpoint.blocks_engine else NOTHING_DUE_MS
+
+    def step(self, effects: Effects, now_ms: int) -> bool:
+        """See Job."""
+        if self._is_visit_due:
+            self._is_visit_due = False
+            self._visit_regions(effects, now_ms)
+        if self.collecting:
+            self._collect(now_ms)
+        return False
+
+    def _visit_regions(self, effects: Effects, now_ms: int) -> None:
+        """Clear the regions that this worker leads, and find those with garbage.
 
         A hibernating replica is visited after it was used and after a decision of group 0. A visit does not wake it.
         """
@@ -188,8 +215,8 @@ class GarbageCollector:
 
     # ---- collection --------------------------------------------------------------------------------------------------
 
-    def collect(self, now_ms: int) -> None:
-        """Let the next region of `collecting` take a step, if one is due. REQUIRES: the engine is not blocked."""
+    def _collect(self, now_ms: int) -> None:
+        """Let the next region of `collecting` take a step, if one is due."""
         host, earned = self._host, CATCH_UP_FACTOR * self._garbage.produced
         self._paid = max(self._paid, earned - CREDIT_MAX)
         credit = earned - self._paid
@@ -202,7 +229,6 @@ class GarbageCollector:
                 records = self._step(replica, credit, now_ms)
                 self._paid = min(self._paid + records, earned + self._config.keys_per_turn)
             self._next_step_ms = now_ms + max(pause_ms, 1)
-        host.collection_due_ms = self._next_step_ms if self.collecting else None
 
     def _next_turn(self, now_ms: int) -> Replica | None:
         """The first region that has garbage and has applied its last step."""

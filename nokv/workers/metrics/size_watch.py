@@ -20,6 +20,8 @@ from nokv.storage.engine import Engine
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
 from nokv.storage.sizes.size_map import PART_MIN, SCAN_COST_MAX, Budget, RangeSize, SizeMap
 from nokv.workers.change_tracker import Change
+from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job
 from nokv.workers.metrics.role_sizes import RoleSizes
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
@@ -50,13 +52,14 @@ class _Visit(NamedTuple):
     applied: LogIndex
 
 
-class SizeWatch:
+class SizeWatch(Job):
     """The sizes of the replicas of one worker. Times are monotonic milliseconds."""
 
     def __init__(self, host: ReplicaHost, engine: Engine, clock_ms: Callable[[], int]) -> None:
         self._replicas: Final = host.replicas
         self._checkpoint: Final = host.checkpoint
         self._meter: Final = host.meter
+        self._jobs: Final = host.jobs
         self._clock_ms: Final = clock_ms
         self._map: Final = SizeMap(engine)
         self.roles: Final = RoleSizes(self._map, engine)
@@ -67,9 +70,10 @@ class SizeWatch:
         self._changed: dict[RegionId, Replica] = {}
         self._report_budget: Final = Budget(REPORT_COST)
         self._next_search_ms = 0
+        self._applied_entries = 0  # the count of the meter at the last step
 
-        self.due_ms = 0
-        """Time from which on `step` should be called."""
+        self.next_step_ms = 0
+        """End of the pause after the last step."""
 
     @property
     def counting(self) -> bool:
@@ -96,16 +100,22 @@ class SizeWatch:
         changed, self._changed = self._changed, {}
         return changed
 
-    def step(self, now_ms: int) -> None:
-        """Do some of the work that is left. REQUIRES: `due_ms` has come, and the engine is not blocked."""
-        late_cost = min((now_ms - self.due_ms) * LATE_COST_PER_MS, LATE_COST_MAX)
-        self.due_ms = now_ms + PAUSE_MS_MIN
+    def step(self, effects: Effects, now_ms: int) -> bool:
+        """See Job. Further steps follow while work is left or entries are applied, and otherwise with the next tick."""
+        late_cost = min((now_ms - self.next_step_ms) * LATE_COST_PER_MS, LATE_COST_MAX)
+        self.next_step_ms = now_ms + PAUSE_MS_MIN
         self._report_budget.cost = REPORT_COST
         if now_ms >= self._next_search_ms:
             self._next_search_ms = now_ms + SEARCH_INTERVAL_MS
             self._find_changed()
-        if not self.counting:
-            return
+        if is_counting := self.counting:
+            self._count(late_cost)
+        if is_counting or self._applied_entries != self._meter.applied_entries:
+            self._applied_entries = self._meter.applied_entries
+            self._jobs.add_at(self, self.next_step_ms)
+        return False
+
+    def _count(self, late_cost: int) -> None:
         began_ms, budget = self._clock_ms(), Budget(STEP_COST)
         self._map.cut_large(Budget(STEP_COST + late_cost))
         while self._waiting and not budget.spent:
@@ -116,7 +126,7 @@ class SizeWatch:
             if region_id in self._replicas:
                 self._changed[region_id] = self._replicas[region_id]
         pause_ms = PAUSE_FACTOR * (self._clock_ms() - began_ms)
-        self.due_ms = began_ms + min(max(pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
+        self.next_step_ms = began_ms + min(max(pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
 
     def _find_changed(self) -> None:
         for region_id, replica in self._used.take().items():

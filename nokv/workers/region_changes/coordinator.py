@@ -1,4 +1,4 @@
-"""Decides which changes of a region exclude each other, and runs the changes of one worker in each pass.
+"""Decides which changes of a region exclude each other, and connects the changes of one worker.
 
 A region has at most one request of each kind at a time. WAITS_FOR says which other changes hold a request back:
 
@@ -91,7 +91,7 @@ class RegionChanges:
         self._host: Final = host
         self._start_region: Final = start_region
 
-        self.splits: Final = Splits(config, host.replicas, host.touch)
+        self.splits: Final = Splits(config, host.replicas, host.touch, host.jobs)
         self.merges: Final = Merges(config, worker_id, engine, host)
         self.membership: Final = MembershipChanges(
             config, host.replicas, partial(self.obstacle, Operation.MEMBERS), host.touch
@@ -131,13 +131,6 @@ class RegionChanges:
         self.membership.tick(effects, now_ms)
         self.moves.tick(effects, now_ms)
 
-    def propose(self, now_ms: int) -> None:
-        """Propose the steps that are due. Called before the replicas propose."""
-        effects = self._host.effects
-        self.merges.propose(effects, now_ms)
-        self.moves.send(effects, now_ms)
-        self.splits.propose(effects)
-
     def follow_ranges(self, now_ms: int) -> list[RangeChanged]:
         """Continue the splits and merges that this pass has applied, and return them."""
         host = self._host
@@ -161,8 +154,3 @@ class RegionChanges:
         for event in host.events:
             if isinstance(event, MembersChanged) and (replica := host.replicas.get(event.before.id)) is not None:
                 self.membership.applied(event.before, replica, host.effects, now_ms)
-
-    def step(self, now_ms: int) -> bool:
-        """Remove and move replicas. Returns whether the log has new records. REQUIRES: the engine is not blocked."""
-        logged = self.removals.step()
-        return self.moves.step(self._host.effects, now_ms) or logged

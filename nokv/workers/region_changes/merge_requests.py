@@ -30,6 +30,7 @@ from nokv.proto.replication.region_changes import (
 )
 from nokv.region.merge import fault_passes, merge_fault
 from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.replica import Replica
@@ -73,7 +74,7 @@ class PendingMerge:
         self.ticks = 0
 
 
-class MergeRequests:
+class MergeRequests(Job):
     """All merge requests at one worker. Times are monotonic milliseconds."""
 
     def __init__(
@@ -120,11 +121,14 @@ class MergeRequests:
             return source.not_leader()
         return None
 
-    def propose(self, effects: Effects) -> None:
+    @property
+    def has_work(self) -> bool:
+        """See Job."""
+        return bool(self.pending or self._outbox)
+
+    def propose(self, effects: Effects, now_ms: int) -> None:
         """Freeze the sources that have nothing left to wait for, and send questions and replies. Called in the first
         half of a pass."""
-        if not self.pending and not self._outbox:
-            return
         for region_id, pending in tuple(self.pending.items()):
             if not pending.proposed:
                 self._prepare(region_id, pending, effects)
@@ -152,6 +156,7 @@ class MergeRequests:
         waiter = Waiter(address, frame.request_id, now_ms + min(frame.deadline_ms, MERGE_MS_MAX))
         self._rounds += 1
         pending = self.pending[region_id] = PendingMerge(waiter, request, source.term, self._rounds)
+        self._host.jobs.add(self)
         self._ask_stores(source, pending)
 
     def _refusal(
@@ -247,6 +252,7 @@ class MergeRequests:
             fault, apart = self._check(source, message.target), message.target not in self._replicas
             reply = MergeCheckReply(self._store_id, message.round, fault, apart, temporary=not apart)
             self._outbox.append((message.store_id, encode(Kind.PEER_MERGE, 0, source.region_id, encode_body(reply))))
+            self._host.jobs.add(self)
         else:
             pending = self.pending.get(source.region_id)
             if pending is None or pending.round != message.round:

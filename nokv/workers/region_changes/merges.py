@@ -54,6 +54,7 @@ from nokv.storage.engine import Reader
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job
 from nokv.workers.metrics.region_reports import TOMBSTONES_MAX
 from nokv.workers.region_changes.merge_entries import read_absorbed
 from nokv.workers.region_changes.merge_requests import MergeRequests, propose
@@ -79,7 +80,7 @@ MERGED_MAX: Final = 4096
 use the directory."""
 
 
-class Merges:
+class Merges(Job):
     """All merges that concern replicas of one worker."""
 
     def __init__(self, config: NodeConfig, worker_id: WorkerId, reader: Reader, host: ReplicaHost) -> None:
@@ -130,6 +131,7 @@ class Merges:
         """Track a replica that this worker serves from now on."""
         if replica.frozen:
             self._frozen[replica.region_id] = 0
+            self._host.jobs.add(self)
         for merged_id in read_absorbed(self._reader, replica.region_id):
             self._remember_merged(merged_id, replica.region_id)
 
@@ -214,11 +216,13 @@ class Merges:
             request = MoveWorkerRequest(region_id, self._worker_id, for_merge=for_merge)
             effects.local.append((TO_MANIFEST, encode(Kind.MOVE_WORKER, 0, 0, encode_body(request))))
 
+    @property
+    def has_work(self) -> bool:
+        """See Job."""
+        return bool(self._frozen or self._waiting)
+
     def propose(self, effects: Effects, now_ms: int) -> None:
         """Propose all steps that are due. Called in the first half of a pass."""
-        self.requests.propose(effects)
-        if not self._frozen and not self._waiting:
-            return
         for region_id in tuple(self._frozen):
             self._finish_merge(region_id)
         for region_id in tuple(self._waiting):
@@ -233,6 +237,7 @@ class Merges:
     def applied(self, changed: Sequence[RangeChanged], awaiting: Sequence[RegionId], effects: Effects) -> None:
         """Record the changes that applied entries have made. The next steps of merges follow in the next pass. Called
         in the second half of a pass."""
+        self._host.jobs.add(self)
         for region_id in awaiting:
             self._waiting.setdefault(region_id, 0)
         for event in changed:

@@ -33,6 +33,8 @@ from nokv.region.membership import tombstone_of, was_removed
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine
+from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job
 from nokv.workers.replica.states import State
 from nokv.workers.replica.stored_state import write_region
 from nokv.workers.replica_host import ReplicaHost
@@ -43,7 +45,7 @@ NOTICES_MAX: Final = 1024
 EndReplica = Callable[[RegionId, errors.ErrorDetail], None]
 
 
-class ReplicaRemovals:
+class ReplicaRemovals(Job):
     """Ends the removed replicas of one worker."""
 
     def __init__(
@@ -79,16 +81,15 @@ class ReplicaRemovals:
         if not was_removed(replica.peer_id, replica.region, notice.region):
             return False
         self._notices[notice.region.id] = notice
+        self._host.jobs.add(self)
         self._host.touch(replica)
         return True
 
-    def step(self) -> bool:
+    def step(self, effects: Effects, now_ms: int) -> bool:
         """End the replicas for which notices were received. Returns whether the log has new records.
 
         REQUIRES: the engine is not blocked.
         """
-        if not self._notices:
-            return False
         notices, self._notices = self._notices, {}
         removed = False
         for region_id, notice in notices.items():

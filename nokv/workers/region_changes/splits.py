@@ -30,6 +30,7 @@ from nokv.proto.replication.region_changes import (
 )
 from nokv.region.split import ids_needed, split_fault
 from nokv.workers.effects import Effects, ask_control_plane
+from nokv.workers.jobs import Job, Jobs
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.replica import PAUSED, Replica
@@ -49,16 +50,17 @@ class _PendingSplit:
         self.ticks = 0
 
 
-class Splits:
+class Splits(Job):
     """All pending splits of a worker. Times are monotonic milliseconds."""
 
     def __init__(
-        self, config: NodeConfig, replicas: Mapping[RegionId, Replica], touch: Callable[[Replica], None]
+        self, config: NodeConfig, replicas: Mapping[RegionId, Replica], touch: Callable[[Replica], None], jobs: Jobs
     ) -> None:
         """`touch` includes a replica in the coming pass."""
         self._store_id: Final = StoreId(config.node.store_id)
         self._replicas: Final = replicas
         self._touch: Final = touch
+        self._jobs: Final = jobs
 
         self._pending: dict[RegionId, _PendingSplit] = {}
         self._grants: list[tuple[Replica, PeerIdsGrant]] = []
@@ -97,6 +99,7 @@ class Splits:
             self._request_ids(replica, pending, effects)
         else:
             self._without_ids.append((replica, pending))
+            self._jobs.add(self)
             self._touch(replica)
 
     def _refusal(
@@ -133,8 +136,14 @@ class Splits:
     def grant(self, replica: Replica, grant: PeerIdsGrant) -> None:
         """Store ids that group 0 has allocated. The next pass of the loop uses the ids."""
         self._grants.append((replica, grant))
+        self._jobs.add(self)
 
-    def propose(self, effects: Effects) -> None:
+    @property
+    def has_work(self) -> bool:
+        """See Job."""
+        return bool(self._grants or self._without_ids)
+
+    def propose(self, effects: Effects, now_ms: int) -> None:
         """Propose the splits that have their ids. Called in the first half of a pass."""
         grants, self._grants = self._grants, []
         for replica, grant in grants:

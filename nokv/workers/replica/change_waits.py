@@ -25,6 +25,7 @@ from nokv.proto.region import RegionEpoch
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await
 from nokv.storage.engine import Engine
 from nokv.storage.keys import encode_bounds
+from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.replica import PAUSED, Replica
@@ -42,6 +43,8 @@ WAITING_MAX: Final = 16_384
 RECORD_IDLE_MS: Final = 30_000
 """How long a record is kept without requests. If a client needs longer to process changes, its next read must search
 the engine."""
+SWEEP_MS: Final = 1000
+"""Time between two searches for such records. Other passes look only at the replicas that they have visited."""
 
 
 class _WatchedRegion:
@@ -74,7 +77,12 @@ class ChangeWaits:
     """The waiting requests of one worker. Times are monotonic milliseconds."""
 
     def __init__(
-        self, engine: Engine, replicas: Mapping[RegionId, Replica], incarnation: Incarnation, users: LimitedUsers
+        self,
+        engine: Engine,
+        replicas: Mapping[RegionId, Replica],
+        tracker: ChangeTracker[Replica],
+        incarnation: Incarnation,
+        users: LimitedUsers,
     ) -> None:
         self._users: Final = users
         self._engine: Final = engine
@@ -82,7 +90,10 @@ class ChangeWaits:
         self._last_id: int = incarnation
         """Id of the newest record. The first id is random, so that a leader never mistakes another leader's record for
         its own."""
-        self._regions: Final[dict[RegionId, _WatchedRegion]] = {}
+        self.regions: Final[dict[RegionId, _WatchedRegion]] = {}
+        self._used: Final = tracker.subscribe(Change.VISITED, Change.STOPPED)
+        self.next_sweep_ms = 0
+        """Time at which `step` is due even without watched regions, so that stopped replicas are released."""
         self._waiting: Final[dict[Waiting, str]] = {}
         """The requests with their users."""
         self._shares: Final = Shares(WAITING_MAX)
@@ -144,7 +155,7 @@ class ChangeWaits:
 
     def _watched(self, replica: Replica, effects: Effects) -> _WatchedRegion:
         """Return the watch state of a leader's region. Starts to record the region's changes if necessary."""
-        known = self._regions.get(replica.region_id)
+        known = self.regions.get(replica.region_id)
         if known is not None:
             if known.is_current(replica):
                 return known
@@ -154,31 +165,35 @@ class ChangeWaits:
         self._last_id += 1
         record = RecentChanges(self._last_id, self._engine)
         machine.record_changes(record)
-        region = self._regions[replica.region_id] = _WatchedRegion(replica, machine, record)
+        region = self.regions[replica.region_id] = _WatchedRegion(replica, machine, record)
         self._share_entries()
         return region
 
     def _share_entries(self) -> None:
-        share = max(ENTRIES_MIN, ENTRIES_MAX // max(1, len(self._regions)))
-        for region in self._regions.values():
+        share = max(ENTRIES_MIN, ENTRIES_MAX // max(1, len(self.regions)))
+        for region in self.regions.values():
             region.record.entries_max = share
 
     # ---- each pass ---------------------------------------------------------------------------------------------------
 
     def step(self, effects: Effects, now_ms: int) -> None:
         """Answer the requests whose range has changed, and those whose time has passed."""
-        if not self._regions:
-            return
-        for region in tuple(self._regions.values()):
+        region_ids = tuple(self._used.changed)
+        self._used.changed.clear()
+        if now_ms >= self.next_sweep_ms:
+            region_ids, self.next_sweep_ms = tuple(self.regions), now_ms + SWEEP_MS
+        for region_id in region_ids:
+            if (region := self.regions.get(region_id)) is None:
+                continue
             if region.record.has_new:
                 self._answer_changed(region, effects)
             idle = region.waiting.is_empty and now_ms >= region.used_ms + RECORD_IDLE_MS
-            if idle or not region.is_current(self._replicas.get(region.replica.region_id)):
+            if idle or not region.is_current(self._replicas.get(region_id)):
                 self._end(region, effects)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             waiting = heappop(self._deadlines)[2]
             if waiting in self._waiting:
-                region = self._regions[waiting.region_id]
+                region = self.regions[waiting.region_id]
                 region.used_ms = now_ms
                 self._end_wait(region, waiting, effects, changed=False)
 
@@ -195,7 +210,7 @@ class ChangeWaits:
 
     def _end(self, region: _WatchedRegion, effects: Effects) -> None:
         """End the record of a region, and answer the requests that wait."""
-        del self._regions[region.replica.region_id]
+        del self.regions[region.replica.region_id]
         if region.machine.recent is region.record:
             region.machine.record_changes(None)
         for waiting in list(region.waiting.all()):

@@ -19,7 +19,7 @@ nokv.storage.snapshot describes how a crash at any step leaves the old state or 
 - After a restart, the transfer continues after the staged chunks, if the sender still exists.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -57,7 +57,9 @@ from nokv.storage.snapshot import (
     stage_chunk,
     write_staged,
 )
+from nokv.workers.checkpoint import Checkpoint
 from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job, Jobs
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
@@ -125,7 +127,7 @@ class IncomingSnapshot:
         return self.replica.state is State.RESTORING and self.replica.pending_sync.restore_durable
 
 
-class SnapshotReceiver:
+class SnapshotReceiver(Job):
     """All incoming snapshots of one worker."""
 
     def __init__(
@@ -136,7 +138,13 @@ class SnapshotReceiver:
         neighbours: Neighbours,
         meter: Meter,
         pacer: Pacer,
+        jobs: Jobs,
+        checkpoint: Checkpoint,
+        touch: Callable[[Replica], None],
     ) -> None:
+        self._jobs: Final = jobs
+        self._checkpoint: Final = checkpoint
+        self._touch: Final = touch
         self._engine: Final = engine
         self._replicas: Final = replicas
         self._neighbours: Final = neighbours
@@ -156,9 +164,16 @@ class SnapshotReceiver:
         could not be made durable and would only grow. No chunk is requested either, so that the sender gives up."""
 
     @property
+    def has_work(self) -> bool:
+        """See Job."""
+        return bool(self._incoming or self._obsolete or self._acks)
+
+    @property
     def due_ms(self) -> int:
         """Time at which the next pass has work, or 0 for at once."""
         incoming = self._incoming
+        if self._checkpoint.blocks_engine:
+            return NOTHING_DUE_MS
         if self._obsolete or self._acks:
             return 0
         if not incoming or self.disk_full or not self._pacer.may_write:
@@ -192,10 +207,7 @@ class SnapshotReceiver:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a complete snapshot waits for a checkpoint."""
-        incoming = self._incoming  # fast path: every pass reads this property, and the dict is nearly always empty
-        return bool(incoming) and any(
-            snapshot.staged.complete and not snapshot.durable for snapshot in incoming.values()
-        )
+        return any(snapshot.staged.complete and not snapshot.durable for snapshot in self._incoming.values())
 
     def resume(self, replica: Replica, now_ms: int) -> None:
         """Resume the transfer to a starting replica with the first chunk that is not staged yet.
@@ -206,6 +218,7 @@ class SnapshotReceiver:
         staged = read_staged(self._engine, replica.region_id)
         if staged is not None:
             self._incoming[replica.region_id] = IncomingSnapshot(replica, staged, now_ms)
+            self._jobs.add(self)
 
     def remove(self, region_id: RegionId) -> None:
         """End the transfer to a replica that this worker no longer serves. The caller deletes the staged chunks."""
@@ -218,6 +231,7 @@ class SnapshotReceiver:
         """Handle a chunk. Returns False if the chunk is refused."""
         if chunk.to_peer != replica.peer_id:
             return False
+        self._jobs.add(self)
         snapshot = self._incoming.get(replica.region_id)
         if snapshot is None or (snapshot.staged.id, snapshot.staged.sender) != (chunk.id, chunk.sender):
             if chunk.head is None or chunk.number:
@@ -282,10 +296,10 @@ class SnapshotReceiver:
 
     # ---- staging and installing ------------------------------------------------------------------------------------
 
-    def step(self, effects: Effects, now_ms: int) -> None:
+    def step(self, effects: Effects, now_ms: int) -> bool:
         """Do one step for the snapshot that has waited longest. REQUIRES: the engine is not blocked."""
         if now_ms < self.due_ms:
-            return
+            return False
         for region_id, staged in self._obsolete:
             drop_staged(self._engine, region_id, staged)
         self._obsolete.clear()
@@ -300,7 +314,8 @@ class SnapshotReceiver:
             elif not self._clear_for_chunks(snapshot):
                 self._write_chunk(snapshot, now_ms)
             self._pace.end_step()
-        self.send_acks(effects)
+        self._send_acks(effects)
+        return False
 
     def _clear_for_chunks(self, snapshot: IncomingSnapshot) -> bool:
         """Before the first chunk for a replica without a state, delete what failed transfers have left in its range, so
@@ -393,17 +408,16 @@ class SnapshotReceiver:
                 snapshot.durable = True
                 self._ack_staged(snapshot)
 
-    def offer(self) -> list[Replica]:
-        """Offer durable snapshots to Raft. Returns their replicas, whose output must be collected in this pass."""
-        offered = []
+    def propose(self, effects: Effects, now_ms: int) -> None:
+        """Offer durable snapshots to Raft, and send acknowledgements."""
         for snapshot in self._incoming.values():
             if snapshot.durable and not snapshot.offered and not self._can_catch_up(snapshot):
                 snapshot.offered = True
                 site("snapshot.durable")
                 with suppress(StepError):  # the snapshot is outdated, which the sender will notice
                     snapshot.replica.node.step(decode_message(snapshot.staged.head.message))
-                offered.append(snapshot.replica)
-        return offered
+                self._touch(snapshot.replica)
+        self._send_acks(effects)
 
     def tick(self, now_ms: int) -> None:
         """Repeat acknowledgements, and drop refused and stalled snapshots."""
@@ -436,7 +450,7 @@ class SnapshotReceiver:
             body = encode_body(SnapshotAck(PeerId(sender), replica.peer_id, id, wanted, refused, window))
             self._acks.append((store_id, encode(Kind.SNAPSHOT_ACK, 0, replica.region_id, body)))
 
-    def send_acks(self, effects: Effects) -> None:
+    def _send_acks(self, effects: Effects) -> None:
         """Send the collected acknowledgements."""
         acks, self._acks = self._acks, []
         for store_id, frame in acks:

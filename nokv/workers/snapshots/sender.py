@@ -33,6 +33,7 @@ from nokv.storage.engine import Engine, SnapshotExpiredError
 from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, Position, checksum_of, extent_of, read_chunk, read_records
 from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job, Jobs
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.replica.replica import Replica
@@ -103,12 +104,13 @@ class Transfer:
         return not self.delivered and now_ms - self.advanced_ms < SILENCE_MS_MAX
 
 
-class SnapshotSender:
+class SnapshotSender(Job):
     """All outgoing transfers of one worker."""
 
     def __init__(
-        self, config: NodeConfig, engine: Engine, incarnation: Incarnation, meter: Meter, pacer: Pacer
+        self, config: NodeConfig, engine: Engine, incarnation: Incarnation, meter: Meter, pacer: Pacer, jobs: Jobs
     ) -> None:
+        self._jobs: Final = jobs
         self._chunk_bytes: Final = config.raft.snapshot_piece_bytes
         self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
         self._pace: Final = Pace(pacer, pacer.copy_share)
@@ -119,6 +121,11 @@ class SnapshotSender:
         self._transfers: dict[tuple[RegionId, PeerId], Transfer] = {}
         self._last_number = 0
         self._awaiting_checkpoint: dict[RegionId, Replica] = {}
+
+    @property
+    def has_work(self) -> bool:
+        """See Job."""
+        return bool(self._transfers or self._awaiting_checkpoint)
 
     @property
     def wants_checkpoint(self) -> bool:
@@ -162,6 +169,7 @@ class SnapshotSender:
         peer = replica.region.peer(message.to)
         if peer is None:
             return False
+        self._jobs.add(self)
         view = self._engine.snapshot()
         region = stored_region(view, replica.region_id)
         metadata = message.snapshot.metadata
@@ -233,7 +241,7 @@ class SnapshotSender:
 
     # ---- sending ---------------------------------------------------------------------------------------------------
 
-    def send(self, effects: Effects, now_ms: int) -> None:
+    def propose(self, effects: Effects, now_ms: int) -> None:
         """Send one chunk of the transfer that has waited longest, if rate and pace allow it."""
         if now_ms < self.due_ms:
             return

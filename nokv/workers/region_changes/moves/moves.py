@@ -34,6 +34,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
+from nokv.workers.jobs import Job
 from nokv.workers.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.region_changes.moves.move_record import (
     MoveRecord,
@@ -85,7 +86,7 @@ class _Deletion:
     """Whether a move to this worker waits for the deletion."""
 
 
-class WorkerMoves:
+class WorkerMoves(Job):
     """Moves of replicas to and from one worker. Times are monotonic milliseconds."""
 
     def __init__(
@@ -135,7 +136,6 @@ class WorkerMoves:
 
         self._reported: dict[RegionId, tuple[MoveStage, int]] = {}
         """The last progress report for each region, and when it was sent."""
-        self._durable = wal.durable_position
         self._now_ms = 0
         self.draining = False
         self.disk_full = False
@@ -143,6 +143,11 @@ class WorkerMoves:
         could not be made durable and would only grow."""
 
     # ---- state for the owner ---------------------------------------------------------------------------------------
+
+    @property
+    def has_work(self) -> bool:
+        """See Job."""
+        return self.under_way or self._awaits_new_replica or bool(self._chunks or self._decisions or self._start_move)
 
     @property
     def due_ms(self) -> int:
@@ -165,7 +170,7 @@ class WorkerMoves:
 
     @property
     def _can_delete(self) -> bool:
-        logged = any(deletion.log_position <= self._durable for deletion in self._deletions.values())
+        logged = any(deletion.log_position <= self._host.durable_position for deletion in self._deletions.values())
         return logged and not self._host.checkpoint.lacks_space
 
     @property
@@ -187,7 +192,7 @@ class WorkerMoves:
     @property
     def wants_sync(self) -> bool:
         """Whether a region that is paused for a move waits for a log sync."""
-        return bool(self._incoming) and any(copy.wants_sync for copy in self._incoming.values())
+        return any(copy.wants_sync for copy in self._incoming.values())
 
     @property
     def wants_checkpoint(self) -> bool:
@@ -195,7 +200,7 @@ class WorkerMoves:
         outgoing, incoming = self._outgoing, self._incoming
         if self._awaits_new_replica or (outgoing is not None and outgoing.wants_checkpoint):
             return True
-        return bool(incoming) and any(copy.wants_checkpoint for copy in incoming.values())
+        return any(copy.wants_checkpoint for copy in incoming.values())
 
     def occupies(self, region: Region) -> bool:
         """Whether a copy or the data of a former replica prevents a new replica of a region here.
@@ -233,6 +238,7 @@ class WorkerMoves:
         if frame.kind != Kind.MOVE:
             return False
         message = decode_message(frame.body)
+        self._host.jobs.add(self)
         match message:
             case StartMove():
                 self._start_move = message
@@ -258,7 +264,6 @@ class WorkerMoves:
 
     def synced(self, position: int, effects: Effects) -> None:
         """Handle the end of a sync: the log is durable up to `position`."""
-        self._durable = position
         for copy in self._incoming.values():
             was_ready = copy.ready
             copy.synced(position)
@@ -293,7 +298,7 @@ class WorkerMoves:
 
     # ---- first half of a pass: sending -----------------------------------------------------------------------------
 
-    def send(self, effects: Effects, now_ms: int) -> None:
+    def propose(self, effects: Effects, now_ms: int) -> None:
         """Send the next chunks of the outgoing copy."""
         outgoing = self._outgoing
         if outgoing is None:
@@ -324,8 +329,6 @@ class WorkerMoves:
     def step(self, effects: Effects, now_ms: int) -> bool:
         """Do all work that changes engine or log. Returns whether the log has new records. REQUIRES: the engine is
         not blocked."""
-        if not (self.under_way or self._chunks or self._decisions or self._start_move):
-            return False
         logged = self._follow_decisions(effects, now_ms)
         if self._start_move is not None:
             message, self._start_move = self._start_move, None
@@ -466,7 +469,7 @@ class WorkerMoves:
             if not decision.moved:
                 self._fail(outgoing, MoveFailed("the move was cancelled"), effects)
             return False
-        if not decision.moved and self._durable < outgoing.stop_position:
+        if not decision.moved and self._host.durable_position < outgoing.stop_position:
             return True  # the replica may start again after the next sync; the next report gets the same decision
         self._end_outgoing(outgoing)
         if not decision.moved:
@@ -509,6 +512,7 @@ class WorkerMoves:
         record = MoveRecord(region.start, region.end)
         deletion = RangeDeletion(self._engine, region.id, record)
         self._deletions[region.id] = _Deletion(record, deletion, log_position)
+        self._host.jobs.add(self)
 
     def _deletion_share(self) -> float:
         pacer, awaited = self._host.pacer, any(deletion.awaited for deletion in self._deletions.values())
@@ -519,7 +523,7 @@ class WorkerMoves:
         limit."""
         records = DELETED_RECORDS_MAX
         for region_id, deletion in tuple(self._deletions.items()):
-            if deletion.data.step(records, log_deleted=deletion.log_position <= self._durable):
+            if deletion.data.step(records, log_deleted=deletion.log_position <= self._host.durable_position):
                 del self._deletions[region_id]
             elif deletion.data.step_records == records:
                 return

@@ -19,6 +19,7 @@ from nokv.workers.checkpoint import Checkpoint
 from nokv.workers.compaction.commands import CompactionCommands
 from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
+from nokv.workers.effects import Effects
 
 
 def worker_on_a_full_disk() -> MagicMock:
@@ -47,7 +48,7 @@ def test_the_copy_can_use_the_pages_that_the_last_checkpoint_has_freed(tmp_path:
         compactor = Compactor(worker, engine, Turn(tmp_path), lambda: disk_bytes - file.stat().st_blocks * 512)
         times_ms = count(0, 100)
         while not (report := worker.compactions.receive(CompactRequest(1))).has_ended:
-            compactor.step(next(times_ms))
+            compactor.step(Effects({}), next(times_ms))
             if compactor.wants_checkpoint:
                 engine.checkpoint()
             os.sched_yield()

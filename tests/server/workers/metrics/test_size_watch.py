@@ -16,6 +16,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.sizes.size_map import Budget, SizeMap
+from nokv.workers.effects import Effects
 from nokv.workers.metrics import role_sizes
 from nokv.workers.metrics.size_watch import PAUSE_FACTOR, SizeWatch
 from nokv.workers.replica.replica import Replica
@@ -148,9 +149,9 @@ def test_a_step_reads_few_long_values_and_a_slow_step_delays_the_next() -> None:
     for number in range(100):
         engine.put(ColumnFamily.DEFAULT, versioned_key(b"%02d" % number, Ts(1)), value)
     watch = SizeWatch(host, engine, lambda: 1000 + engine.read_bytes // len(value))  # 1 ms for each value
-    watch.step(1000)
+    watch.step(Effects({}), 1000)
     assert 0 < engine.read_bytes <= 4 * (len(value) + 100)
-    assert watch.due_ms == 1000 + PAUSE_FACTOR * (engine.read_bytes // len(value))
+    assert watch.next_step_ms == 1000 + PAUSE_FACTOR * (engine.read_bytes // len(value))
     assert watch.counting and watch.size_of(host.replicas[ONE]).size_bytes == true_size(engine)[0]
 
 
@@ -189,7 +190,7 @@ def test_the_middle_key_cuts_a_structure_only_if_it_fills_the_region(
 
 def test_the_ends_of_a_structure_are_not_scanned_for_each_report() -> None:
     watch, replica, engine = watch_of({LOW: 48, TABLE: 5, HIGH: 47})
-    watch.step(1000)
+    watch.step(Effects({}), 1000)
     size, read_bytes = watch.size_of(replica), engine.read_bytes
     SizeMap(engine).maintain(b"", b"", Budget(0))
     assert (watch.size_of(replica), engine.read_bytes) == (size, read_bytes)

@@ -9,7 +9,7 @@ Two clients written by hand would drift apart, and a blocking wrapper around an 
 µs per call. Only the words in WORDS are replaced. Some modules cannot be derived. They have twins with equal
 interfaces, which are written by hand: `async_net` and `blocking_net`, `async_background` and `blocking_background`,
 `async_oracle` and `blocking_oracle`, `async_coalescer` and `blocking_coalescer`, `async_space` and `blocking_space`,
-`async_watch` and `blocking_watch`, `async_helper` and `blocking_helper`, `RegionCache` and `SharedRegionCache`.
+`async_watch` and `blocking_watch`, `async_helper` and `blocking_helper`.
 """
 
 import re
@@ -79,7 +79,6 @@ WORDS: Final = (
     (r"AsyncWatches", "BlockingWatches"),
     (r"AsyncWritable", "Writable"),
     (r"Dial", "BlockingDial"),
-    (r"RegionCache", "SharedRegionCache"),
     (r"StopAsyncIteration", "StopIteration"),
     (r"__aenter__", "__enter__"),
     (r"__aexit__", "__exit__"),

@@ -65,7 +65,7 @@ How a call works
       │ find_leader(k) -> route, endpoint      │               region_cache
       │ net.request(...)                       │ wait
       ▼                                        │
-    outbox of the node's link ── flush ──► one ZeroMQ message  async_net, link, zmq_connection
+    outbox of the node's link ── flush ──► one ZeroMQ message  async_net, link, zmq_socket
       :                                        │
     answer by request id ── OK ──► decode ──► done
       │                                        │

@@ -36,14 +36,14 @@ class Meter:
     @contextmanager
     def measuring(self) -> Iterator[None]:
         """Count everything that this process and its node do during the block."""
-        feed = Link.feed
+        feed = Link.received
 
         def counting(link: Link, message: bytes) -> bool:
             self.received_bytes += len(message)
             return feed(link, message)
 
         before_s = _cpu_s()
-        with patch.object(Link, "feed", counting):
+        with patch.object(Link, "received", counting):
             yield
         self.cpu_s = _cpu_s() - before_s
 

@@ -29,7 +29,7 @@ from nokv.client.errors import BusyError, LimitError, SnapshotTooOldError, Unava
 from nokv.client.limits import Limits
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.routing.local_reads import LocalReads
-from nokv.client.routing.region_cache import SharedRegionCache, learn_topology
+from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import NextStep, OnRefusal, classify
 from nokv.proto.control import HelloReply, RegionRoute
 from nokv.proto.errors import KeyIsLocked, decode_error
@@ -67,7 +67,7 @@ class RequestSender:
         self.dial: Final = dial
         self.random: Final = random
         self.session: Final = Session(client_name=config.client_name, cluster_id=config.cluster_id)
-        self.cache: Final = SharedRegionCache([Endpoint(seed, key) for seed, key in config.keyed_seeds.items()])
+        self.cache: Final = RegionCache([Endpoint(seed, key) for seed, key in config.keyed_seeds.items()])
         if config.topology:
             learn_topology(config.topology, self.cache, self.session)
         self.net: Final = BlockingNet(NetSettings.of(config, random), self.session, dial)

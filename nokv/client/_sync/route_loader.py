@@ -15,7 +15,7 @@ from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import NOT_YET
 from nokv.client.errors import AuthError, ConnectError, NokvError, PermissionDeniedError, ProtocolError, error_of
-from nokv.client.routing.region_cache import SharedRegionCache
+from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import net_log
 from nokv.proto.access import is_denial
 from nokv.proto.control import RoutesReply, RoutesRequest
@@ -40,7 +40,7 @@ _decode_routes: Final = msgspec.msgpack.Decoder(RoutesReply).decode
 class RouteLoader:
     """Fills the region cache of one client."""
 
-    def __init__(self, net: BlockingNet, cache: SharedRegionCache, *, connect_timeout_s: float) -> None:
+    def __init__(self, net: BlockingNet, cache: RegionCache, *, connect_timeout_s: float) -> None:
         self._net = net
         self._cache = cache
         self._connect_timeout_s = connect_timeout_s

@@ -22,16 +22,14 @@ of a round also share one request for timestamps and one message to each node (`
 """
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from operator import attrgetter
 from typing import Final, Generic, TypeVar
 
 from nokv.client.call_context import ATTEMPT_S, CallContext
-from nokv.client.connections.async_net import AsyncNet
+from nokv.client.connections.async_net import AsyncNet, fail, settle
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.routing.key_range import ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
@@ -62,7 +60,6 @@ class _NoResult(Enum):
     """How a call leaves its batch without a result."""
 
     SEND_SEPARATELY = "nothing was written, and the caller continues by itself"
-    EXPIRED = "its deadline has passed"
 
 
 class _KeyRefusedError(Exception):
@@ -111,15 +108,16 @@ class _Round:
 class _Call(Generic[T, R]):
     """A call that waits for its result."""
 
-    __slots__ = ("ctx", "item", "key", "round", "tenant", "waiter")
+    __slots__ = ("batch", "ctx", "item", "key", "round", "tenant", "waiter")
 
-    def __init__(self, ctx: CallContext, key: bytes, item: T, waiter: "asyncio.Future[R | _NoResult]") -> None:
+    def __init__(self, ctx: CallContext, key: bytes, item: T, waiter: "asyncio.Future[R | _NoResult | None]") -> None:
         self.ctx = ctx
         self.key = key
         self.item = item
         self.waiter = waiter
         self.tenant = tenant.get()
         self.round: _Round | None = None
+        self.batch: _Batch[T, R] | None = None
 
 
 class _Batch(Generic[T, R]):
@@ -129,7 +127,6 @@ class _Batch(Generic[T, R]):
         self.calls = calls
         contexts = [call.ctx for call in calls]
         latest = max(contexts, key=_DEADLINE)
-        self.first_deadline = min(map(_DEADLINE, contexts))
         self.ctx = latest.child(latest.name, now, hooks=(_SharedHooks(contexts),))
         for ctx in contexts:  # the calls share the trace id, and the batch has the flags that all of them have
             ctx.trace = ctx.trace & ~TRACE_MASK | latest.trace & TRACE_MASK
@@ -183,14 +180,13 @@ class _Batch(Generic[T, R]):
     def fail(self, error: NokvError) -> None:
         """Give each call its own copy of an error."""
         for call in self.calls:
-            if not call.waiter.done():
-                call.waiter.set_exception(error.copy())
+            fail(call.waiter, error)
 
 
 PendingItems = Callable[[], tuple[T, ...]]
 """Returns the items to send. Several may have the same key. A later call may return fewer items, but never new ones."""
 SendBatch = Callable[[CallContext, PendingItems[T], OnRefusal], Awaitable[Mapping[bytes, R]]]
-"""Sends items of one region as one request. Returns a result for each key."""
+"""Sends items of one region as one request. Returns a result other than None for each key."""
 SendOne = Callable[[CallContext, T], Awaitable[R]]
 """Sends one item as a separate request."""
 
@@ -214,7 +210,6 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         self._writes = writes
         self.begin_anew()
         restart_after_fork(self)
-        net.on_expiry(self._expire)
 
     def begin_anew(self) -> None:
         """See Forkable. The parent sends the calls that have begun there."""
@@ -224,7 +219,6 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         self._last_call_s = 0.0
         self._flush_scheduled = False
         self._wait_timer: asyncio.TimerHandle | None = None
-        self._in_flight: dict[_Batch[T, R], None] = {}
 
     async def submit(self, ctx: CallContext, key: bytes, item: T) -> R:
         """Send a call, in a batch if possible, and return its result.
@@ -240,17 +234,19 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         if not self._flush_scheduled:
             self._schedule_flush()
         try:
-            result = await call.waiter
+            result = await self._net.wait(call.waiter, ctx.deadline)
+            if result is None:
+                self._abandon(call)
+                raise ctx.expired()
             if not isinstance(result, _NoResult):
                 return result
-            if result is _NoResult.EXPIRED:
-                raise ctx.expired()
+            call.batch = None
             return await self._send_one(ctx, item)
         except asyncio.CancelledError:
-            for batch in self._in_flight:
-                self._cancel_if_abandoned(batch)
+            self._abandon(call)
             raise
         finally:
+            call.batch = None  # breaks the cycle of references
             self._calls_in_progress -= 1
             if call.round is self._round:
                 self._leave_round((call,))
@@ -292,13 +288,10 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             call.round = self._round
         groups: dict[tuple[RegionId, str] | None, list[_Call[T, R]]] = {}
         lookup = self._cache.lookup
-        if len(calls) == 1:
-            groups[None] = calls
-        else:
-            for call in calls:
-                route = lookup(call.key)
-                shared = None if route is None else (route.region.id, call.tenant if self._writes else "")
-                groups.setdefault(shared, []).append(call)
+        for call in calls:
+            route = lookup(call.key) if len(calls) > 1 else None
+            shared = None if route is None else (route.region.id, call.tenant if self._writes else "")
+            groups.setdefault(shared, []).append(call)
         _send_separately(groups.pop(None, ()))
         for group in groups.values():
             for at in range(0, len(group), BATCH_CALLS_MAX):
@@ -308,18 +301,20 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         if len(calls) == 1:
             _send_separately(calls)
             return
-        net = self._net
-        batch = _Batch(calls, net.now())
-        self._in_flight[batch] = None
-        net.wake_at(batch.first_deadline)
-        batch.task = net.loop.create_task(self._run(batch))
-        batch.task.add_done_callback(lambda _task: self._finish(batch))
-        net.keep_task(batch.task)
+        batch = _Batch(calls, self._net.now())
+        for call in calls:
+            call.batch = batch
+        batch.task = self._net.spawn(self._run(batch))
+        # A callback, because the task may be cancelled before it starts.
+        batch.task.add_done_callback(lambda _task: _send_separately(batch.calls))
 
-    def _cancel_if_abandoned(self, batch: "_Batch[T, R]") -> None:
-        """Stop the retries of a batch whose calls have all ended."""
-        if batch.task is not None and all(call.waiter.done() for call in batch.calls):
-            batch.task.cancel()
+    def _abandon(self, call: "_Call[T, R]") -> None:
+        """Give a call that stops waiting the history of its batch, and stop the retries if no other call waits."""
+        if (batch := call.batch) is not None:
+            call.ctx.inherit(batch.ctx)
+            call.ctx.maybe_applied |= self._writes and batch.maybe_applied
+            if batch.task is not None and all(other.waiter.done() for other in batch.calls):
+                batch.task.cancel()
 
     async def _run(self, batch: "_Batch[T, R]") -> None:
         try:
@@ -339,34 +334,12 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             batch.fail(error)
             raise
         except (ManyRegionsError, _SendSeparatelyError):
-            pass  # nothing was written; `_finish` lets the callers continue
+            pass  # nothing was written; the callers continue separately
         except NokvError as error:
             if error.outcome == "unknown":
                 batch.fail(error)
 
-    def _finish(self, batch: "_Batch[T, R]") -> None:
-        """Handle the end of a batch's task. It may have been cancelled before it started."""
-        del self._in_flight[batch]
-        _send_separately(batch.calls)
-
-    def _expire(self, now: float) -> float:
-        """End calls whose deadline has passed. Returns the next deadline."""
-        next_due = math.inf
-        for batch in self._in_flight:
-            for call in batch.calls:
-                if call.waiter.done():
-                    continue
-                if call.ctx.deadline <= now + EXPIRY_SLACK_S:
-                    call.ctx.inherit(batch.ctx)
-                    call.ctx.maybe_applied |= self._writes and batch.maybe_applied
-                    call.waiter.set_result(_NoResult.EXPIRED)
-                else:
-                    next_due = min(next_due, call.ctx.deadline)
-            self._cancel_if_abandoned(batch)
-        return next_due
-
 
 def _send_separately(calls: "Sequence[_Call[T, R]]") -> None:
     for call in calls:
-        if not call.waiter.done():
-            call.waiter.set_result(_NoResult.SEND_SEPARATELY)
+        settle(call.waiter, _NoResult.SEND_SEPARATELY)

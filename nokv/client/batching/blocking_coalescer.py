@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import BlockingNet
-from nokv.client.routing.region_cache import SharedRegionCache
+from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ class BlockingCoalescer(Generic[T, R]):
     def __init__(
         self,
         net: BlockingNet,
-        cache: SharedRegionCache,
+        cache: RegionCache,
         send_batch: "SendBatch[T, R]",
         send_one: "SendOne[T, R]",
         *,

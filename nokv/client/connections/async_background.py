@@ -10,7 +10,7 @@ heartbeats. The twin for threads is `blocking_background`.
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from nokv.client.connections.async_net import AsyncNet
+from nokv.client.connections.async_net import AsyncNet, settle
 from nokv.client.connections.forks import Forkable, restart_after_fork
 
 
@@ -34,11 +34,9 @@ class AsyncBackgroundTask(Forkable):
         """Start the task, or end its `wait`, because there is work."""
         self._has_work = True
         if self._wakeup is not None:
-            if not self._wakeup.done():
-                self._wakeup.set_result(None)
+            settle(self._wakeup, None)
         elif self._task is None:
-            self._task = self._net.loop.create_task(self._run())
-            self._net.keep_task(self._task)
+            self._task = self._net.spawn(self._run())
 
     async def wait(self, seconds: float | None) -> bool:
         """Wait for the next `wake`, up to `seconds`. None: no work is left. Returns False if `main` must return."""
@@ -48,7 +46,7 @@ class AsyncBackgroundTask(Forkable):
                 return False
             loop = self._net.loop
             self._wakeup = wakeup = loop.create_future()
-            handle = loop.call_later(seconds, _complete, wakeup)
+            handle = loop.call_later(seconds, settle, wakeup, None)
             try:
                 await wakeup
             finally:
@@ -69,8 +67,3 @@ class AsyncBackgroundTask(Forkable):
         if self._task is not None:
             self.wake()  # the task may be sleeping
             await asyncio.wait((self._task,), timeout=timeout_s)
-
-
-def _complete(wakeup: "asyncio.Future[None]") -> None:
-    if not wakeup.done():
-        wakeup.set_result(None)

@@ -1,7 +1,6 @@
 """Sends requests over connections of the calling thread. The twin for event loops is `async_net`.
 
-ZeroMQ sockets belong to one thread. With its own connections, a thread sends and waits without a loop or another
-thread.
+ZeroMQ sockets belong to one thread. With its own connections, a thread sends and waits without another thread.
 
 Every request ends with an answer, a lost connection or a timeout. At most `max_inflight` requests of all threads are in
 flight. Closing the net wakes every waiting thread.
@@ -16,21 +15,25 @@ A signal handler may interrupt a call at any point, use the same client, and rai
   used here.
 """
 
+import math
+import os
 import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from nokv.client.connections.connection import BlockingDial, Endpoint
-from nokv.client.connections.direct_connections import DirectConnections
+from nokv.client.connections.connection import BlockingDial, Dial, DirectConnection, Endpoint
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.guard import Guard
 from nokv.client.connections.latch import Latch
 from nokv.client.connections.link import Answer, Session
-from nokv.client.connections.net import BUSY, BuildBody, NetSettings, Request
-from nokv.client.connections.socket_connections import SocketConnections
+from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, Request
+from nokv.client.connections.thread_loop import ThreadLoop
+from nokv.client.connections.zmq_socket import ZmqConnection
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
 from nokv.proto.region import Region
@@ -40,8 +43,6 @@ RenewTimestamp = Callable[[], None]
 
 THREADS_MAX: Final = 32_768
 """A higher `max_inflight` has no effect: a thread waits for one request at a time."""
-
-_Connections = SocketConnections | DirectConnections
 
 
 class _Slot:
@@ -64,23 +65,19 @@ class _ThreadState:
     __slots__ = ("__weakref__", "free", "takes_slot")
 
     def __init__(self) -> None:
-        self.free: list[_Connections] = []
-        """The connections that no request uses. There are several if signal handlers use the client. `take` is
+        self.free: list[tuple[ThreadLoop, Links]] = []
+        """The connections that no request uses. There are several if signal handlers use the client. `pop` is
         atomic, so connections need no lock."""
         self.takes_slot = False
         """Whether a request of this thread has a slot or waits for one."""
+        weakref.finalize(self, _close_all, self.free).atexit = False  # at the end of the thread
 
-    def take(self) -> _Connections | None:
-        """Free connections, which now belong to the caller, or None."""
-        try:
-            return self.free.pop()
-        except IndexError:
-            return None
 
-    def close(self) -> None:
-        """Close the free connections. Any thread may call this."""
-        while (connections := self.take()) is not None:
-            connections.close()
+def _close_all(free: list[tuple[ThreadLoop, Links]]) -> None:
+    """Close the free connections of a thread. Any thread may call this."""
+    with suppress(IndexError):
+        while True:
+            free.pop()[1].close()
 
 
 class _Local(threading.local):
@@ -144,7 +141,8 @@ class BlockingNet(Forkable):
             raise ClientClosedError("the client is closed")
         return time.monotonic()
 
-    def now(self) -> float:
+    @staticmethod
+    def now() -> float:
         """The monotonic clock, in seconds."""
         return time.monotonic()
 
@@ -183,8 +181,6 @@ class BlockingNet(Forkable):
             try:
                 slot = self._slots.get_nowait()
             except Empty:
-                slot = None
-            if slot is None:
                 began, slot_due = time.monotonic(), max(due, slot_due)
                 slot = self._slots.get(timeout=max(0.0, slot_due - began))
                 if renew_timestamp is not None and time.monotonic() > began + EXPIRY_TS_AGE_S_MAX:
@@ -204,26 +200,38 @@ class BlockingNet(Forkable):
         Raises:
             ClientClosedError: the client was closed.
         """
-        if self._closing and self._closed.is_set():
-            raise ClientClosedError("the client was closed")
         thread = self._local.state
-        connections = thread.take() or self._new_connections(thread)
         try:
-            answers = connections.exchange(requests)
+            loop, links = thread.free.pop()
+        except IndexError:
+            loop, links = self._new_connections(thread)
+        answers: dict[int, Answer] = {}
+        try:
+            wake_at = math.inf
+            for at, request in enumerate(requests):
+                links.start(request, partial(answers.__setitem__, at), time.monotonic())
+                wake_at = min(wake_at, request[4])
+            links.flush()
+            while len(answers) < len(requests):
+                loop.run_once(wake_at - time.monotonic())
+                if self._closing and self._closed.is_set():
+                    links.close()
+                elif len(answers) < len(requests):
+                    wake_at = links.expire(time.monotonic())
         except BaseException:
-            connections.close()  # a signal handler may have raised anywhere, so their state is unknown
+            links.close()  # a signal handler may have raised anywhere, so their state is unknown
             raise
-        thread.free.append(connections)
+        thread.free.append((loop, links))
         if self._closing and self._closed.is_set():
-            thread.close()
-        return answers
+            _close_all(thread.free)
+        return list(map(answers.__getitem__, range(len(requests))))
 
     def refusal(self, endpoint: Endpoint) -> NokvError | None:
         """Why the node cannot be used at all (protocol, cluster or key), or None."""
         last = self._local.state.free[-1:]
-        return last[0].refusal(endpoint) if last else None
+        return last[0][1].refusal(endpoint) if last else None
 
-    def _new_connections(self, thread: _ThreadState) -> _Connections:
+    def _new_connections(self, thread: _ThreadState) -> tuple[ThreadLoop, Links]:
         """Connections for a thread that has no free ones.
 
         Raises:
@@ -231,11 +239,13 @@ class BlockingNet(Forkable):
         """
         with self._guard:
             if self._closed.is_set():
-                raise ClientClosedError("the client was closed")
+                raise ClientClosedError("the client was closed") from None
             self._connected.add(thread)
+        loop = ThreadLoop(self._closed)
+        dial: Dial = partial(ZmqConnection, loop, self._settings.connect_timeout_s, self._curve)
         if self._dial is not None:
-            return DirectConnections(self._settings, self._session, self._dial, self._closed)
-        return SocketConnections(self._settings, self._session, self._curve, self._closed)
+            dial = partial(DirectConnection, loop, self._dial)
+        return loop, Links(self._settings, self._session, dial, BlockingNet.now)
 
     # ---- calls and closing ------------------------------------------------------------------------------------------
 
@@ -297,7 +307,7 @@ class BlockingNet(Forkable):
                 self._closed.set()
                 # Connections in use are closed by their threads, which check `_closed` while they wait.
                 for thread in list(self._connected):
-                    thread.close()
+                    _close_all(thread.free)
 
     @property
     def is_open(self) -> bool:
@@ -305,28 +315,11 @@ class BlockingNet(Forkable):
         return not self._closing and bool(self._connected)
 
 
-class _Owner(threading.local):
-    def __init__(self) -> None:
-        self.current = object()
-
-
-class _Owners(Forkable):
-    """An object for each thread of this process."""
-
-    def __init__(self) -> None:
-        self.begin_anew()
-
-    def begin_anew(self) -> None:
-        """See Forkable. Otherwise the child could continue a transaction of the parent, and both would commit it."""
-        self.thread = _Owner()
-
-
-_owners: Final = _Owners()
-restart_after_fork(_owners)
+_owners: Final = threading.local()
 
 
 def current_owner() -> object:
     """The current thread of this process. Iterators and transactions compare it with the thread that first used
     them."""
-    notice_fork()
-    return _owners.thread.current
+    # The process id counts, too. Otherwise a child could continue a transaction of its parent, and both would commit.
+    return _owners.__dict__.setdefault(str(os.getpid()), object())

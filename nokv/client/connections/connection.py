@@ -4,9 +4,10 @@ The client runs unchanged over ZeroMQ, over function calls in one process, and o
 
 - A connection is opened once and never reconnects by itself. After `lost`, nothing more comes from it.
 - No callback runs inside `dial`, `send` or `close`.
-- A blocking client has no callbacks. There `exchange` returns the answers.
+- The `dial` of a blocking client has no callbacks. There `exchange` returns the answers; see `DirectConnection`.
 """
 
+from collections.abc import Callable
 from typing import Protocol
 
 from msgspec import Struct
@@ -19,11 +20,19 @@ class Endpoint(Struct, frozen=True):
     server_key: str = ""
 
 
+class Loop(Protocol):
+    """The methods of an event loop that connections need. A thread of a blocking client has a `ThreadLoop`."""
+
+    def call_soon(self, callback: Callable[[], object], /) -> object: ...
+    def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> object: ...
+    def remove_reader(self, descriptor: int, /) -> object: ...
+
+
 class Listener(Protocol):
     """Receives the events of a connection."""
 
-    def received(self, message: bytes) -> None:
-        """A whole message has arrived."""
+    def received(self, message: bytes) -> bool | None:
+        """A whole message has arrived. True: no further message is needed before the next `send`."""
 
     def writable(self) -> None:
         """After `send` has returned False: sending may work again."""
@@ -75,3 +84,31 @@ class BlockingDial(Protocol):
         Raises:
             ConnectionError: nobody listens there.
         """
+
+
+class DirectConnection:
+    """A Connection by function calls, to a node in the same process. An answer that `exchange` does not return never
+    comes, and its request ends with a timeout."""
+
+    def __init__(self, loop: Loop, dial: BlockingDial, endpoint: Endpoint, listener: Listener) -> None:
+        self._connection = dial(endpoint)
+        self._listener = listener
+        self._loop = loop
+        self._open = True
+
+    def send(self, message: bytes) -> bool:
+        """Send a message. The queue is never full."""
+        self._loop.call_soon(lambda: self._exchange(message))
+        return True
+
+    def close(self) -> None:
+        """Drop pending answers."""
+        self._open = False
+        self._connection.close()
+
+    def _exchange(self, message: bytes) -> None:
+        try:
+            if self._open:
+                self._listener.received(self._connection.exchange(message))
+        except ConnectionError as error:
+            self._listener.lost(str(error))

@@ -1,11 +1,14 @@
-"""What `async_net` and `blocking_net` share: settings and the form of a request.
+"""What `async_net` and `blocking_net` share: the form of a request, and the links to all nodes.
 
 The two are twins. The blocking client is generated from the asynchronous one, so both nets must have the same
 interface.
 """
 
+import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -13,10 +16,11 @@ from typing import Final
 import zmq
 
 from nokv.client.config import ClientConfig
-from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.link import Answer
-from nokv.client.connections.zmq_socket import CurveKey
-from nokv.client.errors import UsageError
+from nokv.client.connections.connection import Dial, Endpoint
+from nokv.client.connections.link import Deliver, Link, LinkState, Session, request_frame
+from nokv.client.connections.zmq_socket import CurveKey, failure_of
+from nokv.client.errors import NokvError, UsageError
+from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
 from nokv.proto.region import Region
 
 BuildBody = Callable[[Region], bytes]
@@ -29,21 +33,7 @@ BUSY: Final = -4
 """Code of an answer like `link.UNSENT`: max_inflight requests were in flight until the deadline."""
 
 
-class AnswerSlot:
-    """Receives one answer. The blocking counterpart of a future."""
-
-    __slots__ = ("answer",)
-
-    def __init__(self) -> None:
-        self.answer: Answer | None = None
-
-    def done(self) -> bool:
-        """Whether the answer has arrived."""
-        return self.answer is not None
-
-    def set_result(self, answer: Answer, /) -> None:
-        """Store the answer."""
-        self.answer = answer
+_log: Final = logging.getLogger("nokv.net")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,3 +68,78 @@ class NetSettings:
         except KeyFileError as error:
             raise UsageError(str(error)) from error
         return CurveKey(pair.public, pair.secret)
+
+
+class Links:
+    """The links of one event loop or thread. A link that has ended is replaced after a pause, by the next request."""
+
+    def __init__(self, settings: NetSettings, session: Session, dial: Dial, clock: Callable[[], float]) -> None:
+        # Constant
+        self._settings = settings
+        self._session = session
+        self._dial = dial
+        self._clock = clock
+
+        # Volatile
+        self.by_address: dict[str, Link] = {}
+        self.after_handshake: dict[Link, list[Callable[[], None]]] = {}
+        """What to call when the handshake of a link has succeeded or failed."""
+        self._pauses: dict[str, tuple[float, Backoff]] = {}
+        """For each address whose last link has ended: when to connect again, and the next pauses."""
+        self._ids = count(1)
+
+    def start(self, request: Request, deliver: Deliver, now: float) -> tuple[Link, int]:
+        """Add a request to the outbox of its link. Returns the link and the id of the request."""
+        endpoint, kind, region_id, body, due, trace = request
+        link = self.by_address.get(endpoint.address)
+        if link is None or link.refusal is not None:
+            link = self.connect(endpoint)
+        request_id = next(self._ids)
+        link.add(request_id, request_frame(request_id, kind, region_id, body, due - now, trace), deliver, due)
+        return link, request_id
+
+    def connect(self, endpoint: Endpoint) -> Link:
+        """The link to a node, or a new link. During the pause after a failure, this is the link that has ended."""
+        address, now = endpoint.address, self._clock()
+        link, pause = self.by_address.get(address), self._pauses.get(address)
+        if link is None or (link.refusal is not None and (pause is None or now >= pause[0])):
+            link = Link(address, self._session, self._changed, next(self._ids), now + self._settings.connect_timeout_s)
+            self.by_address[address] = link
+            try:
+                link.open(self._dial(endpoint, link))
+            except (zmq.ZMQError, ConnectionError) as error:
+                link.lost(failure_of(error) if isinstance(error, zmq.ZMQError) else str(error))
+        return link
+
+    def flush(self) -> None:
+        """Send all outboxes."""
+        for link in self.by_address.values():
+            if link.outbox:
+                link.writable()
+
+    def refusal(self, endpoint: Endpoint) -> NokvError | None:
+        """Why the node cannot be used at all (protocol, cluster or key), or None."""
+        link = self.by_address.get(endpoint.address)
+        return link.refusal if link is not None and link.state is LinkState.REFUSED else None
+
+    def expire(self, now: float) -> float:
+        """End the requests and handshakes that are due. Returns when the next one is due."""
+        return min([link.expire(now) for link in self.by_address.values()], default=math.inf)
+
+    def close(self) -> None:
+        """Close all connections. Each request learns whether it was sent."""
+        while self.by_address:
+            self.by_address.popitem()[1].lost("the client was closed")
+
+    def _changed(self, link: Link) -> None:
+        for callback in self.after_handshake.pop(link, []):
+            callback()
+        _, backoff = self._pauses.pop(link.address, (0.0, Backoff(self._settings.random)))
+        if link.refusal is None:
+            _log.debug("connected to %s", link.address)
+        elif link.address in self.by_address:
+            _log.info("no connection to a node: %s", link.refusal)
+            if warning := link.take_warning():
+                _log.warning("%s", warning)
+            pause_s = BACKOFF_S_MAX if link.state is LinkState.REFUSED else backoff.next()
+            self._pauses[link.address] = self._clock() + pause_s, backoff

@@ -15,20 +15,23 @@ import errno
 import os
 import sys
 from contextlib import ExitStack, suppress
+from functools import partial
 from ipaddress import ip_address
 from socket import IPPROTO_TCP
 from socket import socket as tcp_socket
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 from weakref import finalize
 
 import zmq
+from zmq.backend import Socket
 
-from nokv.client.connections.connection import Endpoint
+from nokv.client.connections.connection import Endpoint, Listener, Loop
 from nokv.client.connections.forks import leave_to_parent
 from nokv.client.connections.link import NO_DESCRIPTORS
+from nokv.client.errors import UsageError
 from nokv.proto.frame import FRAME_BYTES_MAX
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
-from nokv.runtime.socket_events import has_message
+from nokv.runtime.socket_events import events_of, has_message
 
 STALL_MS: Final = 6_000
 """A connection ends when the other machine has acknowledged nothing for this long."""
@@ -89,6 +92,91 @@ class Progress(NamedTuple):
     end: str = ""
     """Why the connection has ended, "" if it has not."""
     refused_key: bool = False
+
+
+class ZmqConnection:
+    """A DEALER socket and its monitor on a loop, which watches their file descriptors. `zmq.asyncio` would create a
+    future for every message, which halves the throughput.
+
+    The descriptors are edge-triggered. So a callback reads until nothing is left or needed, and each send checks for
+    new messages, because sending may have consumed the edge.
+
+    Raises:
+        zmq.ZMQError: see `open_socket`.
+        UsageError: the loop cannot watch sockets.
+    """
+
+    def __init__(
+        self, loop: Loop, connect_s: float, curve: CurveKey | None, endpoint: Endpoint, listener: Listener
+    ) -> None:
+        self._dealer, self._monitor = open_socket(endpoint, connect_ms=max(1, int(connect_s * 1000)), curve=curve)
+        self._close_sockets = partial(_close_here, os.getpid(), self._dealer, self._monitor)
+        # The garbage collector could close the monitor first. Then libzmq's thread would wait for ever for a reader of
+        # its events, and all clients of the process would hang.
+        finalize(self, self._close_sockets).atexit = False
+        self._loop = loop
+        self._listener = listener
+        self._closed = False
+        self._wanted_events = POLLIN
+        self._looks_up = has_host_name(endpoint)
+        self._descriptors = [cast("int", socket.getsockopt(zmq.FD)) for socket in (self._dealer, self._monitor)]
+        try:
+            for descriptor, drain in zip(self._descriptors, (self._drain, self._drain_monitor), strict=True):
+                loop.add_reader(descriptor, drain)
+                loop.call_soon(drain)  # earlier events do not trigger the callback
+        except NotImplementedError:
+            self._close_sockets()
+            raise UsageError(
+                f"{type(loop).__name__} cannot watch sockets; on Windows run AsyncClient on another loop: "
+                "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
+            ) from None
+
+    def send(self, message: bytes) -> bool:
+        """Send a message. False: the queue is full, or the connection has ended and the monitor will tell why."""
+        try:
+            Socket.send(self._dealer, message, NOBLOCK)
+            self._wanted_events = POLLIN
+        except zmq.Again:
+            self._wanted_events = POLLIN | POLLOUT
+        if events_of(self._dealer) & self._wanted_events:
+            self._loop.call_soon(self._drain)
+        return self._wanted_events == POLLIN
+
+    def close(self) -> None:
+        """Stop watching and close the sockets."""
+        self._closed = True
+        while self._descriptors:
+            self._loop.remove_reader(self._descriptors.pop())
+        self._close_sockets()
+
+    def _drain(self) -> None:
+        events = 0 if self._closed else POLLIN  # nearly always there is a message, so the socket is not asked first
+        try:
+            while events & POLLIN:
+                try:
+                    if self._listener.received(self._dealer.recv(NOBLOCK)) or self._closed:
+                        return
+                except zmq.Again:
+                    pass
+                events = events_of(self._dealer)
+        except zmq.ZMQError:
+            raise
+        except BaseException:  # a signal handler may raise at any point
+            self._loop.call_soon(self._drain)  # the messages that are left cause no other event
+            raise
+        if events & self._wanted_events:
+            self._listener.writable()
+
+    def _drain_monitor(self) -> None:
+        if self._closed:
+            return
+        progress = read_progress(self._monitor)
+        if progress.end:
+            self._drain()  # answers that arrived before the end are valid
+            self._listener.lost(progress.end, refused_key=progress.refused_key)
+        elif self._looks_up:
+            self._looks_up = not progress.found
+            self._listener.looks_up(self._looks_up)
 
 
 def shared_context() -> "zmq.Context[zmq.Socket[bytes]]":
@@ -171,28 +259,12 @@ def close_socket(dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> N
     dealer.close(0)
 
 
-def close_with(owner: object, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
-    """Close both sockets when their owner is garbage collected: its thread has ended, or its client was not closed.
-
-    Without this, the sockets could be closed in any order. If the monitor is closed first, libzmq's thread waits for
-    ever for a reader of its events, and all clients of the process hang.
-    """
-    finalize(owner, _close_here, os.getpid(), dealer, monitor).atexit = False
-
-
 def _close_here(pid: int, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
     """In a forked child the sockets belong to the parent, so they stay open."""
     if os.getpid() == pid:
         close_socket(dealer, monitor)
     else:
         leave_to_parent(dealer, monitor)
-
-
-def descriptor_of(socket: "zmq.Socket[bytes]") -> int:
-    """The edge-triggered file descriptor of the socket."""
-    descriptor = socket.getsockopt(zmq.FD)
-    assert isinstance(descriptor, int)
-    return descriptor
 
 
 def read_progress(monitor: "zmq.Socket[bytes]") -> Progress:

@@ -35,8 +35,11 @@ from nokv.runtime.topology import TopologyError, parse
 EPOCH_ZERO: Final = RegionEpoch(0, 0)
 
 
-class RegionCache:
-    """The cache of a client that runs in one thread."""
+class RegionCache(Forkable):
+    """The cache of a client. Any thread may use it.
+
+    A lock protects the route table. All other fields are replaced as a whole and never modified.
+    """
 
     def __init__(self, seeds: Iterable[Endpoint] = ()) -> None:
         # Constant
@@ -47,19 +50,47 @@ class RegionCache:
         self._labels: Mapping[StoreId, Labels] = {}
         self._suspected: frozenset[StoreId] = frozenset()
         self._control: RegionRoute | None = None
-        self._use(RouteTable())
+        self._table = RouteTable()
 
         # Derived
         self._endpoints: dict[StoreId, Endpoint] = {}
 
-    def _use(self, table: RouteTable) -> None:
-        self._table = table
-        self.lookup: Callable[[bytes], RegionRoute | None] = table.lookup
-        """The route of a key, or None."""
-        self.lookup_below: Callable[[bytes], RegionRoute | None] = table.lookup_below
-        """The route of the keys directly below a bound (b"": the highest keys), or None."""
+        self.begin_anew()
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable. The routes stay."""
+        self._lock = Guard()
 
     # ---- lookups ----------------------------------------------------------------------------------------------------
+
+    def lookup(self, key: bytes) -> RegionRoute | None:
+        """The route of a key, or None.
+
+        Each request looks up its key, so the first attempt takes no lock. A concurrent change can make it return no
+        route or that of other keys. Any route that contains the key will do, because routes are only hints."""
+        try:
+            route = self._table.lookup(key)
+        except IndexError:
+            route = None
+        return route if route is not None and route.region.start <= key else self._find(RouteTable.lookup, key)
+
+    def lookup_below(self, key: bytes) -> RegionRoute | None:
+        """The route of the keys directly below a bound (b"": the highest keys), or None."""
+        return self._find(RouteTable.lookup_below, key)
+
+    def _find(self, find: Callable[[RouteTable, bytes], RegionRoute | None], key: bytes) -> RegionRoute | None:
+        with self._lock:
+            while True:
+                table = self._table
+                changes = table.changes
+                try:
+                    route = find(table, key)
+                except IndexError:
+                    route = None
+                if table.changes == changes:
+                    return route
+                # A signal handler has changed the table meanwhile.
 
     @property
     def knows_stores(self) -> bool:
@@ -72,7 +103,8 @@ class RegionCache:
 
     def current(self, route: RegionRoute) -> RegionRoute | None:
         """The latest route of the same region, or None if it was removed."""
-        return self._control if route.region.id == GROUP_ZERO else self._table.get(route.region.id)
+        with self._lock:
+            return self._control if route.region.id == GROUP_ZERO else self._table.get(route.region.id)
 
     def endpoint(self, store_id: StoreId) -> Endpoint | None:
         """The address of a store, or None."""
@@ -91,7 +123,8 @@ class RegionCache:
 
     def routes(self) -> tuple[RegionRoute, ...]:
         """All known regions in key order."""
-        return tuple(self._table)
+        with self._lock:
+            return tuple(self._table)
 
     def pick(self, route: RegionRoute, tried: RegionAttempts) -> StoreId:
         """The store to ask next: the leader, then each voter, the suspected ones last. NO_STORE if all of them have
@@ -118,29 +151,31 @@ class RegionCache:
     @contextmanager
     def _changing(self) -> Iterator[RouteTable]:
         """The route table for a change. It is empty afterwards if an exception interrupts the change."""
-        table = self._table
-        try:
-            self._use(RouteTable())
-            yield table
-        except BaseException:
-            table.clear()
-            raise
-        finally:
-            self._use(table)
+        with self._lock:
+            table = self._table
+            try:
+                self._table = RouteTable()
+                yield table
+            except BaseException:
+                table.clear()
+                raise
+            finally:
+                self._table = table
 
     def learn_stores(self, stores: Iterable[StoreInfo]) -> None:
         """Take a list of all stores. Other stores stay known, but do not count as members of group 0 any more."""
         listed = {store.id: store for store in sorted(stores, key=lambda store: store.id)}
-        self._stores = listed | {store.id: store for store in self._stores.values() if store.id not in listed}
-        self._endpoints = {
-            store.id: Endpoint(store.client_addr, store.server_key)
-            for store in self._stores.values()
-            if store.client_addr
-        }
-        peers = tuple(Peer(PeerId(store_id), store_id) for store_id in self._endpoints if store_id in listed)
-        leader = self._control.leader_store if self._control is not None else NO_STORE
-        if peers:
-            self._control = RegionRoute(Region(GROUP_ZERO, b"", b"", EPOCH_ZERO, peers), leader)
+        with self._lock:
+            self._stores = listed | {store.id: store for store in self._stores.values() if store.id not in listed}
+            self._endpoints = {
+                store.id: Endpoint(store.client_addr, store.server_key)
+                for store in self._stores.values()
+                if store.client_addr
+            }
+            peers = tuple(Peer(PeerId(store_id), store_id) for store_id in self._endpoints if store_id in listed)
+            leader = self._control.leader_store if self._control is not None else NO_STORE
+            if peers:
+                self._control = RegionRoute(Region(GROUP_ZERO, b"", b"", EPOCH_ZERO, peers), leader)
 
     def learn_labels(self, labels: Mapping[StoreId, Labels]) -> None:
         """Take the labels of all stores. An older node lists none, so an empty list changes nothing."""
@@ -159,11 +194,6 @@ class RegionCache:
             table.learn(reply.regions)
             table.fill_gaps(reply.regions)
 
-    def learn_regions(self, routes: Iterable[RegionRoute]) -> None:
-        """Take the routes of a topology file."""
-        with self._changing() as table:
-            table.learn(routes)
-
     def learn_changed(self, regions: Sequence[Region]) -> None:
         """Take regions from the leader that has just changed them."""
         with self._changing() as table:
@@ -173,44 +203,47 @@ class RegionCache:
 
     def leader_answered(self, route: RegionRoute, store_id: StoreId) -> None:
         """Record that the store has answered as the leader."""
-        self._suspected -= {store_id}
-        if route.region.id == GROUP_ZERO:
-            self._set_control_leader(store_id)
-            return
         with self._changing() as table:
-            table.set_leader(route.region.id, store_id)
+            self._suspected -= {store_id}
+            if route.region.id == GROUP_ZERO:
+                self._set_control_leader(store_id)
+            else:
+                table.set_leader(route.region.id, store_id)
 
     def leader_unreachable(self, route: RegionRoute, store_id: StoreId) -> None:
         """Record that the leader did not answer, or is shutting down."""
-        if route.region.id == GROUP_ZERO:
-            self._control_unreachable(store_id)
-            return
         with self._changing() as table:
-            table.forget_leader(route.region.id, store_id)
+            if route.region.id != GROUP_ZERO:
+                table.forget_leader(route.region.id, store_id)
+            elif self._control is not None:
+                # Ask this store last. Otherwise each new call could spend its time on stores that have left.
+                region, leader = self._control.region, self._control.leader_store
+                peers = tuple(sorted(region.peers, key=lambda peer: peer.store_id == store_id))
+                self._control = RegionRoute(replace(region, peers=peers), NO_STORE if leader == store_id else leader)
 
     def timed_out(self, route: RegionRoute, store_id: StoreId) -> None:
         """Record that a store has not answered in time. Call this before `leader_unreachable`."""
         widest = list(self._labels.get(store_id, NO_LABELS).given().items())[:1]
         domain = {store_id, *(id_ for id_, other in self._labels.items() if other.given().items() & widest)}
-        self._suspected |= domain
-        known = self.current(route)
-        if known is None or known.leader_store != store_id:
-            return  # of many requests that time out together, only the first visits all routes
-        if self._control is not None and self._control.leader_store in domain:
-            self._set_control_leader(NO_STORE)
-        with self._changing() as table:
-            for led in table:
-                if led.leader_store in domain:
-                    table.forget_leader(led.region.id, led.leader_store)
+        with self._lock:
+            self._suspected |= domain
+            known = self.current(route)
+            if known is None or known.leader_store != store_id:
+                return  # of many requests that time out together, only the first visits all routes
+            if self._control is not None and self._control.leader_store in domain:
+                self._set_control_leader(NO_STORE)
+            with self._changing() as table:
+                for led in table:
+                    if led.leader_store in domain:
+                        table.forget_leader(led.region.id, led.leader_store)
 
     def not_leader(self, route: RegionRoute, asked: StoreId, detail: NotLeader) -> None:
         """The store does not lead the region. `detail` may name the leader."""
-        if route.region.id == GROUP_ZERO:
-            if self._control is not None and self._control.leader_store in (NO_STORE, asked):
-                self._set_control_leader(detail.leader_store if detail.leader_store in self._endpoints else NO_STORE)
-            return
         with self._changing() as table:
-            table.apply_not_leader(detail, asked_store=asked, asked_epoch=route.region.epoch)
+            if route.region.id != GROUP_ZERO:
+                table.apply_not_leader(detail, asked_store=asked, asked_epoch=route.region.epoch)
+            elif self._control is not None and self._control.leader_store in (NO_STORE, asked):
+                self._set_control_leader(detail.leader_store if detail.leader_store in self._endpoints else NO_STORE)
 
     def epoch_not_match(self, detail: EpochNotMatch, asked: RegionRoute) -> bool:
         """Update the routes, because the region has another epoch. `detail` lists the regions that now cover its
@@ -226,89 +259,6 @@ class RegionCache:
     def _set_control_leader(self, store_id: StoreId) -> None:
         if self._control is not None:
             self._control = RegionRoute(self._control.region, store_id)
-
-    def _control_unreachable(self, store_id: StoreId) -> None:
-        """Ask this store last for group 0. Otherwise each new call could spend its time on stores that have left."""
-        if self._control is not None:
-            region, leader = self._control.region, self._control.leader_store
-            peers = tuple(sorted(region.peers, key=lambda peer: peer.store_id == store_id))
-            self._control = RegionRoute(replace(region, peers=peers), NO_STORE if leader == store_id else leader)
-
-
-class SharedRegionCache(RegionCache, Forkable):
-    """The cache of a blocking client, which several threads use.
-
-    A lock protects the route table. All other fields are replaced as a whole and never modified.
-    """
-
-    def __init__(self, seeds: Iterable[Endpoint] = ()) -> None:
-        self.begin_anew()
-        super().__init__(seeds)
-        restart_after_fork(self)
-        self.lookup = self._lookup
-        self.lookup_below = lambda key: self._find(RouteTable.lookup_below, key)
-
-    def begin_anew(self) -> None:
-        """See Forkable. The routes stay."""
-        self._lock = Guard()
-
-    def _use(self, table: RouteTable) -> None:
-        self._table = table
-
-    def _lookup(self, key: bytes) -> RegionRoute | None:
-        """Each request looks up its key, so the first attempt takes no lock. A concurrent change can make it return no
-        route or that of other keys. Any route that contains the key will do, because routes are only hints."""
-        try:
-            route = self._table.lookup(key)
-        except IndexError:
-            route = None
-        return route if route is not None and route.region.start <= key else self._find(RouteTable.lookup, key)
-
-    def _find(self, find: Callable[[RouteTable, bytes], RegionRoute | None], key: bytes) -> RegionRoute | None:
-        with self._lock:
-            while True:
-                table = self._table
-                changes = table.changes
-                try:
-                    route = find(table, key)
-                except IndexError:
-                    route = None
-                if table.changes == changes:
-                    return route
-                # A signal handler has changed the table meanwhile.
-
-    @contextmanager
-    def _changing(self) -> Iterator[RouteTable]:
-        with self._lock, super()._changing() as table:
-            yield table
-
-    def current(self, route: RegionRoute) -> RegionRoute | None:
-        with self._lock:
-            return super().current(route)
-
-    def routes(self) -> tuple[RegionRoute, ...]:
-        with self._lock:
-            return super().routes()
-
-    def learn_stores(self, stores: Iterable[StoreInfo]) -> None:
-        with self._lock:
-            super().learn_stores(stores)
-
-    def leader_answered(self, route: RegionRoute, store_id: StoreId) -> None:
-        with self._lock:
-            super().leader_answered(route, store_id)
-
-    def leader_unreachable(self, route: RegionRoute, store_id: StoreId) -> None:
-        with self._lock:
-            super().leader_unreachable(route, store_id)
-
-    def timed_out(self, route: RegionRoute, store_id: StoreId) -> None:
-        with self._lock:
-            super().timed_out(route, store_id)
-
-    def not_leader(self, route: RegionRoute, asked: StoreId, detail: NotLeader) -> None:
-        with self._lock:
-            super().not_leader(route, asked, detail)
 
 
 def learn_topology(path: str, cache: RegionCache, session: Session) -> None:
@@ -326,6 +276,5 @@ def learn_topology(path: str, cache: RegionCache, session: Session) -> None:
     if session.cluster_id not in (0, topology.cluster_id):
         raise UsageError(f"topology file {path} is of cluster {topology.cluster_id}, not {session.cluster_id}")
     session.cluster_id = topology.cluster_id
-    cache.learn_stores(topology.stores)
-    cache.learn_labels(topology.labels)
-    cache.learn_regions(RegionRoute(region, topology.leaders.get(region.id, StoreId(0))) for region in topology.regions)
+    routes = tuple(RegionRoute(region, topology.leaders.get(region.id, NO_STORE)) for region in topology.regions)
+    cache.learn_routes(RoutesReply(topology.cluster_id, topology.stores, routes, labels=dict(topology.labels)))

@@ -12,11 +12,12 @@ import time
 from collections.abc import Coroutine
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client.config import ClientConfig
-from nokv.client.connections.connection import BlockingConnection, BlockingDial, Endpoint, Listener
+from nokv.client.connections.connection import BlockingDial, DirectConnection
 from nokv.client.errors import ClientClosedError, TimeoutError
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.watching.async_watch import NO_CHANGE, ChangeSource
@@ -30,7 +31,7 @@ class BackgroundLoop:
 
     def __init__(self, config: ClientConfig, dial: BlockingDial | None) -> None:
         self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows cannot wait for the sockets of ZeroMQ
-        self._client = AsyncClient(config, dial=None if dial is None else _Dial(dial))
+        self._client = AsyncClient(config, dial=None if dial is None else partial(DirectConnection, self._loop, dial))
         self._thread = threading.Thread(target=self._loop.run_forever, name="nokv-watch", daemon=True)
         self._thread.start()
         self._pid = os.getpid()
@@ -123,46 +124,3 @@ class BackgroundSource:
 
     async def _close(self) -> None:
         self._source.close()
-
-
-# ---- nodes that are reached by function calls -----------------------------------------------------------------------
-
-
-class _Dial:
-    """Adapts blocking connections for an event loop."""
-
-    def __init__(self, dial: BlockingDial) -> None:
-        self._dial = dial
-
-    def __call__(self, endpoint: Endpoint, listener: Listener) -> "_Connection":
-        return _Connection(self._dial(endpoint), listener)
-
-
-class _Connection:
-    def __init__(self, connection: BlockingConnection, listener: Listener) -> None:
-        self._connection = connection
-        self._listener = listener
-        self._loop = asyncio.get_running_loop()
-        self._open = True
-
-    def send(self, message: bytes) -> bool:
-        """Send a message. The queue is never full."""
-        self._loop.call_soon(self._exchange, message)
-        return True
-
-    def close(self) -> None:
-        """Drop pending answers."""
-        self._open = False
-        self._connection.close()
-
-    def _exchange(self, message: bytes) -> None:
-        if not self._open:
-            return
-        try:
-            reply = self._connection.exchange(message)
-        except ConnectionError as error:
-            self._open = False
-            self._listener.lost(str(error))
-            return
-        if reply:
-            self._listener.received(reply)

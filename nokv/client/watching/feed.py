@@ -22,6 +22,7 @@ from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
+from nokv.client.connections.async_net import fail, settle
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import ClientClosedError, HistoryChangedError, NokvError
 from nokv.client.results import Change
@@ -144,8 +145,7 @@ class Feed:
             self.read_now()
         if self._task is None:
             # The `deadline` block around one watch must not end requests that other watches share.
-            self._task = self._net.loop.create_task(self._run(), context=Context())
-            self._net.keep_task(self._task)
+            self._task = self._net.spawn(self._run(), Context())
         elif self._lingering is not None and not self._lingering.done():
             self._lingering.set_result(None)
         try:
@@ -204,8 +204,7 @@ class Feed:
         self.failed = True
         self._drop_window()
         for waiter, _idle_s in self._waiting.values():
-            if not waiter.done():
-                waiter.set_exception(error.copy() if isinstance(error, NokvError) else error)
+            fail(waiter, error)
 
     async def _advance(self) -> None:
         """Read the next changes, and let all watches continue."""
@@ -222,8 +221,7 @@ class Feed:
         self._is_busy = len(changes) > 1
         waiting, self._waiting = self._waiting, {}
         for waiter, _idle_s in waiting.values():
-            if not waiter.done():
-                waiter.set_result(None)
+            settle(waiter, None)
         await asyncio.sleep(0)  # lets watches call `wait` again before the feed ends
 
     async def _read(self) -> Window:

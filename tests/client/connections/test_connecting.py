@@ -18,7 +18,6 @@ from msgspec.structs import replace
 import nokv
 from nokv.client._sync import scan as sync_scan
 from nokv.client.connections.link import Link, Session
-from nokv.client.errors import error_of
 from nokv.proto.control import HelloReply
 from nokv.proto.errors import ClusterMismatch, ProtocolMismatch, ServerIsBusy, encode_error
 from nokv.proto.frame import HEADER, MAGIC, VERSION, Kind, encode, encode_body
@@ -168,8 +167,8 @@ def test_a_connected_client_warns_once_about_a_node_of_another_cluster() -> None
     session.accept(HelloReply(VERSION, ClusterId(5), StoreId(1), "test", FakeCluster().limits))
     warnings = []
     for _ in range(2):
-        link = Link("node:6658", session, hello_id=1, handshake_due=0)
-        link.refuse(error_of(ClusterMismatch(ClusterId(77), ClusterId(5))))
+        link = Link("node:6658", session, lambda _link: None, hello_id=1, handshake_due=0)
+        link.received(encode(Kind.ERROR, 1, 0, encode_error(ClusterMismatch(ClusterId(77), ClusterId(5)))))
         warnings.append(link.take_warning())
     assert "node:6658: the node belongs to cluster 77, not to 5" in str(warnings[0])
     assert warnings[1] is None
@@ -469,20 +468,23 @@ def test_unclosed_clients_warn_and_are_garbage_collected(nodes: FakeNodes) -> No
         gc.collect()
 
 
+def sockets_of(links: Any) -> list[Any]:
+    return [(link._connection._dealer, link._connection._monitor) for link in links.by_address.values()]
+
+
 def test_sockets_are_closed_when_their_thread_has_ended(nodes: FakeNodes) -> None:
     """If the monitor is closed first, libzmq's thread can hang, and with it all clients of the process."""
     sockets: list[Any] = []
 
     def use(db: nokv.Client) -> None:
         db.get(b"k")
-        (own,) = db._net._local.state.free
-        sockets.extend((node.dealer, node.monitor) for node in own._nodes.values())  # type: ignore[union-attr]
+        ((_loop, links),) = db._net._local.state.free
+        sockets.extend(sockets_of(links))
 
     with nokv.Client(nodes.url) as db:
         thread = threading.Thread(target=use, args=(db,))
         thread.start()
         thread.join()
-        gc.collect()
         assert sockets and all(dealer.closed and monitor.closed for dealer, monitor in sockets)
 
 
@@ -492,7 +494,7 @@ def test_sockets_are_closed_when_their_loop_is_garbage_collected(nodes: FakeNode
     async def drop() -> list[Any]:
         db = nokv.AsyncClient(nodes.url)
         await db.put(b"k", b"v")
-        return [(node.connection._dealer, node.connection._monitor) for node in db._net._nodes.values()]  # type: ignore
+        return sockets_of(db._net._links)
 
     with pytest.warns(ResourceWarning, match="Client was not closed"):
         sockets = loop.run_until_complete(drop())

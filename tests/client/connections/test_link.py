@@ -17,7 +17,6 @@ from nokv.client.connections.link import (
     LinkState,
     Session,
     request_frame,
-    sole_answer,
 )
 from nokv.client.errors import ProtocolError
 from nokv.proto.control import Hello, HelloReply
@@ -31,14 +30,39 @@ class Waiter:
 
     def __init__(self) -> None:
         self.answers: list[Answer] = []
-        self.cancelled = False
 
-    def done(self) -> bool:
-        return bool(self.answers) or self.cancelled
-
-    def set_result(self, answer: Answer, /) -> None:
-        assert not self.done()
+    def __call__(self, answer: Answer) -> None:
+        assert not self.answers
         self.answers.append(answer)
+
+
+class Wire:
+    """A connection that records its messages."""
+
+    def __init__(self) -> None:
+        self.messages: list[bytes] = []
+        self.is_full = False
+
+    def send(self, message: bytes) -> bool:
+        if not self.is_full:
+            self.messages.append(message)
+        return not self.is_full
+
+    def close(self) -> None:
+        self.is_full = True
+
+
+def wire_of(link: Link) -> Wire:
+    assert isinstance(link._connection, Wire)
+    return link._connection
+
+
+def take(link: Link) -> list[bytes]:
+    """Flush a link, and return its new messages after the Hello."""
+    link.writable()
+    messages = wire_of(link).messages
+    taken, messages[1:] = messages[1:], []
+    return taken
 
 
 def hello_reply(cluster: int = 7, protocol: int = VERSION, limits: dict[str, int] | None = None) -> bytes:
@@ -47,12 +71,14 @@ def hello_reply(cluster: int = 7, protocol: int = VERSION, limits: dict[str, int
 
 
 def new_link(session: Session | None = None) -> Link:
-    return Link("h:1", session or Session(), hello_id=1, handshake_due=2.0)
+    link = Link("h:1", session or Session(), lambda _link: None, hello_id=1, handshake_due=2.0)
+    link.open(Wire())
+    return link
 
 
 def ready_link() -> Link:
     link = new_link()
-    assert link.feed(hello_reply())
+    link.received(hello_reply())
     return link
 
 
@@ -72,20 +98,20 @@ def flat(groups: list[list[int]]) -> list[int]:
 
 def test_no_request_is_sent_before_the_handshake() -> None:
     link = new_link(Session(client_name="me", cluster_id=7))
-    (frame,) = split(link.hello_message())
+    (frame,) = split(wire_of(link).messages[0])
     assert frame.kind == Kind.HELLO
     assert msgspec.msgpack.decode(frame.body, type=Hello) == Hello(VERSION, ClusterId(7), "me")
     add(link, 2)
-    assert link.take() == []
-    assert link.feed(hello_reply())
+    assert take(link) == []
+    link.received(hello_reply())
     assert link.state is LinkState.READY
-    assert ids(link.take()) == [[2]]
-    assert link.take() == []
+    assert ids(take(link)) == [[2]]
+    assert take(link) == []
 
 
 def test_the_handshake_sets_the_cluster_and_its_limits() -> None:
     session = Session()
-    new_link(session).feed(hello_reply(9, limits={"key_bytes_max": 30, "txn_keys_max": -1, "strange": 5}))
+    new_link(session).received(hello_reply(9, limits={"key_bytes_max": 30, "txn_keys_max": -1, "strange": 5}))
     assert session.cluster_id == 9
     assert (session.limits.key_bytes_max, session.limits.txn_keys_max) == (30, 10_000)
 
@@ -106,7 +132,7 @@ def test_the_handshake_sets_the_cluster_and_its_limits() -> None:
 def test_a_node_that_does_not_match_is_refused_for_good(answer: bytes) -> None:
     link = new_link(Session(cluster_id=7))
     waiter = add(link, 2)
-    assert link.feed(answer)
+    link.received(answer)
     assert link.state is LinkState.REFUSED
     assert isinstance(link.refusal, ProtocolError)
     assert waiter.answers[0][0] == UNSENT
@@ -114,7 +140,7 @@ def test_a_node_that_does_not_match_is_refused_for_good(answer: bytes) -> None:
 
 def test_the_link_to_a_starting_node_is_lost_but_not_refused() -> None:
     link = new_link()
-    link.feed(encode(Kind.ERROR, 1, 0, encode_error(ServerIsBusy("starting"))))
+    link.received(encode(Kind.ERROR, 1, 0, encode_error(ServerIsBusy("starting"))))
     assert link.state is LinkState.LOST
     assert "starting" in str(link.refusal)
 
@@ -131,14 +157,14 @@ def test_a_handshake_without_an_answer_loses_the_link() -> None:
 def test_answers_arrive_in_any_order_and_late_ones_are_dropped() -> None:
     link = ready_link()
     first, second, third = add(link, 2), add(link, 3), add(link, 4)
-    assert ids(link.take()) == [[2, 3, 4]]
+    assert ids(take(link)) == [[2, 3, 4]]
     link.forget(3)
     replies = [encode(Kind.OK, request_id, 5, b"r%d" % request_id) for request_id in (4, 3, 99, 2, 2)]
-    assert not link.feed(b"".join(replies))
+    link.received(b"".join(replies))
     assert first.answers == [(Kind.OK, b"r2")]
     assert second.answers == []
     assert third.answers == [(Kind.OK, b"r4")]
-    assert len(link) == 0
+    assert len(link.pending) == 0
 
 
 def test_a_request_cancelled_before_sending_is_never_sent() -> None:
@@ -146,37 +172,38 @@ def test_a_request_cancelled_before_sending_is_never_sent() -> None:
     add(link, 2)
     add(link, 3)
     link.forget(2)
-    assert ids(link.take()) == [[3]]
+    assert ids(take(link)) == [[3]]
     add(link, 4)
     link.forget(4)
-    assert link.take() == []
+    assert take(link) == []
 
 
 def test_expiry_ends_due_requests_and_returns_the_next_deadline() -> None:
     link = ready_link()
     early, late = add(link, 2, due=3.0), add(link, 3, due=5.0)
-    link.take()
+    take(link)
     unsent = add(link, 4, due=3.0)
     assert link.expire(2.0) == 3.0
     assert link.expire(3.0) == 5.0
     assert early.answers[0][0] == NO_ANSWER
     assert unsent.answers[0][0] == UNSENT
     assert late.answers == []
-    assert link.take() == [], "a request that expired in the outbox is not sent"
+    assert take(link) == [], "a request that expired in the outbox is not sent"
 
 
 def test_a_lost_link_separates_sent_from_unsent_requests() -> None:
     link = ready_link()
     sent = add(link, 2)
-    link.take()
+    take(link)
     unsent = add(link, 3)
     cancelled = add(link, 4)
-    cancelled.cancelled = True
-    link.lose("gone")
+    link.forget(4)
+    link.lost("gone")
+    assert not cancelled.answers
     assert sent.answers[0][0] == LOST_ANSWER
     assert unsent.answers[0][0] == UNSENT
     assert link.state is LinkState.LOST
-    link.lose("again")
+    link.lost("again")
     assert len(sent.answers) == 1
 
 
@@ -184,7 +211,7 @@ def test_large_batches_are_split_into_several_messages() -> None:
     link = ready_link()
     for request_id in range(2, 12):
         add(link, request_id, body=b"x" * 300_000)
-    messages = link.take()
+    messages = take(link)
     assert [len(group) for group in ids(messages)] == [3, 3, 3, 1]
     assert flat(ids(messages)) == list(range(2, 12))
 
@@ -193,8 +220,8 @@ def test_batches_are_split_at_the_nodes_limit_of_frames() -> None:
     link = new_link()
     for request_id in range(2, 12):
         add(link, request_id)
-    link.feed(hello_reply(limits={"message_frames_max": 4}))
-    assert ids(link.take()) == [[2, 3, 4, 5], [6, 7, 8, 9], [10, 11]]
+    link.received(hello_reply(limits={"message_frames_max": 4}))
+    assert ids(take(link)) == [[2, 3, 4, 5], [6, 7, 8, 9], [10, 11]]
 
 
 @given(st.lists(st.sampled_from(["add", "take", "answer", "forget", "expire"]), max_size=60), st.booleans())
@@ -210,18 +237,18 @@ def test_every_request_ends_exactly_once(steps: list[str], lose: bool) -> None:
             waiters[next_id] = add(link, next_id, due=now + 5)
             next_id += 1
         elif step == "take":
-            on_wire += flat(ids(link.take()))
+            on_wire += flat(ids(take(link)))
         elif step == "answer" and on_wire:
-            link.feed(encode(Kind.OK, on_wire.pop(0), 5, b"r"))
+            link.received(encode(Kind.OK, on_wire.pop(0), 5, b"r"))
         elif step == "forget" and waiters:
             request_id = min(waiters)
-            if not waiters[request_id].done():
+            if not waiters[request_id].answers:
                 forgotten.add(request_id)
             link.forget(request_id)
         elif step == "expire":
             link.expire(now)
-    link.lose("gone") if lose else link.expire(math.inf)
-    assert len(link) == 0
+    link.lost("gone") if lose else link.expire(math.inf)
+    assert len(link.pending) == 0
     assert all(len(waiter.answers) == (request_id not in forgotten) for request_id, waiter in waiters.items())
 
 
@@ -229,30 +256,19 @@ def test_every_request_ends_exactly_once(steps: list[str], lose: bool) -> None:
 def test_arbitrary_bytes_do_not_raise(message: bytes) -> None:
     link = ready_link()
     waiter = add(link, 2)
-    link.take()
-    link.feed(message)
-    link.lose("end")
+    take(link)
+    link.received(message)
+    link.lost("end")
     assert len(waiter.answers) == 1
 
 
-ANSWER = encode(Kind.OK, 7, 5, b"body")
-
-
-def test_a_message_with_one_answer_is_recognised() -> None:
-    assert sole_answer(ANSWER, 7) == (Kind.OK, b"body")
-
-
-@pytest.mark.parametrize(
-    "message",
-    [
-        b"",
-        ANSWER[:-1],
-        ANSWER * 2,
-        encode(Kind.OK, 6, 5, b"late"),
-        b"XX" + ANSWER[2:],
-        ANSWER[:2] + b"\x09" + ANSWER[3:],
-    ],
-    ids=["empty", "cut short", "two frames", "other request", "other protocol", "other version"],
-)
-def test_all_other_messages_are_left_to_the_link(message: bytes) -> None:
-    assert sole_answer(message, 7) is None
+def test_requests_that_the_connection_does_not_accept_stay_unsent_and_in_order() -> None:
+    link = ready_link()
+    wire_of(link).is_full = True
+    early, *_ = add(link, 2, due=1.0), add(link, 3)
+    assert take(link) == []
+    add(link, 4)
+    link.expire(1.0)
+    assert early.answers[0][0] == UNSENT
+    wire_of(link).is_full = False
+    assert ids(take(link)) == [[3, 4]]

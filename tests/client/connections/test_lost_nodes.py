@@ -7,9 +7,9 @@ from nokv.proto.ids import ClusterId, StoreId
 
 
 def connect(session: Session, store_id: int, directory: bytes, *lost: tuple[StoreId, bytes]) -> Link:
-    link = Link(f"node{store_id}:1", session, hello_id=1, handshake_due=1.0)
+    link = Link(f"node{store_id}:1", session, lambda _link: None, hello_id=1, handshake_due=1.0)
     reply = HelloReply(VERSION, ClusterId(7), StoreId(store_id), "", {}, directory, lost)
-    link.feed(encode(Kind.OK, 1, 0, encode_body(reply)))
+    link.received(encode(Kind.OK, 1, 0, encode_body(reply)))
     return link
 
 
@@ -18,7 +18,8 @@ def test_open_and_new_connections_to_a_lost_node_are_refused_but_not_those_to_a_
     opened = connect(session, 2, b"lost")
     assert connect(session, 1, b"survivor", (StoreId(2), b"lost")).state is LinkState.READY
 
-    assert opened.feed(encode(Kind.OK, 2, 0, b"")) and opened.state is LinkState.REFUSED
+    opened.received(encode(Kind.OK, 2, 0, b""))
+    assert opened.state is LinkState.REFUSED
     assert "a recovery has removed" in str(opened.take_warning())
     assert connect(session, 2, b"lost").state is LinkState.REFUSED
     assert connect(session, 2, b"").state is LinkState.REFUSED, "an older version sends no digest"

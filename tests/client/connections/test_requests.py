@@ -202,7 +202,7 @@ def test_the_late_reply_of_a_cancelled_call_is_dropped() -> None:
             call.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await call
-            assert [len(node.link) for node in db._net._nodes.values()] == [0]
+            assert [len(link.pending) for link in db._net._links.by_address.values()] == [0]
             assert await db.get(b"k") == b"v"
             assert db._net._inflight == 0
 

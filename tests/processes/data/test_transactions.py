@@ -4,12 +4,13 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
 import nokv
 from nokv.client.connections.connection import Connection, Endpoint, Listener
-from nokv.client.connections.zmq_connection import ZmqDialer
+from nokv.client.connections.zmq_socket import ZmqConnection
 from nokv.proto.frame import Kind, split
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.writers import key_of
@@ -209,7 +210,7 @@ class LossyConnections:
         self.ids: set[int] = set()
 
     def __call__(self, endpoint: Endpoint, listener: Listener) -> Connection:
-        dial = ZmqDialer(asyncio.get_running_loop(), connect_timeout_s=20.0, curve=None)
+        dial = partial(ZmqConnection, asyncio.get_running_loop(), 20.0, None)
         return _LossySender(self, dial(endpoint, _LossyReceiver(self, listener)))
 
 

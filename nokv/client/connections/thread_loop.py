@@ -1,0 +1,62 @@
+"""The smallest event loop that connections can run on. A thread of a blocking client runs it while it waits for
+answers, so both clients have the same links and sockets, and a blocking client does not load asyncio."""
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from zmq.backend import zmq_poll
+
+from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.latch import Latch
+from nokv.client.connections.zmq_socket import POLLIN
+from nokv.client.errors import ClientForkedError
+
+POLL_S_MAX: Final = 0.1
+"""A thread that waits for sockets checks at this interval whether the client was closed. Nothing else can wake it."""
+
+
+class ThreadLoop(Forkable):
+    """See connection.Loop."""
+
+    def __init__(self, closed: Latch) -> None:
+        self._closed = closed
+        self._is_forked = False
+        self._ready: deque[Callable[[], object]] = deque()
+        self._readers: dict[object, Callable[[], object]] = {}
+        self._watched: list[tuple[Any, int]] = []
+        self.call_soon = self._ready.append
+        restart_after_fork(self)
+
+    def begin_anew(self) -> None:
+        """See Forkable. If a signal handler has forked, the interrupted request belongs to the parent."""
+        self._is_forked = True
+
+    def add_reader(self, descriptor: int, callback: Callable[[], object]) -> None:
+        """Call `callback` whenever the descriptor is readable."""
+        self._readers[descriptor] = callback
+        self._watched.append((descriptor, POLLIN))
+
+    def remove_reader(self, descriptor: int) -> None:
+        """Undo `add_reader`."""
+        self._watched.remove((descriptor, POLLIN))
+        del self._readers[descriptor]
+
+    def run_once(self, wait_s: float) -> None:
+        """Wait up to `wait_s` for events, and process them.
+
+        Raises:
+            ClientForkedError: this is the child of a fork.
+        """
+        ready = self._ready
+        wait_s = 0.0 if ready or wait_s < 0 else min(wait_s, POLL_S_MAX)
+        if self._watched:
+            for descriptor, _events in zmq_poll(self._watched, math.ceil(wait_s * 1000)):
+                ready.append(self._readers[descriptor])
+        elif wait_s:
+            self._closed.wait(wait_s)
+        while ready and not self._is_forked:
+            ready.popleft()()
+        if self._is_forked:
+            raise ClientForkedError("the process was forked during this call, which only the parent continues")

@@ -64,11 +64,23 @@ class Standing(Enum):
 class Gate:
     """The accepted keys, from the node's files and from the manifest."""
 
-    __slots__ = ("_files", "_merged", "_own", "_pushed", "_users", "_with_members", "former", "is_complete")
+    __slots__ = (
+        "_files",
+        "_merged",
+        "_own",
+        "_pushed",
+        "_users",
+        "_with_members",
+        "former",
+        "is_complete",
+        "names_senders",
+    )
 
     def __init__(self, own_public: bytes | None) -> None:
         """`own_public` (Z85): the node's own key, with which its tools and supervisor connect as clients. None: no
         CURVE."""
+        self.names_senders: Final = own_public is not None
+        """Whether libzmq adds the sender's key to each message."""
         self._own: Final = decode_key(own_public.decode()) if own_public is not None else None
         self._files: dict[bytes, tuple[Allowed, ...]] = {CLIENT_DOMAIN: (), PEER_DOMAIN: ()}
         self._pushed: dict[bytes, tuple[Allowed, ...]] = {CLIENT_DOMAIN: (), PEER_DOMAIN: ()}
@@ -83,11 +95,6 @@ class Gate:
         # domain -> key -> last second of validity, derived from the lists
         self._merged: dict[bytes, dict[bytes, int]] = {}
         self._merge()
-
-    @property
-    def names_senders(self) -> bool:
-        """Whether libzmq adds the sender's key to each message."""
-        return self._own is not None
 
     def set_files(self, clients: Iterable[Allowed], peers: Iterable[Allowed]) -> None:
         """Set the keys that were read from files."""

@@ -15,6 +15,7 @@ The caller passes messages to `from_client`, `from_peer` and `from_link`. After 
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -43,7 +44,7 @@ from nokv.proto.frame import (
     encode_body,
     split,
 )
-from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, Ts
+from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId
 from nokv.proto.replication.group_heartbeats import EVERY_WORKER
 from nokv.proto.replication.link import (
     CLIENT_PREFIX_BYTES,
@@ -136,7 +137,7 @@ class Counters:
 
     def statistics(self) -> RouterStats:
         """The current values."""
-        return RouterStats(*(getattr(self, name) for name in RouterStats.__struct_fields__))
+        return RouterStats(*attrgetter(*RouterStats.__struct_fields__)(self))
 
 
 assert tuple(field.name for field in fields(Counters)) == RouterStats.__struct_fields__
@@ -164,9 +165,11 @@ class Dispatcher:
 
         # Counters and queues
         self._queues: dict[bytes, LinkQueue] = {}
+        self._unsent: Final[dict[bytes, LinkQueue]] = {}
+        """The queues that have frames, so that a pass does not visit all workers."""
         self._replies: dict[bytes, list[bytes]] = {}
         self._slow: Final = SlowClients(config.router, self._routers)
-        self._timestamps: Final = TimestampCombiner(config, incarnation, self._reply)
+        self.timestamps: Final = TimestampCombiner(config, incarnation, self._reply)
         self.counters: Final = Counters()
 
         # region id -> queue of the process that serves the region. The routing table of the manifest determines these
@@ -175,7 +178,7 @@ class Dispatcher:
         self._routes: dict[int, LinkQueue] = {GROUP_ZERO: self._manifest}
         self._peer_routes: dict[int, LinkQueue] = self._routes
         self._former_routes: Final[dict[int, LinkQueue]] = {GROUP_ZERO: self._manifest}
-        self._every_worker: Final = LinkQueue(b"", config.router)
+        self._every_worker: Final = LinkQueue(b"", config.router, {})
         """A queue that represents all workers at once, and is always empty."""
         self._workers: tuple[LinkQueue, ...] = ()
         self._split_off: dict[int, LinkQueue] = {}
@@ -251,7 +254,7 @@ class Dispatcher:
             self.counters.malformed += 1
             return
         if len(parts) > 3 and sender != MANIFEST:
-            self._timestamps.note_batch(len(parts) // 2)
+            self.timestamps.note_batch(len(parts) // 2)
         for at in range(1, len(parts), 2):
             address, frames = parts[at], parts[at + 1]
             if address[:CLIENT_PREFIX_BYTES] == self._client_prefix:
@@ -287,10 +290,10 @@ class Dispatcher:
     def take_links(self, now_ms: int) -> list[tuple[bytes, list[Batch]]]:
         """Messages for the link, by receiver. Send the messages for the link before `take_replies`, because refusals
         become replies."""
-        if self._timestamps.requests:
-            for frame in self._timestamps.take(now_ms):
+        if self.timestamps.requests:
+            for frame in self.timestamps.take(now_ms):
                 self._manifest.add(self._combiner_address, frame, 1)
-        return [(queue.identity, queue.take()) for queue in self._queues.values() if queue.waiting_frames]
+        return [(name, queue.take()) for name, queue in tuple(self._unsent.items())] if self._unsent else []
 
     def link_full(self, identity: bytes, unsent: Sequence[Batch], now_ms: int) -> None:
         """Report that a process accepts no more messages. `unsent` is the first rejected message and all later ones."""
@@ -326,12 +329,11 @@ class Dispatcher:
 
     def wait_ms(self, now_ms: int, most_ms: int) -> int:
         """Time until the next pass has work even if no message arrives, at most `most_ms`."""
-        if self._timestamps.requests:
-            most_ms = max(0, min(most_ms, self._timestamps.due_ms() - now_ms))
-        for queue in self._queues.values():
-            if queue.waiting_frames:
-                return min(1, most_ms)
-        due_ms = self._slow.next_due_ms()
+        if self.timestamps.requests:
+            most_ms = max(0, min(most_ms, self.timestamps.due_ms() - now_ms))
+        if self._unsent:
+            return min(1, most_ms)
+        due_ms = self._slow.next_due_ms() if self._slow.identities else None
         return most_ms if due_ms is None else max(0, min(most_ms, due_ms - now_ms))
 
     def statistics(self) -> RouterStats:
@@ -351,11 +353,6 @@ class Dispatcher:
         """Queue the router's report for the manifest."""
         body = encode_body(RouterReport(pid, self.statistics(), self.routing is not None, self.index, role_rates or {}))
         self._add_local(self._manifest, TO_ROUTER, encode(Kind.ROUTER_STATS, 0, GROUP_ZERO, body))
-
-    @property
-    def last_ts(self) -> Ts:
-        """See TimestampCombiner."""
-        return self._timestamps.last_ts
 
     @property
     def report_ms(self) -> int:
@@ -393,20 +390,20 @@ class Dispatcher:
     def _request_timestamps(self, identity: bytes, queue: LinkQueue, frame: bytes) -> None:
         """Handle a client's TSO frame. `queue` serves the region that the frame names."""
         self.counters.timestamp_requests += 1
-        if self._timestamps.full:
+        if self.timestamps.full:
             self._refuse(identity, frame, "requests_waiting_max")
-        elif queue is not self._manifest or queue.full or not self._timestamps.add(identity, frame):
+        elif queue is not self._manifest or queue.full or not self.timestamps.add(identity, frame):
             self._forward(identity, queue, frame, 1)
 
     def _timestamps_issued(self, frames: bytes) -> None:
         """Handle the manifest's replies to combined requests."""
-        waiting = self._timestamps.requests
+        waiting = self.timestamps.requests
         try:
             for frame in split(frames):
-                self._timestamps.answered(frame)
+                self.timestamps.answered(frame)
         except (FrameError, *DECODE_ERRORS):
             self.counters.malformed += 1
-        self.counters.replies += waiting - self._timestamps.requests
+        self.counters.replies += waiting - self.timestamps.requests
 
     def _route_one_way(self, message: bytes, at: int, address: bytes, key: bytes = b"") -> str:
         """Forward another store's frames from `at` on. Returns a description of the error in these frames, or "" if
@@ -512,7 +509,7 @@ class Dispatcher:
             if address[:1] == TO_CLIENT:
                 self._refuse(address[CLIENT_PREFIX_BYTES:], frames, reason)
             elif address[:1] == TO_COMBINER:
-                self.counters.busy_replies += self._timestamps.refuse(next(split(frames)).request_id, reason)
+                self.counters.busy_replies += self.timestamps.refuse(next(split(frames)).request_id, reason)
             elif address[:1] in (TO_OWN_STORE, FORMER_STORE, MISDIRECTED):
                 self.counters.dropped_peer += count_frames(frames)
             else:
@@ -586,7 +583,7 @@ class Dispatcher:
         if self.routing is None or routing.settings != self.routing.settings:
             config = with_overrides(self._config, routing.settings)
             self._slow.set_sizes(config.router)
-            self._timestamps.limits = config.limits
+            self.timestamps.limits = config.limits
         self.routing = routing
 
     def _add_local(self, queue: LinkQueue, address: bytes, frames: bytes) -> None:
@@ -598,5 +595,5 @@ class Dispatcher:
     def _queue(self, identity: bytes) -> LinkQueue:
         queue = self._queues.get(identity)
         if queue is None:
-            queue = self._queues[identity] = LinkQueue(identity, self._limits, self._routers)
+            queue = self._queues[identity] = LinkQueue(identity, self._limits, self._unsent, self._routers)
         return queue

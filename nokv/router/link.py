@@ -256,20 +256,6 @@ class Links:
             received += messages
         return received
 
-    def send(self, name: bytes, parts: Sequence[bytes]) -> bool:
-        """See Link.send.
-
-        Raises:
-            LinkClosedError: no process of this name is connected.
-        """
-        link = self.named.get(name)
-        if link is None:
-            raise LinkClosedError
-        taken = link.send(parts)
-        if link.is_broken:
-            raise LinkClosedError
-        return taken
-
     def close(self, linger_ms: int = 0) -> None:
         """Close all sockets. The waiting messages of each link have `linger_ms` to be sent."""
         for link in self._open.values():

@@ -35,7 +35,7 @@ from nokv.router.auth import Gate
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
 from nokv.router.guard import Guard
-from nokv.router.link import LinkClosedError
+from nokv.router.queues import Batch
 from nokv.router.refusals import RefusalLog
 from nokv.router.sockets import Socket, Sockets
 from nokv.runtime import clocks
@@ -121,21 +121,24 @@ class Loop:
 
     def run(self) -> None:
         """Run until `stop` is called."""
+        poll, wait_ms = self._sockets.poll.poll, 0
         while not self._stopping:
-            now_ms = clocks.monotonic_ms()
-            if now_ms >= self._next_report_ms:
-                self._each_second(now_ms)
-            self.run_pass(self._dispatcher.wait_ms(now_ms, self._next_report_ms - now_ms))
+            ready = dict(poll(0 if self._unread else wait_ms / 1000, READY_MAX))
+            began_ns = time.monotonic_ns()
+            self._run_pass(ready, began_ns // 1_000_000)
+            ended_ns = time.monotonic_ns()
+            self._busy_ns += ended_ns - began_ns
+            now_ms = ended_ns // 1_000_000
+            wait_ms = self._dispatcher.wait_ms(now_ms, max(0, self._next_report_ms - now_ms))
 
-    def run_pass(self, timeout_ms: int) -> None:
-        """Wait for messages for at most `timeout_ms`, and run one pass."""
-        sockets, unread = self._sockets, self._unread
-        ready = dict(sockets.poll.poll(0 if unread else timeout_ms / 1000, READY_MAX))
-        began_ns = time.monotonic_ns()
-        now_ms = began_ns // 1_000_000
-        for message in sockets.link.receive(ready):
-            self._dispatcher.from_link(message)
-        if self._dispatcher.routing is not self._routing:
+    def _run_pass(self, ready: dict[int, int], now_ms: int) -> None:
+        """Read the `ready` descriptors, and send the results."""
+        dispatcher, unread = self._dispatcher, self._unread
+        if now_ms >= self._next_report_ms:
+            self._each_second(now_ms)
+        for message in self._sockets.link.receive(ready):
+            dispatcher.from_link(message)
+        if dispatcher.routing is not self._routing:
             self._follow_routing()
         for descriptor, read in self._readers.items():
             if descriptor in ready or descriptor in unread:
@@ -144,10 +147,11 @@ class Loop:
                 else:
                     unread.discard(descriptor)
         if self._guard.is_active and (rates := self._guard.quotas.early_rates(now_ms)):
-            self._dispatcher.report(os.getpid(), rates)
-        self._flush_links(now_ms)
-        self._flush_replies(now_ms)
-        self._busy_ns += time.monotonic_ns() - began_ns
+            dispatcher.report(os.getpid(), rates)
+        for name, batches in dispatcher.take_links(now_ms):
+            self._send_batches(name, batches, now_ms)
+        if replies := dispatcher.take_replies(now_ms):
+            self._send_replies(replies, now_ms)
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
@@ -253,30 +257,25 @@ class Loop:
 
     # ---- sending ----------------------------------------------------------------------------------------------------
 
-    def _flush_links(self, now_ms: int) -> None:
-        dispatcher, send = self._dispatcher, self._sockets.link.send
-        for name, batches in dispatcher.take_links(now_ms):
-            for at, batch in enumerate(batches):
-                try:
-                    taken = send(name, self._with_last_ts(name, batch.parts))
-                except LinkClosedError:
-                    dispatcher.link_gone(name, batches[at:])
-                    break
-                if not taken:
-                    dispatcher.link_full(name, batches[at:], now_ms)
-                    break
+    def _send_batches(self, name: bytes, batches: list[Batch], now_ms: int) -> None:
+        """A worker gets the newest timestamp before the requests that may use it (nokv.workers.issued_timestamps)."""
+        dispatcher, link = self._dispatcher, self._sockets.link.named.get(name)
+        ts, news = dispatcher.timestamps.last_ts, []
+        if ts != self._told_ts.get(name, 0) and name != MANIFEST:
+            self._told_ts[name] = ts
+            news = [TO_ROUTER, encode(Kind.PEER_TSO_GRANT, 0, 0, encode_body(PeerTsoGrant(ts, CONFIRMATION_TERM)))]
+        for at, batch in enumerate(batches):
+            taken = link is not None and link.send(news + batch.parts)
+            if link is None or link.is_broken:
+                dispatcher.link_gone(name, batches[at:])
+                return
+            if not taken:
+                dispatcher.link_full(name, batches[at:], now_ms)
+                return
+            news = []
 
-    def _with_last_ts(self, name: bytes, parts: list[bytes]) -> list[bytes]:
-        """Tell a worker the newest timestamp before the requests that may use it (nokv.workers.issued_timestamps)."""
-        ts = self._dispatcher.last_ts
-        if ts == self._told_ts.get(name, 0) or name == MANIFEST:
-            return parts
-        self._told_ts[name] = ts
-        return [TO_ROUTER, encode(Kind.PEER_TSO_GRANT, 0, 0, encode_body(PeerTsoGrant(ts, CONFIRMATION_TERM))), *parts]
-
-    def _flush_replies(self, now_ms: int) -> None:
+    def _send_replies(self, replies: list[tuple[bytes, bytes]], now_ms: int) -> None:
         dispatcher, guard, send = self._dispatcher, self._guard, self._send_to_client
-        replies = dispatcher.take_replies(now_ms)
         for client, message in replies:
             identity, shown = guard.to_client(client, message) if guard.is_active else (client, message)
             try:
@@ -288,7 +287,7 @@ class Loop:
                 if error.errno != zmq.EHOSTUNREACH:
                     raise
                 dispatcher.client_gone(client, message)
-        if replies and has_message(self._sockets.client):  # sending may have consumed the signal
+        if has_message(self._sockets.client):  # sending may have consumed the signal
             self._unread.add(self._client_fd)
 
     # ---- periodic tasks ---------------------------------------------------------------------------------------------

@@ -43,6 +43,7 @@ class LinkQueue:
         "_blocked_before_ms",
         "_closed",
         "_open",
+        "_unsent",
         "blocked_bytes_max",
         "blocked_since_ms",
         "bytes_max",
@@ -56,9 +57,12 @@ class LinkQueue:
         "waiting_ms_max",
     )
 
-    def __init__(self, identity: bytes, limits: RouterSection, routers: int = 1) -> None:
+    def __init__(
+        self, identity: bytes, limits: RouterSection, unsent: "dict[bytes, LinkQueue]", routers: int = 1
+    ) -> None:
         """Create an empty queue for the process with this name. While the process accepts no messages, the queues of
-        all `routers` share the limits."""
+        all `routers` share the limits. The queue is in `unsent` while it has frames."""
+        self._unsent: Final = unsent
         self.identity: Final = identity
         self.bytes_max: Final = limits.worker_queue_bytes_max
         self.blocked_bytes_max: Final = -(-limits.worker_queue_bytes_max // routers)
@@ -81,6 +85,7 @@ class LinkQueue:
 
     def add(self, address: bytes, frames: bytes, count: int) -> None:
         """Append `count` frames from (or for) `address`. REQUIRES: the caller has checked `full`."""
+        self._unsent[self.identity] = self
         batch = self._open
         size = len(frames)
         batch.parts += (address, frames)
@@ -108,6 +113,7 @@ class LinkQueue:
         if not batches:
             return []
         self._closed = []
+        del self._unsent[self.identity]
         self.forwarded += self.waiting_frames
         self.waiting_bytes = self.waiting_frames = 0
         self.full = False
@@ -128,6 +134,7 @@ class LinkQueue:
             return list(batches)
         self._closed[:0] = batches
         for batch in batches:
+            self._unsent[self.identity] = self
             self.waiting_bytes += batch.bytes
             self.waiting_frames += batch.frames
         self.full = self._is_full()

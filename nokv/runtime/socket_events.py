@@ -17,4 +17,4 @@ def events_of(socket: "zmq.Socket[bytes]") -> int:
 
 def has_message(socket: "zmq.Socket[bytes]") -> bool:
     """Whether a message can be received. If not, the descriptor of the socket signals the next message."""
-    return bool(events_of(socket) & _POLLIN)
+    return bool(zmq.zmq_poll([(socket, _POLLIN)], 0))

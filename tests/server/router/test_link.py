@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from nokv.router.link import SPARES, LinkClosedError, Links, encode_message
+from nokv.router.link import SPARES, Links, encode_message
 from tests.server.router.rig import LinkEnd, Rig, open_descriptors, wait_until
 
 pytestmark = pytest.mark.pure_python  # PolledLinks extends a class that is compiled otherwise
@@ -72,7 +72,7 @@ def test_messages_of_any_shape_arrive_whole_and_in_order(path: str) -> None:
     there: list[list[bytes]] = []
     back: list[list[bytes]] = []
     for message in sent:
-        assert end.send(message) and links.send(b"w0", message)
+        assert end.send(message) and links.named[b"w0"].send(message)
         there += links.receive()
         back += end.receive(1)
 
@@ -92,7 +92,7 @@ def test_messages_that_were_read_but_not_returned_are_reported(path: str) -> Non
     links, end = links_at(path, 100), end_at(path)
     wait_until(lambda: links.receive() or b"w0" in links.named, "the router knows the worker")
     for number in range(5):
-        assert links.send(b"w0", [b"%d" % number])
+        assert links.named[b"w0"].send([b"%d" % number])
     assert end.receive(2) == [[b"0"], [b"1"]] and end.links.behind
     assert end.receive(2) == [[b"2"], [b"3"]] and end.links.behind
     assert end.receive(2) == [[b"4"]] and not end.links.behind
@@ -112,7 +112,7 @@ def test_messages_for_a_process_that_does_not_read_are_refused_and_none_is_lost(
         to_router += 1
     there: list[list[bytes]] = []
     wait_until(lambda: b"w0" in links.named or there.extend(links.receive()), "the router knows the worker")
-    while links.send(b"w0", [page(to_worker)]):
+    while links.named[b"w0"].send([page(to_worker)]):
         to_worker += 1
     assert to_router >= 4 and to_worker >= 4
 
@@ -125,7 +125,7 @@ def test_messages_for_a_process_that_does_not_read_are_refused_and_none_is_lost(
     wait_until(lambda: unasked.extend(turn()) or len(there) >= to_router, "all messages have come back")
     assert not unasked
     assert there == [[b"w0", page(number)] for number in range(to_router)]
-    assert links.send(b"w0", [b"more"]) and collect(lambda: end.receive(100), 1) == [[b"more"]]
+    assert links.named[b"w0"].send([b"more"]) and collect(lambda: end.receive(100), 1) == [[b"more"]]
     end.close()
     links.close()
 
@@ -151,13 +151,12 @@ def test_a_restarted_router_receives_the_waiting_messages(path: str) -> None:
 
 def test_a_restarted_process_replaces_its_earlier_connection(path: str) -> None:
     links = links_at(path)
-    with pytest.raises(LinkClosedError):
-        links.send(b"w0", [b"nobody"])
+    assert b"w0" not in links.named
     first = end_at(path)
     assert first.send([b"first"]) and collect(links.receive, 1)
     second = end_at(path)
     assert second.send([b"second"]) and collect(links.receive, 1) == [[b"w0", b"second"]]
-    assert links.send(b"w0", [b"hello"]) and collect(lambda: second.receive(9), 1) == [[b"hello"]]
+    assert links.named[b"w0"].send([b"hello"]) and collect(lambda: second.receive(9), 1) == [[b"hello"]]
     first.close()
     second.send([b"last words"])
     second.close()
@@ -170,7 +169,7 @@ def test_a_process_reads_data_that_were_sent_before_the_other_end_closed(path: s
     links, end = links_at(path), end_at(path)
     assert end.send([b"hello"]) and collect(links.receive, 1)
     page = bytes(50_000)
-    while links.send(b"w0", [page]):
+    while links.named[b"w0"].send([page]):
         pass  # until the socket is blocked; the router must notice the close in both ways of sending
     end.send([b"last words"])
     end.close()
@@ -179,8 +178,8 @@ def test_a_process_reads_data_that_were_sent_before_the_other_end_closed(path: s
     assert other.send([b"hello"]) and collect(links.receive, 1)
     other.send([b"last words"])
     other.close()
-    with pytest.raises(LinkClosedError):
-        links.send(b"w0", [b"too late"])
+    links.named[b"w0"].send([b"too late"])
+    assert links.named[b"w0"].is_broken
     assert collect(links.receive, 1) == [[b"w0", b"last words"]]
     links.close()
 

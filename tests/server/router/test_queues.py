@@ -7,7 +7,7 @@ from nokv.router.queues import DUE_CLIENTS_MAX, LinkQueue, SlowClients
 
 
 def test_a_link_queue_counts_its_frames_and_bytes() -> None:
-    queue = LinkQueue(b"w0", RouterSection(worker_queue_frames_max=10, flush_bytes=50))
+    queue = LinkQueue(b"w0", RouterSection(worker_queue_frames_max=10, flush_bytes=50), {})
     assert queue.take() == []
     for _ in range(9):
         queue.add(b"P", b"x" * 20, 1)
@@ -24,7 +24,7 @@ def test_a_link_queue_counts_its_frames_and_bytes() -> None:
 
 
 def test_an_empty_queue_accepts_one_message_above_the_limit() -> None:
-    queue = LinkQueue(b"w0", RouterSection(worker_queue_bytes_max=10))
+    queue = LinkQueue(b"w0", RouterSection(worker_queue_bytes_max=10), {})
     queue.add(b"P", b"x" * 1000, 1)
     assert (queue.full, queue.waiting_bytes) == (True, 1000)
 

@@ -149,7 +149,7 @@ def test_a_worker_serves_every_router_and_a_restart_concerns_one_link(
         wait_until(lambda: has_arrived((0, b"a"), (1, b"b")), "each router has its reply")
 
         for number in (b"1", b"2"):
-            assert routers[0].send(b"w0", [b"a" + number]) and routers[1].send(b"w0", [b"b" + number])
+            assert routers[0].named[b"w0"].send([b"a" + number]) and routers[1].named[b"w0"].send([b"b" + number])
         assert sorted(worker.receive(2)) == [[b"a1"], [b"b1"]] and worker.behind
         assert sorted(worker.receive(2)) == [[b"a2"], [b"b2"]] and not worker.behind
 
@@ -184,7 +184,7 @@ def test_workers_reach_the_oracle_without_a_router_and_after_its_restart(
 
 
 def test_routers_share_the_limit_of_a_worker_that_does_not_read() -> None:
-    queue = LinkQueue(b"w0", RouterSection(worker_queue_bytes_max=1000), routers=4)
+    queue = LinkQueue(b"w0", RouterSection(worker_queue_bytes_max=1000), {}, routers=4)
     queue.add(b"C", bytes(250), 1)
     assert not queue.full
     queue.put_back(queue.take(), 0)

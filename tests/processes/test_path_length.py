@@ -1,0 +1,36 @@
+"""Common operations stay short, measured in calls of Python functions (ops/bench/path_length.py)."""
+
+from collections import Counter
+
+import pytest
+
+from ops.bench.path_length import measure, typical_repetition
+
+CALLS_MAX = {
+    "get": {"client": 60, "router": 30, "manifest": 0, "worker": 190},
+    "insert": {"client": 460, "router": 30, "manifest": 110, "worker": 750},
+    "job": {"client": 450, "router": 90, "manifest": 330, "worker": 3200},
+}
+"""Lower a limit when a path becomes shorter. Raise it only for work that each such operation needs."""
+
+
+@pytest.mark.processes
+@pytest.mark.pure_python
+@pytest.mark.timeout(180)
+def test_no_process_exceeds_its_calls_for_an_operation() -> None:
+    counted = measure()
+
+    wrong = [
+        f"{operation} takes {calls} calls in the {process}, and the limit is {limit}"
+        for operation, limits in CALLS_MAX.items()
+        for process, limit in limits.items()
+        if not min(1, limit) <= (calls := counted[operation][process].total()) <= limit
+    ]
+    assert not wrong, "\n".join([*wrong, "`python -m ops.bench.path_length --top 30` names the functions"])
+
+
+def test_timers_do_not_count_even_if_they_run_in_half_of_the_repetitions() -> None:
+    requests = [(at_ns, "request") for at_ns in range(15, 90, 10)]
+    timers = [(at_ns, "timer") for at_ns in range(1, 100, 20)]
+
+    assert typical_repetition(requests + timers, range(10, 100, 10)) == Counter(request=1)

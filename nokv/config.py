@@ -193,8 +193,7 @@ class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):
     heartbeat_ticks: int = 2
     """Ticks between two heartbeats of a leader. With 10 election ticks, four heartbeats in a row may be lost."""
     hibernate_ticks: int = 30
-    """0: regions without requests send heartbeats all the time. Otherwise they send none, that is, they hibernate: at
-    once, or after so many ticks if one of their replicas is on a node of an older version."""
+    """0: regions without requests send heartbeats all the time. Otherwise they send none, that is, they hibernate."""
     lease_drift_ms: int = 100
     """Safety margin of leader leases for clock drift and scheduling delays. A lease lasts for the election timeout
     minus one tick, at most 900 ms, minus this margin."""

@@ -183,7 +183,6 @@ PURE = [
     "workers.gc.steps",
     "workers.gc.lock_age",
     "workers.hibernation.hibernation",
-    "workers.hibernation.legacy",
     "workers.hibernation.store_heartbeats",
     "workers.metrics.key_samples",
     "workers.metrics.load_watch",

@@ -766,8 +766,7 @@ class ManifestCore:
     def _store_heartbeat(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
         if self.heartbeats.is_outdated(heartbeat):
             return  # the shorter logs of an outdated heartbeat would look like a disk that was rolled back
-        accepts_ours = self._round_trips.echoed_ms(heartbeat, self._stopwatch_us(), now_ms) > 0
-        if not self.founders.observe(heartbeat, now_ms, accepts_ours=accepts_ours):
+        if not self.founders.observe(heartbeat, now_ms):
             self._update_stores(changed=self._store_membership.update(self.host.effects, now_ms))
             return
         status = self._observe_run(heartbeat, now_ms)

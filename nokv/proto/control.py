@@ -345,7 +345,7 @@ CONFIRMATION_TERM: Final = Term((1 << 64) - 1)
 
 class PeerTsoRequest(Struct, array_like=True, frozen=True):
     """A region leader requests `count` new timestamps from group 0. Group 0's leader sends them with the region's id to
-    `store_id`. Older versions ignore `count`, and grant one timestamp.
+    `store_id`.
 
     `version` is the version of the region's epoch that the sender knows. With `term` 0, the timestamps are for
     prefetched writes, and `version` is the number of the request.
@@ -360,7 +360,7 @@ class PeerTsoRequest(Struct, array_like=True, frozen=True):
 
 class PeerTsoGrant(Struct, array_like=True, frozen=True):
     """`count` timestamps from `ts` on, TS_STEP apart, and above every timestamp that was issued before the request.
-    Term and version are those of the request. `store_id` leads group 0; older versions send 0."""
+    Term and version are those of the request. `store_id` leads group 0."""
 
     ts: Ts
     term: Term
@@ -383,7 +383,7 @@ class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
 class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
     """The outcome of a transaction. With commit_ts > 0, the transaction is committed. With commit_ts 0, the
     transaction was rolled back, unless it is `alive`. `primary`: that of the request, because transactions of different
-    users may have the same start_ts. Nodes of version 0.3 and older do not send it."""
+    users may have the same start_ts."""
 
     start_ts: Ts
     commit_ts: Ts
@@ -429,8 +429,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
 
     access_revision: int = 0
     """The revision of the last change of users or roles that the sender has applied."""
-    founding: FoundingReport | None = None
-    """None: the sender runs an older version."""
+    founding: FoundingReport = FoundingReport(is_founded=True)
     role_rates: tuple[tuple[str, int, float], ...] = ()
     """(role, index of a router, requests per second) for the roles whose rate is limited."""
 

@@ -158,23 +158,19 @@ def check_code(config: NodeConfig) -> None:
     """Ensure that this process runs the same code as the other processes of its node. Call it after all imports.
 
     Raises:
-        ProcessRefused: the supervisor has to restart the node (CHILD_OTHER_CODE), or the installed code cannot run it.
+        ProcessRefused: the supervisor has to restart the node (CHILD_OTHER_CODE), or its code is unknown.
     """
     run_dir = Path(config.node.run_dir)
     if not installation.is_supervised(run_dir):
         return
     try:
         digest, running = installation.digest(), installation.running_code(run_dir)
-        if running is not None and running.restarts_node:
-            if running.digest != digest:
-                raise ProcessRefused("other code was installed since the node started", CHILD_OTHER_CODE)
-            return
-        from nokv.runtime.old_supervisor import replace_other_processes  # only this rare case needs psutil
-
-        if refusal := replace_other_processes(config, digest):
-            raise ProcessRefused(refusal)
     except OSError as error:
         raise ProcessRefused(f"the code of the node cannot be checked: {error}") from error
+    if running is None or not running.restarts_node:
+        raise ProcessRefused("the supervisor has no record of its code, as in version 0.3 and older: restart the node")
+    if running.digest != digest:
+        raise ProcessRefused("other code was installed since the node started", CHILD_OTHER_CODE)
 
 
 def raise_descriptor_limit() -> None:
@@ -190,15 +186,11 @@ def load_effective(config_path: str) -> NodeConfig:
         ProcessRefused: the file cannot be read or is invalid.
     """
     try:
-        config = from_json(Path(config_path).read_bytes())
+        return from_json(Path(config_path).read_bytes())
     except OSError as error:
         raise ProcessRefused(f"{config_path}: {error.strerror}", EXIT_CONFIG) from error
     except ConfigError as error:
         raise ProcessRefused(f"{config_path}: {error}", EXIT_CONFIG) from error
-    if not config.node.routers and installation.is_supervised(Path(config.node.run_dir)):
-        # A supervisor of version 0.2 does not know this setting, and starts one router.
-        return msgspec.structs.replace(config, node=msgspec.structs.replace(config.node, routers=1))
-    return config
 
 
 # ---- logging --------------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.change_tracker import Change
-from nokv.workers.hibernation.legacy import CompatibleHibernation
+from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
@@ -57,9 +57,7 @@ class RegionHost(ReplicaHost):
         self._rng: Final = rng
         self.changes: Final = RegionChanges(config, limits, worker_id, engine, wal, self, self.start_region)
         obstacle = partial(self.changes.obstacle, Operation.HIBERNATION)
-        self.hibernation: Final = CompatibleHibernation(
-            config, worker_id, incarnation, self.replicas, obstacle, self.touch
-        )
+        self.hibernation: Final = Hibernation(config, worker_id, incarnation, self.replicas, obstacle, self.touch)
         self.oracle_clock: Final = OracleClock()
         self.issued: Final = IssuedTimestamps(StoreId(config.node.store_id), incarnation)
         self.write_timestamps: Final = WriteTimestamps(

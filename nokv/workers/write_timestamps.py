@@ -116,7 +116,7 @@ class WriteTimestamps:
             return
         asked, self._asked, is_shared = self._asked, {}, grant.count < self._count
         self._count, self._is_silent, self._oracle_store = 0, False, grant.store_id
-        # The oracle of an older version grants a single timestamp, which the writes then share.
+        # The oracle limits the size of a grant. The remaining writes share its last timestamp.
         last = grant.ts + (max(1, grant.count) - 1) * TS_STEP
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
         for region_id, replica in asked.items():

@@ -13,8 +13,7 @@ agree on their data directories in store heartbeats:
   prevents a second founding.
 - A waiting founder also stops waiting if one founded store knows its nonce. So it needs no founder that is lost by
   then.
-- A founded store that does not know the nonce only gives its own consent. So does a store of an older version, which
-  never waits, once it accepts the founder's heartbeats.
+- A founded store that does not know the nonce only gives its own consent.
 - A store that knows this store by another nonce belongs to *another history*. If it is a founder, the nonces in the
   registry keep it out (membership.py). This module does the same for stores that had joined that history.
 """
@@ -99,11 +98,8 @@ class Founders:
         is_needed = any(at_ms is None or now_ms - at_ms >= SILENT_MS for at_ms in seen_ms)
         return FoundingReport(is_founded=True, nonces=dict(self._state.nonces()) if is_needed else None)
 
-    def observe(self, heartbeat: StoreHeartbeat, now_ms: int, *, accepts_ours: bool) -> bool:
+    def observe(self, heartbeat: StoreHeartbeat, now_ms: int) -> bool:
         """Handle a heartbeat that the router has accepted. Returns False if the sender belongs to another history.
-
-        Args:
-            accepts_ours: the sender has accepted a heartbeat of this process.
 
         Raises:
             LostDataError: this store waits, and the sender knows it by another data directory.
@@ -111,20 +107,18 @@ class Founders:
         if self.is_foreign(heartbeat, now_ms):
             return False
         store_id, report = heartbeat.store.id, heartbeat.founding
-        if report is None or report.is_founded:
+        if report.is_founded:
             self._founded_seen_ms[store_id] = now_ms
         else:
             self._founded_seen_ms.pop(store_id, None)
-        if self.is_waiting and report is None and accepts_ours:
-            self._heard[store_id] = _Heard(heartbeat.nonce, True, {}, now_ms)
-        elif self.is_waiting and report is not None and report.nonces is not None:
+        if self.is_waiting and report.nonces is not None:
             self._heard[store_id] = _Heard(heartbeat.nonce, report.is_founded, report.nonces, now_ms)
         return True
 
     def is_foreign(self, heartbeat: StoreHeartbeat, now_ms: int) -> bool:
         """Whether a heartbeat comes from a store that has joined another history. Raises as `observe`."""
         store, report = heartbeat.store, heartbeat.founding
-        if report is None or report.nonces is None:
+        if report.nonces is None:
             return store.id in self._foreign
         if report.nonces.get(self._own, self._nonce) == self._nonce:
             self._foreign.pop(store.id, None)

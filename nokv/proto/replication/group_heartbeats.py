@@ -37,14 +37,10 @@ class GroupMessageKind(IntEnum):
     HEARTBEAT_RESP = 2
     """Raft's reply to a heartbeat, with the context of the read."""
     SLEEP_REQUEST = 3
-    """The leader asks whether the group may hibernate. The log ends at `commit`, and all replicas have the whole
-    log."""
+    """The leader asks a follower to hibernate. `commit`: as in HEARTBEAT."""
     SLEEP_READY = 4
-    """A replica agrees that the group may hibernate. The replica's log also ends at `commit`, and the replica accepts
-    the receiver as leader."""
-    SLEEP = 5
-    """The leader tells a replica to hibernate, because all replicas have agreed. The leader hibernates together with
-    its followers."""
+    """The follower hibernates, and accepts the receiver as leader. `commit`: that of the request."""
+    # 5 is reserved
     WAKE = 6
     """A replica that is awake or has just started tells another one to wake up. WAKE messages are counted
     (`GroupHeartbeats.wakes_sent`)."""
@@ -85,8 +81,7 @@ class GroupHeartbeats(Struct, array_like=True, frozen=True):
     incarnation: Incarnation
     messages: Annotated[tuple[GroupMessage, ...], Meta(max_length=GROUP_MESSAGES_MAX)] = ()
     number: Annotated[int, Meta(ge=0, le=NUMBER_MAX)] = 0
-    """Number of this heartbeat, counted from 1 for each receiving store. 0: the sender's version does not fill the
-    following fields."""
+    """Number of this heartbeat, counted from 1 for each receiving store."""
     sent_ms: Clock = 0
     """The sender's clock when it sent this heartbeat."""
     echoes: Annotated[tuple[HeartbeatEcho, ...], Meta(max_length=WORKERS_MAX)] = ()
@@ -95,8 +90,7 @@ class GroupHeartbeats(Struct, array_like=True, frozen=True):
     """Number of WAKE messages that this worker has sent to this store, including those in this heartbeat. If the
     receiver has counted fewer, a WAKE message was lost."""
     posted_ms: Clock = 0
-    """The sender's clock when it encoded this heartbeat; `sent_ms` is the time of the preceding tick. 0: the sender's
-    version does not fill this field."""
+    """The sender's clock when it encoded this heartbeat; `sent_ms` is the time of the preceding tick."""
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

@@ -118,13 +118,6 @@ class _LockScans:
         self.unanswered += len(kept) < len(self.queries)
         self.queries = kept
 
-    def take_query(self, status: PeerTxnStatusReply) -> _TxnQuery | None:
-        """Remove and return the query that a reply answers. A reply without a primary must fit exactly one query."""
-        if status.primary:
-            return self.queries.pop((status.start_ts, status.primary), None)
-        fitting = [txn for txn in self.queries if txn[0] == status.start_ts]
-        return self.queries.pop(fitting[0]) if len(fitting) == 1 else None
-
 
 class LockCleanup:
     """Lock cleanup in all regions that one worker leads. Times are monotonic milliseconds."""
@@ -257,7 +250,7 @@ class LockCleanup:
         scans = self._scans.get(replica.region_id)
         if scans is None:
             return
-        query, scans.unanswered = scans.take_query(status), 0
+        query, scans.unanswered = scans.queries.pop((status.start_ts, status.primary), None), 0
         if query is None or status.alive:
             return
         # Clients must commit at or above the min_commit_ts of each of their locks. If a client has committed lower, the

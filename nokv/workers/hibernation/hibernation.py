@@ -43,13 +43,11 @@ the leader before its restart, the other replicas must no longer rely on it. If 
 must send heartbeats to it. If these WAKE messages are lost, the started replica campaigns, which wakes all other
 replicas. A leader that is stopped for a move to another worker sends WAKE at once and in each tick.
 
-Nodes of version 0.1.0 use another protocol (legacy.py).
-
 Each replica is either in `awake` or in `_hibernating`, and gets ticks only in `awake`. Hibernation changes no rule of
 Raft: missing ticks are like those of a slow machine. With `hibernate_ticks` 0, no replica hibernates.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from nokv.config import NodeConfig
@@ -496,12 +494,12 @@ class Hibernation:
         if self._ticks < group.next_request_at and not (settled and group.requested_commit < replica.applied):
             return
         group.next_request_at, group.requested_commit = self._ticks + self._config.heartbeat_ticks, replica.applied
-        self._ask_followers(replica, group, group.others)
+        self._ask_followers(replica, group)
 
-    def _ask_followers(self, replica: Replica, group: LedGroup, others: Sequence[Peer]) -> None:
-        """Send SLEEP_REQUEST to those of these followers that are awake, or lack the commit index."""
+    def _ask_followers(self, replica: Replica, group: LedGroup) -> None:
+        """Send SLEEP_REQUEST to the followers that are awake, or lack the commit index."""
         matches, settled = replica.node.match_indexes(), replica.applied == replica.log.last_index()
-        for other in others:
+        for other in group.others:
             match, follower = matches.get(other.id, LogIndex(0)), group.hibernating.get(other.id)
             if self._is_absent(replica, other):
                 if other.id not in group.notified_absent:

@@ -6,8 +6,7 @@ notice that the worker of their leader has failed.
 - A worker sends heartbeats to each store with which it shares a region, at least every `interval_ticks`, even
   without content. Only a worker's own heartbeats prove that the worker is alive, because other frames may have
   another origin.
-- Raft heartbeats are grouped only for stores that have lately sent group heartbeats. Stores that send no group
-  heartbeats may run an older version.
+- Raft heartbeats are grouped only for stores that have lately sent group heartbeats.
 - If a store gets at most SINGLE_MAX Raft heartbeats, they are sent as separate frames, because group heartbeats are
   delivered to all workers of the store.
 - A worker never counts more ticks of silence than have really passed. Leader leases rely on this (hibernation.py).
@@ -89,8 +88,7 @@ class RemoteWorker:
         self.silent_ticks = 0
         """Ticks of this worker since the last heartbeats of the remote worker arrived."""
         self.number = heartbeats.number
-        """Number of the newest heartbeats. 0: the remote worker has an older version, which does not
-        echo heartbeats."""
+        """Number of the newest heartbeats."""
         self.sent_ms = heartbeats.sent_ms
         """Time at which the remote worker sent its newest heartbeats, by its own clock."""
         self.wakes = heartbeats.wakes_sent
@@ -98,11 +96,6 @@ class RemoteWorker:
         self.echoed_ms = 0
         """Time at which this worker sent the newest heartbeats that the remote worker has echoed. 0: the remote worker
         has echoed no heartbeats yet."""
-
-    @property
-    def supports_echo(self) -> bool:
-        """Whether the version of the remote worker echoes heartbeats."""
-        return self.number > 0
 
 
 class StoreHeartbeats:
@@ -119,7 +112,6 @@ class StoreHeartbeats:
 
         self._remotes: dict[Address, RemoteWorker] = {}
         self._alive: frozenset[StoreId] = frozenset()
-        self._supporting_echo: frozenset[StoreId] = frozenset()
         self._last_tick_ms = 0
         self._sent_ms: dict[StoreId, int] = {}
         """When heartbeats were last sent to each store. The recorded time is that of the preceding tick, so the next
@@ -141,14 +133,10 @@ class StoreHeartbeats:
 
     def _responds(self, store_id: StoreId) -> bool:
         """Whether heartbeats have lately passed in both directions. An echo normally takes up to two intervals."""
-        if not self.supports_echo(store_id):
-            return self.is_alive(store_id)
+        if store_id not in self._alive:
+            return False
         since_ms = self._last_tick_ms - 4 * self._interval_ticks * self._tick_ms
         return any(one.address[0] == store_id and one.echoed_ms > since_ms for one in self._remotes.values())
-
-    def supports_echo(self, store_id: StoreId) -> bool:
-        """Whether a store is alive and its version echoes heartbeats."""
-        return store_id in self._supporting_echo
 
     def receive(self, heartbeats: GroupHeartbeats, now_ms: int) -> bool:
         """Handle heartbeats of another store's worker. False: a WAKE message was lost."""
@@ -159,8 +147,6 @@ class StoreHeartbeats:
         known = self._remotes.get(address)
         if known is None or known.incarnation != heartbeats.incarnation:
             known = self._remotes[address] = RemoteWorker(address, heartbeats, now_ms)
-            if known.supports_echo != (heartbeats.store_id in self._supporting_echo):
-                self._supporting_echo ^= {heartbeats.store_id}
             self._note_echo(known, heartbeats)
             return True
         known.heard_ms, known.silent_ticks = now_ms, 0
@@ -195,18 +181,16 @@ class StoreHeartbeats:
         If heartbeats of a worker arrived during a long tick, only the time since then counts.
         """
         silent = []
-        alive, supporting_echo = set(), set()
+        alive = set()
         for address, remote in self._remotes.items():
             before = remote.silent_ticks
             since_ticks = ticks if before else min(ticks, (now_ms - remote.heard_ms) // self._tick_ms)
             remote.silent_ticks += max(1, since_ticks)
             if remote.silent_ticks < self._silence_ticks:
                 alive.add(address[0])
-                if remote.supports_echo:
-                    supporting_echo.add(address[0])
             elif before < self._silence_ticks:
                 silent.append(remote)
-        self._alive, self._supporting_echo = frozenset(alive), frozenset(supporting_echo)
+        self._alive = frozenset(alive)
         return silent
 
     # ---- sending -----------------------------------------------------------------------------------------------------
@@ -256,7 +240,7 @@ class StoreHeartbeats:
         heard = tuple(
             HeartbeatEcho(address[1], one.incarnation, one.sent_ms, self.stalls.stalls_of(address))
             for address, one in self._remotes.items()
-            if address[0] == store_id and one.supports_echo
+            if address[0] == store_id
         )
         for at in range(0, max(1, len(messages)), GROUP_MESSAGES_MAX):
             part = tuple(messages[at : at + GROUP_MESSAGES_MAX])

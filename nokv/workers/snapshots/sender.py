@@ -48,9 +48,8 @@ SILENCE_MS_MAX: Final = 20_000
 cannot reuse old pages, so a transfer must not wait for ever. A receiver's checkpoint takes less time even on a slow
 disk."""
 STALL_MS_MAX: Final = 60_000
-"""Time without progress after which a transfer fails, although the receiver answers. A receiver of an older version
-answers while its disk is full. A healthy receiver needs less time to delete old records or to apply its last
-entries."""
+"""Time without progress after which a transfer fails, although the receiver answers. A healthy receiver needs less
+time to delete old records or to apply its last entries."""
 TRANSFERS_MAX: Final = 2
 """Maximum number of snapshots that one worker reads at a time. Raft requests further ones again. More transfers would
 share the same time, so each would keep its log and the old pages of the engine for longer. With a single one, a slow

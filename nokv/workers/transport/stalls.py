@@ -82,8 +82,8 @@ class StallDetector:
             self._connections[address] = _Connection(heartbeats, now_ms)
             return
         last = connection.last
-        if not last.posted_ms or heartbeats.number <= last.number:
-            return  # the sender has an older version, or newer heartbeats have arrived before
+        if heartbeats.number <= last.number:
+            return  # newer heartbeats have arrived before
         self._note_lateness(now_ms)
         delay_ms = (now_ms - connection.heard_ms) - (heartbeats.posted_ms - last.posted_ms)
         if delay_ms >= STALL_MS and self._late_ms < connection.heard_ms:

@@ -8,7 +8,6 @@ import psutil
 import pytest
 
 import nokv
-from nokv.runtime.installation import CODE_NAME
 from nokv.testing.cluster import LocalCluster
 from tests.processes.waiting import wait_until
 
@@ -67,12 +66,3 @@ def test_the_node_waits_for_the_rest_of_an_installation(cluster: LocalCluster, p
     assert router.is_running()
     (package / "later").rename(package / "router" / "loop.py")
     assert_all_are_replaced(cluster, children, "restarting the whole node")
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("kind", ["worker", "router", "manifest"])
-def test_under_an_old_supervisor_the_first_new_process_replaces_the_others(cluster: LocalCluster, kind: str) -> None:
-    children = psutil.Process(cluster.nodes[0].pid).children()
-    (cluster.run_root / "n1" / CODE_NAME).unlink()  # a supervisor of 0.3 writes no record
-    cluster.nodes[0].children(kind)[0].kill()
-    assert_all_are_replaced(cluster, children, "restarting all processes")

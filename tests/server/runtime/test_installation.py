@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nokv.config import NodeConfig, NodeSection, to_json
+from nokv.config import NodeConfig, NodeSection
 from nokv.runtime import installation, process
 from nokv.runtime.exit_codes import CHILD_OTHER_CODE
 from nokv.runtime.installation import CODE_NAME, PID_NAME, RunningCode, digest
@@ -47,6 +47,8 @@ def test_the_record_of_a_killed_supervisor_with_the_same_process_id_is_ignored(t
     assert installation.running_code(tmp_path) is None
 
 
-def test_a_supervisor_that_does_not_know_the_number_of_routers_has_one(tmp_path: Path) -> None:
-    (tmp_path / "effective.json").write_bytes(to_json(supervised(tmp_path, "")))
-    assert process.load_effective(str(tmp_path / "effective.json")).node.routers == 1
+def test_a_process_does_not_run_under_a_supervisor_without_a_record(tmp_path: Path) -> None:
+    config = supervised(tmp_path, digest())
+    (tmp_path / CODE_NAME).unlink()
+    with pytest.raises(process.ProcessRefused, match="restart the node"):
+        process.check_code(config)

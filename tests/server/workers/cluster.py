@@ -19,12 +19,6 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, LATEST, ClusterId, Incarnation, PeerId, RegionId, StoreId, Ts, WorkerId, ts_of
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
 from nokv.proto.replication import region_changes
-from nokv.proto.replication.group_heartbeats import (
-    EVERY_WORKER,
-    GroupHeartbeats,
-    decode_group_heartbeats,
-    encode_group_heartbeats,
-)
 from nokv.storage.engine import OutOfSpaceError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
@@ -43,16 +37,6 @@ def region(region_id: int = 1, start: bytes = b"", end: bytes = b"", stores: int
     """A region with one voter on each of stores 1..stores. Peer ids are 100 * region + store."""
     peers = tuple(Peer(PeerId(100 * region_id + store), StoreId(store)) for store in range(1, stores + 1))
     return Region(RegionId(region_id), start, end, FIRST_EPOCH, peers)
-
-
-def without_echoes(frame: Frame) -> Frame:
-    """Remove from a group heartbeat the fields that older versions do not have. Frames without group heartbeats are
-    unchanged."""
-    if frame.kind != Kind.GROUP_HEARTBEATS:
-        return frame
-    heartbeats = decode_group_heartbeats(frame.body)
-    short = GroupHeartbeats(heartbeats.store_id, heartbeats.worker_id, heartbeats.incarnation, heartbeats.messages)
-    return next(split(encode(Kind.GROUP_HEARTBEATS, 0, EVERY_WORKER, encode_group_heartbeats(short))))
 
 
 @dataclass
@@ -109,8 +93,6 @@ class Cluster:
         self.directory_answers = True
         self.blocked: set[tuple[int, int]] = set()
         self.loses: Callable[[int, int, Frame], bool] = lambda _source, _target, _frame: False
-        self.outdated: set[int] = set()
-        """Stores with an older version, whose workers do not echo group heartbeats."""
         self.run_pass: Callable[[Store], None] = self._run_once
         """Runs one pass of a store's worker. Tests may wrap the function that runs a pass."""
         self.on_manifest_frame: Callable[[Store, Frame], object] = lambda _store, _frame: None
@@ -263,8 +245,6 @@ class Cluster:
             at = self.now_ms + self.delay_ms + self.rng.randrange(2)
             leaving = list(split(b"".join(frames)))
             self.sent.update(Kind(frame.kind) for frame in leaving)
-            if not self.outdated.isdisjoint((store.store_id, target)):
-                leaving = [without_echoes(frame) for frame in leaving]
             kept = [frame.whole for frame in leaving if not self.loses(store.store_id, target, frame)]
             for frame in leaving:
                 if frame.region_id == GROUP_ZERO and (store.store_id, target) not in self.blocked:

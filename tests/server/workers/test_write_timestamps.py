@@ -151,7 +151,7 @@ def test_more_writes_of_one_key_than_fit_between_two_timestamps_commit_together(
     assert [scene.reply(write).current for write in writes] == [b"%d" % at for at in range(1, len(writes) + 1)]
 
 
-def test_writes_share_the_single_timestamp_of_an_older_oracle_and_stay_below_the_next_one() -> None:
+def test_writes_share_the_last_timestamp_of_a_short_grant_and_stay_below_the_next_one() -> None:
     scene = Scene()
     writes = [scene.send() for _ in range(TS_STEP)]
     scene.cluster.run(1)

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nokv.manifest.identity import LostDataError
-from nokv.manifest.stores.founders import YOUNG_MS, Founders
+from nokv.manifest.stores.founders import YOUNG_MS
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Problem
 from nokv.runtime.topology import TopologyError, absent_founders, presplit
@@ -105,21 +105,6 @@ def test_every_founder_knows_all_directories_before_any_founder_stops_waiting(se
     directories = tuple((at, cores.core(at).processes.nonce) for at in (1, 2, 3))
     assert [cores.core(at).machine.state.nonces() for at in (1, 2, 3)] == [directories] * 3
     cores.until(lambda: not waiting(cores))
-
-
-def test_an_older_version_consents_only_if_it_accepts_the_directory(monkeypatch: pytest.MonkeyPatch) -> None:
-    report = Founders.report
-    monkeypatch.setattr(Founders, "report", lambda self, *more: report(self, *more) if self.is_waiting else None)
-    cores = Cores()
-    for node in cores.nodes.values():
-        node.founding = replace(node.founding, absent=())
-    cores.lose_data(3)
-    cores.until(lambda: not waiting(cores))
-    cores.until(lambda: all(len(cores.core(at).machine.state.nonces()) == 3 for at in (1, 2)))
-    cores.blocked |= {(3, 1), (3, 2)}  # so that it is not told to end
-    cores.lose_data(3)
-    cores.run(2000)
-    assert waiting(cores) == [3]
 
 
 @pytest.mark.parametrize("is_young", [True, False])

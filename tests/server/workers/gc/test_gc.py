@@ -290,7 +290,7 @@ def test_a_lock_that_a_split_has_moved_is_not_resolved_in_the_old_region() -> No
     cluster.until(lambda: core.gc.lock_cleanup.queries_sent > 0)
     split = cluster.answer(cluster.send(leader, Kind.SPLIT_REGION, SplitRequest(FIRST_EPOCH, (b"t",)), region_id=2))
     assert not split.refused, split.detail
-    verdict = msgspec.msgpack.encode(PeerTxnStatusReply(start, Ts(0)))
+    verdict = msgspec.msgpack.encode(PeerTxnStatusReply(start, Ts(0), primary=b"a"))
     core.receive(b"P", encode(Kind.PEER_TXN_STATUS_REPLY, 0, 2, verdict), cluster.now_ms)
     cluster.run(1000)
     assert [count(cluster, store_id, ColumnFamily.LOCK) for store_id in cluster.stores] == [1, 1, 1]

@@ -206,62 +206,6 @@ def test_old_locks_are_resolved_in_hibernating_regions() -> None:
     assert cluster.value(cluster.answer(cluster.get(leader, b"k"))) is None
 
 
-# ---- nodes of an older version --------------------------------------------------------------------------------------
-
-
-def mixed(*outdated: int, ticks: int = TICKS) -> tuple[Cluster, int]:
-    """A cluster in which some stores do not echo group heartbeats, and the store of its leader after a write."""
-    cluster = Cluster(config=NodeConfig(raft=RaftSection(hibernate_ticks=ticks)))
-    cluster.outdated = set(outdated)
-    leader = cluster.leader()
-    cluster.answer(cluster.put(leader, b"k", b"v"))
-    return cluster, leader
-
-
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("ticks", [1, 5, 40])
-@pytest.mark.parametrize("outdated", [(1,), (2,), (1, 2, 3)])
-def test_a_region_with_older_nodes_hibernates_after_the_configured_ticks(outdated: tuple[int, ...], ticks: int) -> None:
-    cluster, leader = mixed(*outdated, ticks=ticks)
-    cluster.run(2500)
-    cluster.answer(cluster.get(leader, b"k"))
-    cluster.run(ticks * TICK_MS)
-    assert not replica_on(cluster, leader).hibernating
-    cluster.until(lambda: all_hibernate(cluster), within_ms=2500 + 4 * TICK_MS)
-
-
-@pytest.mark.parametrize("outdated", [(1,), (2,), (1, 2), (1, 2, 3)])
-def test_a_write_wakes_a_region_with_older_nodes(outdated: tuple[int, ...]) -> None:
-    cluster, leader = mixed(*outdated)
-    for number in range(3):
-        cluster.until(lambda: all_hibernate(cluster))
-        assert not cluster.answer(cluster.put(leader, b"k", b"%d" % number)).refused
-        assert not any(replica_on(cluster, store_id).hibernating for store_id in {leader, *outdated})
-        assert cluster.value(cluster.answer(cluster.get(leader, b"k"))) == b"%d" % number
-    assert len({replica.term for replica in replicas(cluster)}) == 1
-
-
-def test_an_older_node_that_misses_the_sleep_message_wakes_the_leader() -> None:
-    """The older node continues to count ticks and asks for pre-votes, which wakes the leader."""
-    cluster, leader = mixed(1, 2, 3)
-    deaf = followers_of(cluster, leader)[0]
-    lost = [0]
-
-    def loses(_source: int, target: int, frame: Frame) -> bool:
-        kinds = {note.kind for note in notes_of(frame)}
-        lost[0] += target == deaf and GroupMessageKind.SLEEP in kinds
-        return target == deaf and GroupMessageKind.SLEEP in kinds and lost[0] <= 1
-
-    cluster.loses = loses
-    cluster.until(lambda: lost[0] > 0 and replica_on(cluster, leader).hibernating)
-    term = replica_on(cluster, leader).term
-    cluster.run(50)
-    assert not replica_on(cluster, deaf).hibernating
-    cluster.until(lambda: not replica_on(cluster, leader).hibernating, within_ms=2 * TIMEOUT_MS)
-    cluster.until(lambda: all_hibernate(cluster))
-    assert replica_on(cluster, leader).leads and replica_on(cluster, leader).term == term
-
-
 # ---- reads ----------------------------------------------------------------------------------------------------------
 
 
@@ -554,19 +498,16 @@ def notes_of(frame: Frame) -> tuple[GroupMessage, ...]:
 # ---- invalid messages -----------------------------------------------------------------------------------------------
 
 
-def deliver(cluster: Cluster, store_id: int, source: int, *notes: GroupMessage, number: int = 0) -> None:
-    """Deliver group heartbeats. With `number` 0, the heartbeats have the format of an older version."""
+def deliver(cluster: Cluster, store_id: int, source: int, *notes: GroupMessage) -> None:
+    """Deliver group heartbeats."""
     core = cluster.core(source)
-    heartbeats = GroupHeartbeats(
-        StoreId(source), WorkerId(0), core._incarnation, notes, number, cluster.now_ms * (number > 0)
-    )
+    heartbeats = GroupHeartbeats(StoreId(source), WorkerId(0), core._incarnation, notes, 1000, cluster.now_ms)
     frame = encode(Kind.GROUP_HEARTBEATS, 0, EVERY_WORKER, encode_group_heartbeats(heartbeats))
     cluster.stores[StoreId(store_id)].inbox.append((b"P", frame))
     cluster.run(1)
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("outdated", [False, True])
 @pytest.mark.parametrize(
     "change",
     [
@@ -580,12 +521,11 @@ def deliver(cluster: Cluster, store_id: int, source: int, *notes: GroupMessage, 
     ],
 )
 def test_a_follower_hibernates_only_on_a_valid_request_of_its_leader(
-    change: Callable[[GroupMessage], GroupMessage], outdated: bool
+    change: Callable[[GroupMessage], GroupMessage],
 ) -> None:
     """The leader's own node does not hibernate, and the test creates the leader's messages."""
     cluster = Cluster(config=NodeConfig(raft=RaftSection(hibernate_ticks=0)))
     target = followers_of(cluster, cluster.leader())[0]
-    cluster.outdated = {target} if outdated else set()
     cluster.config = CONFIG
     cluster.crash(target)
     cluster.restart(target)
@@ -594,10 +534,9 @@ def test_a_follower_hibernates_only_on_a_valid_request_of_its_leader(
     cluster.answer(cluster.put(leader, b"k", b"v"))
     cluster.run(500)
     replica, head = replica_on(cluster, target), replica_on(cluster, leader)
-    kind = GroupMessageKind.SLEEP if outdated else GroupMessageKind.SLEEP_REQUEST
-    good = GroupMessage(ONE, kind, replica.peer_id, head.peer_id, head.term, head.applied)
+    good = GroupMessage(ONE, GroupMessageKind.SLEEP_REQUEST, replica.peer_id, head.peer_id, head.term, head.applied)
     note = change(good)
-    deliver(cluster, target, leader, note, number=0 if outdated else 1000)
+    deliver(cluster, target, leader, note)
     assert replica.hibernating == (note == good)
 
 
@@ -606,9 +545,9 @@ def test_a_leader_ignores_requests_to_hibernate() -> None:
     leader = cluster.leader()
     other = followers_of(cluster, leader)[0]
     replica, rival = replica_on(cluster, leader), replica_on(cluster, other)
-    for kind in (GroupMessageKind.SLEEP_REQUEST, GroupMessageKind.SLEEP, GroupMessageKind.SLEEP_READY):
+    for kind in (GroupMessageKind.SLEEP_REQUEST, GroupMessageKind.SLEEP_READY):
         note = GroupMessage(ONE, kind, replica.peer_id, rival.peer_id, replica.term, replica.applied)
-        deliver(cluster, leader, other, note, number=1000)
+        deliver(cluster, leader, other, note)
         assert not replica.hibernating
 
 

@@ -293,6 +293,8 @@ PURE = [
     "client.routing.backoff",
     "client.spaces.codecs",
     "client.transactions.commit_machine",
+    "client.transactions.precedence",
+    "client.transactions.write",
     "client.transactions.contention",
     "client.errors",
     "client.routing.key_range",

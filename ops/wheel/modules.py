@@ -32,7 +32,7 @@ CLIENT: Final = (
         for flavour in ("_async", "_sync")
         for name in (
             "transactions.commits",
-            "transactions.commit_rounds",
+            "transactions.one_phase",
             "transactions.background_commits",
             "reads",
             "request_sender",

@@ -6,12 +6,13 @@ work. Nothing is sent before the arguments are checked.
 
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from os import PathLike
 from random import Random
 from types import TracebackType
-from typing import Concatenate, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Concatenate, Literal, NoReturn, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from nokv.client._async.admin.access import AsyncAccess
 from nokv.client._async.admin.cluster import AsyncCluster
@@ -25,6 +26,7 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.attempts import AsyncAttempts, OnRetry
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.locks import AsyncLocks, LockResolver
+from nokv.client._async.transactions.one_phase import CommitParts, Declined
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
@@ -59,15 +61,13 @@ from nokv.client.results import CasResult, Change
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.spaces.codecs import Codec
-from nokv.client.transactions.commit_machine import fits_one_phase
 from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.client.transactions.txn_function import take_isolation
+from nokv.client.transactions.write import ConditionError, Write
 from nokv.client.watching.async_watch import AsyncWatch, AsyncWatches
-from nokv.proto.ids import LATEST, Ts, physical_ms
-from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, SequenceRequest
-from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
-
-_NO_EPOCH: Final = RegionEpoch(0, 0)
+from nokv.proto.ids import LATEST, physical_ms
+from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply
+from nokv.proto.region import KEY_BYTES_MAX
 
 D = TypeVar("D")
 K = TypeVar("K")
@@ -155,12 +155,12 @@ class AsyncClient:
         resolver = LockResolver(sender, oracle)
         self._protected = protected = ProtectedTimestamps(sender)
         reservations = Reservations(sender, oracle, resolver)
-        commits = Commits(sender, oracle, resolver, reservations, self._commit_unknown)
         self._reads = reads = Reads(sender, oracle, resolver)
-        self._writes = Writes(sender, oracle, resolver, reservations, commits, protected)
-
         leases = ValueLeases(sender, reads, resolver)
         self._lookups = lookups = Lookups(reads, leases)
+        commit_parts = CommitParts(sender, oracle, reads, resolver, reservations)
+        self._commits = commits = Commits(commit_parts, lookups, leases, hooks, self._commit_unknown)
+        self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
         self._txn_parts = TxnParts(
@@ -168,7 +168,7 @@ class AsyncClient:
         )
         self.cluster = AsyncCluster(self._begin, sender)
         self.access = AsyncAccess(self._begin, sender)
-        self._loader_parts = LoaderParts(self._begin, sender, oracle, resolver, self.cluster)
+        self._loader_parts = LoaderParts(self._begin, sender, oracle, commits, self.cluster)
         self.locks = AsyncLocks(self._begin, sender, oracle, resolver)
         self._watches = AsyncWatches(self._begin, sender, oracle, reads, resolver)
         self._closed = False
@@ -482,7 +482,7 @@ class AsyncClient:
         if mutations:
             parts = -(-len(mutations) // limits.txn_keys_max)
             with self._begin(name, self._timeout_s * parts) as ctx:
-                await self._writes.write_many(ctx, mutations)
+                await self._writes.write(ctx, *mutations)
 
     def loader(
         self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
@@ -638,7 +638,8 @@ class AsyncClient:
             raise UsageError(f"timeout must be above 0 seconds, not {timeout!r}")
         return self._net.now() + (self.config.txn_timeout if timeout is None else timeout)
 
-    def _commit_unknown(self, start_ts: Ts, primary: bytes) -> AsyncCommitUnknownError:
+    def _commit_unknown(self, write: Write) -> AsyncCommitUnknownError:
+        start_ts, primary = write.progress.start_ts, write.mutations[0].key
         text = f"transaction {start_ts} may be committed: the commit was sent, but not answered in time"
         return AsyncCommitUnknownError(text, start_ts=start_ts, primary=primary, client=self)
 
@@ -752,39 +753,34 @@ class AsyncClient:
 
     # ---- writes for recipes -----------------------------------------------------------------------------------------
 
-    async def write_if(self, write: PendingWrite, *conditions: Condition) -> int | None:
-        """Commit mutations if the conditions hold, in one round trip and without reading. Returns the commit timestamp.
+    async def commit(self, write: Write, *, timeout: float | None = None) -> int:
+        """Commit mutations if their conditions hold, and return the commit timestamp. Tables and recipes use this.
 
-        Returns None and does nothing if a condition does not hold, or if one request cannot do it: the keys lie in
-        several regions, or the cluster has an older data format. A transaction can then find out which.
+        Within one region it takes one round trip. `timeout` None: the client's.
 
         Raises:
+            ConditionError: a condition does not hold, and nothing was written.
             CommitUnknownError: the mutations may be committed.
-            NokvError: the request has failed.
+            NokvError: nothing was written.
         """
-        began_s, outcome = self._net.check(), "unknown"
-        try:
-            with self._begin("commit") as ctx:
-                commit_ts = await self._writes.write_if(ctx, write, conditions)
-            outcome = "committed" if commit_ts else "rolled_back"
-            return commit_ts or None
-        except NokvError as error:
-            if error.outcome == "unknown":
-                raise self._commit_unknown(write.start_ts, write.mutations[0].key) from error
-            outcome = "rolled_back"
-            raise
-        finally:
-            for hook in self._hooks if write.start_ts else ():
-                hook.commit(write.start_ts, outcome, self._net.now() - began_s)
+        return await self._commits.commit_transaction(self._begin("commit", timeout), write)
 
-    async def settle(self, write: PendingWrite) -> None:
-        """Make sure that a `write_if` that has failed or was cancelled cannot commit from now on.
+    async def write_if(self, write: PendingWrite, *conditions: Condition) -> int | None:
+        """Like `commit`, but returns None if a condition does not hold, or if one request cannot check the conditions:
+        the keys lie in several regions, or the cluster has an older data format."""
+        whole = Write(write.mutations, conditions, progress=write.progress)
+        with suppress(ConditionError):
+            await self._commits.commit_transaction(self._begin("commit"), whole, one_request=True)
+        return write.progress.commit_ts or None
+
+    async def settle(self, write: PendingWrite | Write) -> None:
+        """Make sure that a `commit` or `write_if` that has failed or was cancelled cannot commit from now on.
 
         Raises:
             NokvError: the request has failed.
         """
-        with self._begin("settle") as ctx:
-            await self._writes.settle(ctx, write)
+        if write.progress.start_ts:
+            await self.locks.outcome(write.mutations[0].key, write.progress.start_ts)
 
     async def enqueue(self, prefix: bytes, items: Sequence[tuple[bytes, bytes]], *, receipt: bytes) -> bool:
         """Put values under the keys `prefix` + the commit timestamp in 16 hex digits + a suffix, in one round trip.
@@ -801,24 +797,24 @@ class AsyncClient:
         """
         await self._learn_limits((), [value for _suffix, value in items])
         limits = self._session.limits
-        size_bytes = sum(len(prefix) + len(suffix) + len(checked_value(value, limits)) for suffix, value in items)
-        if len(items) >= limits.txn_keys_max or not fits_one_phase(len(items), size_bytes):
+        puts = [Mutation(MutationOp.PUT, prefix + suffix, checked_value(value, limits)) for suffix, value in items]
+        if len(items) >= limits.txn_keys_max or not Write(puts).fits_entry:
             return False
         with self._begin("enqueue") as ctx:
-            request = SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, tuple(items))
-            return await self._writes.sequence(ctx, request) is not None
+            return not isinstance(await self._writes.sequence(ctx, receipt, prefix, items, None), Declined)
 
     async def claim(self, prefix: bytes, claim: Claim, *, receipt: bytes) -> SequenceReply | None:
         """Mark the first free keys of `enqueue` whose timestamps have passed, and return them, in one round trip.
 
-        Concurrent calls get different keys and do not conflict. None: see False of `enqueue`. A transaction that locks
-        `receipt` conflicts with the request, or else prevents it.
+        Concurrent calls get different keys and do not conflict. A transaction that locks `receipt` conflicts with the
+        request, or else prevents it. Returns None if the keys span regions or the data format is below 4.
 
         Raises:
             NokvError: the request has failed.
         """
         with self._begin("claim") as ctx:
-            return await self._writes.sequence(ctx, SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, claim=claim))
+            reply = await self._writes.sequence(ctx, receipt, prefix, (), claim)
+        return None if isinstance(reply, Declined) else reply
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 

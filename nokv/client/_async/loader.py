@@ -5,9 +5,7 @@ rounds of ROUND_PAIRS. Each request of a round commits up to 1,024 keys of one r
 
 - All requests of a round are sent together. The next round begins when every pair of the last one is stored, so the
   last value of a key wins, and the first `written` pairs are always stored.
-- A request without an answer is repeated with the same start timestamp and the same keys (after a split, a subset of
-  them), so the store recognises the retry. Requests of one round may share a timestamp, because their keys are
-  distinct.
+- A `Write` that has failed keeps its progress, so the next call of `run` does not apply it twice.
 - A load of ascending keys continues in a new region whenever it has filled one (split_ahead.py).
 """
 
@@ -17,19 +15,15 @@ from typing import Final, NamedTuple
 from nokv.client._async.admin.cluster import AsyncCluster
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.split_ahead import SplitAhead
-from nokv.client._async.transactions.locks import LockResolver
+from nokv.client._async.transactions.commits import Commits
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
-from nokv.client.connections.connection import Endpoint
-from nokv.client.errors import ConflictError, LimitError, NokvError, UsageError, WrongThreadError
+from nokv.client.errors import LimitError, NokvError, UsageError, WrongThreadError
 from nokv.client.limits import BytesLike, checked_pair
 from nokv.client.priority import low_priority
-from nokv.client.transactions.commit_machine import BATCH_BYTES_MAX, BATCH_KEYS_MAX
-from nokv.proto.control import RegionRoute
-from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import StoreId, Ts
-from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest
+from nokv.client.transactions.write import BATCH_KEYS_MAX, Outcome, Write, chunks_of
+from nokv.proto.kv import Mutation, MutationOp
 
 ROUND_PAIRS: Final = 16 * BATCH_KEYS_MAX
 ROUND_BYTES: Final = 8 << 20
@@ -42,19 +36,8 @@ class LoaderParts(NamedTuple):
     begin: Callable[[str], CallContext]
     sender: RequestSender
     oracle: AsyncOracle
-    resolver: LockResolver
+    commits: Commits
     cluster: AsyncCluster
-
-
-class _Group:
-    """Puts that one request commits. It is never joined with another group, only split."""
-
-    __slots__ = ("maybe_applied", "puts", "start_ts")
-
-    def __init__(self, puts: list[Mutation], start_ts: Ts, *, maybe_applied: bool) -> None:
-        self.puts = puts
-        self.start_ts = start_ts
-        self.maybe_applied = maybe_applied
 
 
 class AsyncLoader:
@@ -71,7 +54,7 @@ class AsyncLoader:
         self.written = 0
         """The number of pairs that are stored, counted from the first one. Some of the next pairs may be stored, too.
         To continue in another process, load the remaining pairs: `itertools.islice(pairs, written, None)`."""
-        self._groups: list[_Group] = []
+        self._writes: list[Write] = []
         """What is left of the current round."""
         self._taken = 0
         """The number of pairs in the current round."""
@@ -101,8 +84,8 @@ class AsyncLoader:
             if not self._parts.sender.session.knows_limits:
                 with self._parts.begin("load") as ctx:
                     await self._parts.oracle.get_timestamp(ctx)  # connects, so that the cluster's limits apply
-            while self._groups or await self._take_round():
-                while self._groups:
+            while self._writes or await self._take_round():
+                while self._writes:
                     with low_priority(), self._parts.begin("load") as ctx:
                         await self._write_some(ctx)
                 self.written += self._taken
@@ -110,7 +93,7 @@ class AsyncLoader:
                 if on_progress is not None:
                     on_progress(self.written)
         except NokvError as error:
-            if self._has_written or any(group.maybe_applied for group in self._groups):
+            if self._has_written or any(write.progress.outcome is Outcome.UNKNOWN for write in self._writes):
                 error.outcome = "unknown"
             raise
         finally:
@@ -142,95 +125,24 @@ class AsyncLoader:
             raise
         self._source_failed = False
         self._taken = taken
-        self._groups = [_Group(list(puts.values()), Ts(0), maybe_applied=False)] if puts else []
+        self._writes = [Write(list(puts.values()))] if puts else []
         if puts:
             await self._split_ahead.before_writing(puts, size_bytes)
         return bool(puts)
 
     async def _write_some(self, ctx: CallContext) -> None:
-        """Send the requests of all groups until at least one group is committed.
-
-        Raises:
-            NokvError: a request failed. `_groups` contains the pairs that are not committed.
-        """
-        parts = self._parts
-        while True:
-            addressed = await self._address(ctx)
-            due = ctx.attempt_due(parts.sender.net.now())
-            requests = []
-            before = [group.maybe_applied for group, _, _, _ in addressed]
-            for group, route, _, endpoint in addressed:
-                ctx.attempts += 1
-                group.maybe_applied = True
-                body = encode_body(OnePhaseRequest(route.region.epoch, tuple(group.puts), group.start_ts, True))
-                requests.append((endpoint, Kind.KV_ONE_PHASE, route.region.id, body, due, ctx.trace))
-            answers = await parts.sender.net.request_many(requests)
-            delay_s = 0.0
-            failure: NokvError | None = None
-            for (group, route, store_id, _), answer, maybe_applied in zip(addressed, answers, before, strict=True):
-                if answer[0] == Kind.OK:
-                    self._groups.remove(group)
-                    self._has_written = True
-                    if route.leader_store != store_id:
-                        parts.sender.cache.leader_answered(route, store_id)
-                    continue
-                ctx.maybe_applied = maybe_applied
-                try:
-                    wait_s = await parts.sender.handle_failure(
-                        ctx, Kind.KV_ONE_PHASE, route, store_id, answer, parts.resolver.resolve_one
-                    )
-                    delay_s = max(delay_s, wait_s)
-                except ConflictError as conflict:
-                    group.start_ts = Ts(0)  # the store has written nothing, and never will at this timestamp
-                    delay_s = max(delay_s, ctx.backoff())
-                    ctx.retrying(conflict, delay_s)
-                except NokvError as error:
-                    failure = failure or error
-                group.maybe_applied = ctx.maybe_applied
-            if failure is not None:
-                raise failure
-            if len(self._groups) < len(addressed):
-                return
-            if delay_s:
-                await parts.sender.pause(ctx, delay_s)
-
-    async def _address(self, ctx: CallContext) -> list[tuple[_Group, RegionRoute, StoreId, Endpoint]]:
-        """Split the groups by region and size, and find the leaders."""
-        parts = self._parts
-        now_ts = Ts(0)
-        addressed = []
-        for group in self._groups:
-            if not group.start_ts or (self._ttl_ms and not group.maybe_applied):  # the TTL may count from start_ts
-                now_ts = now_ts or await parts.oracle.get_timestamp(ctx)
-                group.start_ts = now_ts
-            for route, in_region in await self._by_region(ctx, group.puts):
-                store_id, endpoint = await parts.sender.leader_for(ctx, route)
-                for puts in _chunks(in_region, parts.sender.session.limits.txn_keys_max):
-                    part = _Group(puts, group.start_ts, maybe_applied=group.maybe_applied)
-                    addressed.append((part, route, store_id, endpoint))
-        self._groups = [group for group, _, _, _ in addressed]
-        return addressed
-
-    async def _by_region(self, ctx: CallContext, puts: list[Mutation]) -> list[tuple[RegionRoute, list[Mutation]]]:
-        """The puts of each region. Ascending keys are mostly in one region, and then need no lookup for each key."""
-        sender = self._parts.sender
-        keys = [put.key for put in puts]
-        route = sender.cache.lookup(keys[0])
-        if route is not None and route.region.covers_all(keys):
-            return [(route, puts)]
-        by_key = dict(zip(keys, puts, strict=True))
-        return [(route, [by_key[key] for key in own]) for route, own in await sender.group_by_region(ctx, keys)]
-
-
-def _chunks(puts: list[Mutation], keys_max: int) -> Iterator[list[Mutation]]:
-    """Divide the pairs into as few parts as possible that fit into one request."""
-    chunk: list[Mutation] = []
-    size_bytes = 0
-    for put in puts:
-        put_bytes = len(put.key) + len(put.value)
-        if chunk and (len(chunk) == min(keys_max, BATCH_KEYS_MAX) or size_bytes + put_bytes > BATCH_BYTES_MAX):
-            yield chunk
-            chunk, size_bytes = [], 0
-        chunk.append(put)
-        size_bytes += put_bytes
-    yield chunk
+        """Commit at least one of the remaining writes, after dividing those without an effect by region."""
+        sender, writes = self._parts.sender, []
+        keys_max = min(BATCH_KEYS_MAX, sender.session.limits.txn_keys_max)
+        for write in self._writes:
+            if write.progress.outcome is Outcome.UNKNOWN:
+                writes.append(write)
+                continue
+            puts = {put.key: put for put in write.mutations}
+            for _route, keys in await sender.group_by_region(ctx, puts):
+                writes += map(Write, chunks_of(map(puts.__getitem__, keys), keys_max))
+        try:
+            await self._parts.commits.commit_some(ctx, writes)
+        finally:
+            self._writes = [write for write in writes if not write.progress.commit_ts]
+            self._has_written |= len(self._writes) < len(writes)

@@ -131,6 +131,11 @@ class Reads:
             follower_first=mode is _FOLLOWER,
         )
 
+    async def raise_commit_floor(self, ctx: CallContext, key: bytes) -> None:
+        """Read a key at a new timestamp, so that all leaders of its region commit above this timestamp from now on."""
+        own = ctx.child(ctx.name, self.sender.net.now())
+        await self.read_version(own, key, await self._oracle.get_timestamp(own))
+
     async def resolve_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         """Resolve a lock, and continue a read at LATEST at a new timestamp, which later locks do not block."""
         ctx.read_ts = ctx.read_ts or await self._oracle.get_timestamp(ctx)

@@ -11,10 +11,10 @@ part that asks several regions at once, or that must not retry, takes the leader
 - Delays between attempts come from `routing/retry.py` and never exceed the deadline.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from random import Random
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -23,18 +23,19 @@ from nokv.client.call_context import CallContext, Decode
 from nokv.client.config import ClientConfig
 from nokv.client.connections.blocking_net import BlockingNet, RenewTimestamp
 from nokv.client.connections.connection import BlockingDial, Endpoint
-from nokv.client.connections.link import Answer, Session
+from nokv.client.connections.link import UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
-from nokv.client.errors import BusyError, LimitError, SnapshotTooOldError, UnavailableError, error_of
+from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.limits import Limits
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
-from nokv.client.routing.retry import NextStep, OnRefusal, classify
+from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
 from nokv.proto.control import HelloReply, RegionRoute
-from nokv.proto.errors import KeyIsLocked, decode_error
-from nokv.proto.frame import Kind
+from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
+from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
+from nokv.proto.kv import PLAIN_KINDS, REPLY_DECODERS
 
 T = TypeVar("T")
 
@@ -47,6 +48,11 @@ WaitForReserved = Callable[[CallContext, bytes, float], float]
 
 LIMITS_S: Final = 1.0
 """Shortest time between two requests for the limits, and the longest wait for the reply."""
+
+DECODERS: Final[dict[int, Decode[Any]]] = {
+    kind: REPLY_DECODERS[PLAIN_KINDS.get(kind, kind)].decode for kind in (*REPLY_DECODERS, *PLAIN_KINDS)
+}
+"""The decoder of the reply to each kind of request for keys."""
 
 _decode_hello: Final = msgspec.msgpack.Decoder(HelloReply).decode
 _OK: Final = int(Kind.OK)
@@ -134,10 +140,60 @@ class RequestSender:
             if follower_first and answer[0] not in (_ERROR, BUSY):
                 self._local_reads.unanswered(store_id, net.now())
             if on_refusal is not None and answer[0] == _ERROR:
+                ctx.region = route.region.id
                 on_refusal(ctx.decode(decode_error, answer[1]))
             delay_s = self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock, wait_for_reserved)
             if delay_s:
                 self.pause(ctx, delay_s)
+
+    def send_all(
+        self,
+        ctx: CallContext,
+        requests: Sequence[RegionRequest],
+        on_send: Callable[[RegionRequest], None] | None = None,
+    ) -> list[Exchange]:
+        """Send requests once, in one message to each leader's node. Pass the failures to `recover` before a repetition.
+
+        Raises:
+            NokvError: the deadline has passed, or an answer is malformed.
+        """
+        leaders = [self.leader_for(ctx, request.route) for request in requests]
+        due, frames, exchanges = ctx.attempt_due(self.net.now()), [], []
+        for request, (_, endpoint) in zip(requests, leaders, strict=True):
+            frames.append((endpoint, request.kind, request.route.region.id, encode_body(request.body), due, ctx.trace))
+            if on_send is not None:
+                on_send(request)
+        ctx.attempts += len(frames)
+        for request, (store_id, _), answer in zip(requests, leaders, self.net.request_many(frames), strict=True):
+            code, ctx.region = answer[0], request.route.region.id
+            if code in (_OK, _ERROR):
+                result = ctx.decode(DECODERS[request.kind] if code == _OK else decode_error, answer[1])
+                ctx.met_leader |= not is_temporary(result)
+            else:
+                result = (NotLeader if code == UNSENT else OutcomeUnknown)(request.route.region.id)
+            if code == _OK and request.route.leader_store != store_id:
+                self.cache.leader_answered(request.route, store_id)
+            exchanges.append(Exchange(request, result, store_id, answer))
+        return exchanges
+
+    def recover(
+        self, ctx: CallContext, failed: Iterable[Exchange], resolve_lock: ResolveLock | None = None
+    ) -> None:
+        """Handle failed requests of `send_all`, and wait until they should be repeated.
+
+        Raises:
+            NokvError: a retry cannot help, or the deadline has passed.
+        """
+        delay_s = 0.0
+        for (kind, route, _body), _result, store_id, answer in failed:
+            delay_s = max(delay_s, self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock))
+        if delay_s:
+            self.pause(ctx, delay_s)
+
+    def context(self, name: str, timeout_s: float) -> CallContext:
+        """The context for work in the background, which hooks do not see."""
+        now = self.net.now()
+        return CallContext(name, now, now + timeout_s, self.random)
 
     def call_control(self, ctx: CallContext, kind: int, body: bytes, decode: Decode[T]) -> T:
         """Send a request to the leader of group 0.
@@ -195,6 +251,10 @@ class RequestSender:
             if cache.endpoint(store_id) is None:
                 self.pause(ctx, ctx.backoff())
 
+    def route_of(self, ctx: CallContext, key: bytes) -> RegionRoute:
+        """The route of a key, as the cache knows it. Raises as `find_leader`."""
+        return self.cache.lookup(key) or (self.find_leader(ctx, self.cache.lookup, key))[0]
+
     def leader_for(self, ctx: CallContext, route: RegionRoute) -> tuple[StoreId, Endpoint]:
         """The store that receives the request for the keys of this route. If the route is outdated, the store refuses.
 
@@ -219,12 +279,11 @@ class RequestSender:
         Raises:
             NokvError: as `find_leader`.
         """
-        lookup = self.cache.lookup
         grouped: dict[RegionId, tuple[RegionRoute, list[bytes]]] = {}
+        route = None
         for key in keys:
-            route = lookup(key)
-            if route is None:
-                route, _, _ = self.find_leader(ctx, lookup, key)
+            if route is None or not route.region.covers(key):
+                route = self.route_of(ctx, key)
             grouped.setdefault(route.region.id, (route, []))[1].append(key)
         return list(grouped.values())
 
@@ -234,9 +293,7 @@ class RequestSender:
             return
         self.routes.refresh(ctx)
         if locate(at) is None:
-            delay_s = ctx.backoff()
-            ctx.retrying(UnavailableError("no node knows a region for the key"), delay_s)
-            self.pause(ctx, delay_s)
+            self.back_off(ctx, UnavailableError("no node knows a region for the key"))
 
     # ---- failures ---------------------------------------------------------------------------------------------------
 
@@ -276,6 +333,11 @@ class RequestSender:
         elif decision.reserved and wait_for_reserved is not None:
             return wait_for_reserved(ctx, decision.reserved, decision.delay_s)
         return decision.delay_s
+
+    def back_off(self, ctx: CallContext, cause: NokvError) -> None:
+        """Wait before the next attempt of a call. Raises as `pause`."""
+        ctx.retrying(cause, delay_s := ctx.backoff())
+        self.pause(ctx, delay_s)
 
     def pause(self, ctx: CallContext, delay_s: float) -> None:
         """Sleep, at most until the deadline.

@@ -1,46 +1,51 @@
-"""Decides what follows after an attempt without a result: try again, load the routes, resolve a lock, or fail.
+"""Decides whether a request is sent again, where, and after which delay. These decisions are made only here, and every
+repetition ends at the deadline of its call.
 
-The decision depends on the remedy of the refusal (`proto.errors.REMEDY`) and on the stores asked so far. It is made
-only here. Every answer also updates the region cache.
+**Every request** (`classify`):
 
-- A redirect is followed at once, unless it leads in a circle (`RegionAttempts.may_follow`).
-- A store that failed is asked again only after all others have failed.
-- A write without an answer is repeated with the same start timestamp, so that the store recognises it.
+| answer                                  | what follows                                                             |
+|-----------------------------------------|--------------------------------------------------------------------------|
+| none in time, or the connection is lost | The next replica is asked at once. A write may be applied from now on.   |
+| the leader has lost its leadership      | The same.                                                                |
+| not the leader, or the region changed   | The route is corrected, and the request follows it at once.              |
+| all replicas have failed                | The routes are loaded again, and the request is sent after a backoff.    |
+| busy, throttled, or the key is reserved | The same request is sent after a backoff, or after the time it was told. |
+| the disk is full                        | The next replica is asked, because the leader hands its regions over.    |
+| the key is locked                       | The request is sent again when the lock is resolved.                     |
+| a conflict, or an invalid request       | The request fails.                                                       |
+
+A repeated write keeps its start timestamp, by which the store recognises it. So it is applied at most once.
+
+**A commit in one request** has further refusals, after which it is sent in another form (`after_refused_write`). It
+gets a new start timestamp only if nothing was or will be written at the old one.
+
+**A transaction function** runs again only if its attempt has certainly written nothing (`may_run_again`).
 """
 
 import logging
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeGuard
 
 import msgspec
 
+from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext, RegionAttempts, SkipReason
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
-from nokv.client.errors import ConnectError, NokvError, ProtocolError, error_of
+from nokv.client.errors import ConnectError, NokvError, ProtocolError, TransientError, error_of
+from nokv.client.older_nodes import OlderNodes
 from nokv.client.priority import NO_DISK_WAIT_TRACE
 from nokv.client.routing.backoff import BACKOFF_S_MAX
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.transactions.contention import note_refusal
+from nokv.proto import errors
 from nokv.proto.access import is_throttling
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import (
-    REMEDY,
-    DeadlineExceeded,
-    DiskFull,
-    EpochNotMatch,
-    ErrorDetail,
-    KeyIsLocked,
-    NotLeader,
-    Remedy,
-    ServerIsBusy,
-    ShuttingDown,
-    decode_error,
-)
+from nokv.proto.errors import REMEDY, ErrorDetail, Remedy, decode_error
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import READ_KINDS
+from nokv.proto.kv import FORMAT_OF, OVERTAKEN, READ_KINDS, REFRESH_LIMIT, STAMPED_KINDS, KvReply
 from nokv.proto.waiting.reservations import reserved_key
 
 BUSY_ANSWERS_MAX: Final = 3
@@ -75,9 +80,84 @@ class RetryDecision(NamedTuple):
 
     next_step: NextStep
     delay_s: float = 0.0
-    lock: KeyIsLocked | None = None
+    lock: errors.KeyIsLocked | None = None
     reserved: bytes = b""
     """The key that an older transaction has reserved."""
+
+
+class RegionRequest(NamedTuple):
+    """One request to one region."""
+
+    kind: int
+    route: RegionRoute
+    body: msgspec.Struct
+
+
+class Exchange(NamedTuple):
+    """A request with its answer."""
+
+    request: RegionRequest
+    result: KvReply | ErrorDetail
+    """The decoded answer. A missing answer counts as OutcomeUnknown, and a request that has not left as NotLeader."""
+    store_id: StoreId
+    answer: Answer
+
+
+class WriteStep(Enum):
+    """What follows after a leader has refused a commit in one request."""
+
+    USUAL = "`classify` decides"
+    PLAIN = "send it with a timestamp of the client, because the leader cannot take one"
+    NEW_STAMP = "send it again, so that it gets a later commit timestamp"
+    NEW_START = "send the blind write with a new start timestamp"
+    RAISE_FORMAT = "send it again when the cluster has raised its data format"
+    CONTEND = "wait for the lock and send it again, or give up (precedence.py)"
+    TWO_PHASES = "use the general protocol, because one log entry cannot refresh the reads"
+    FAIL = "neither this request nor a duplicate can commit"
+
+
+def after_refused_write(
+    ctx: CallContext, older: OlderNodes, kind: int, detail: ErrorDetail, *, is_blind: bool
+) -> WriteStep:
+    """Decide how a commit in one request continues."""
+    # After a missing answer, a region that refuses the start timestamp cannot tell the outcome.
+    needs_new_start = (is_stale(detail) and not ctx.maybe_applied) or getattr(detail, "reason", "") == OVERTAKEN
+    if kind in STAMPED_KINDS and (older.learn(kind, detail) or (is_blind and needs_new_start)):
+        return WriteStep.PLAIN
+    match detail:
+        case errors.KeyIsLocked() if not is_blind:
+            return WriteStep.CONTEND
+        case errors.CommitTsTooLow():
+            return WriteStep.NEW_STAMP
+        case errors.LimitExceeded() if detail.what == REFRESH_LIMIT:
+            return WriteStep.TWO_PHASES
+        case errors.WriteConflict() | errors.RolledBack() if is_blind:
+            return WriteStep.NEW_START
+    if REMEDY[type(detail)] is Remedy.RETRY_TXN or is_failed_update(detail):
+        return WriteStep.FAIL
+    return WriteStep.RAISE_FORMAT if needs_format(kind, detail) else WriteStep.USUAL
+
+
+def may_run_again(error: NokvError) -> bool:
+    """Whether a new attempt of a transaction is safe and may succeed."""
+    return isinstance(error, TransientError) and error.outcome == "not_applied"
+
+
+def is_temporary(result: object) -> TypeGuard[ErrorDetail]:
+    """Whether the same request is sent again, because the answer concerns only its route or the load of a node."""
+    remedies = Remedy.REROUTE, Remedy.BACK_OFF, Remedy.RETRY_SAME
+    return REMEDY.get(type(result)) in remedies or isinstance(result, errors.DeadlineExceeded)
+
+
+def needs_format(kind: int, result: object) -> bool:
+    """Whether a request is sent again when the cluster has raised its data format."""
+    return kind in FORMAT_OF and isinstance(result, errors.FormatTooLow | errors.UnknownKind)
+
+
+def is_failed_update(detail: ErrorDetail) -> bool:
+    """Whether an update was refused because of the value of its key."""
+    is_too_long = isinstance(detail, errors.LimitExceeded) and detail.what == "append_bytes_max"
+    return is_too_long or isinstance(detail, errors.OutOfBounds | errors.TypeMismatch)
 
 
 def classify(
@@ -100,9 +180,9 @@ def classify(
     elif code == Kind.ERROR:
         detail = ctx.decode(decode_error, body)
         cause = error_of(detail)
-        if not isinstance(detail, NotLeader | EpochNotMatch | ShuttingDown):
+        if not isinstance(detail, errors.NotLeader | errors.EpochNotMatch | errors.ShuttingDown):
             ctx.met_leader = True
-            tried.disk_full = cause if isinstance(detail, DiskFull) else None
+            tried.disk_full = cause if isinstance(detail, errors.DiskFull) else None
         decision = _after_refusal(ctx, cache, route=route, store_id=store_id, tried=tried, detail=detail, cause=cause)
     else:
         raise ctx.failed(ProtocolError(f"a reply has the unexpected kind {code}"))
@@ -138,11 +218,11 @@ def _is_timeout(answer: Answer) -> bool:
 
 def _learn_refusal(cache: RegionCache, route: RegionRoute, store_id: StoreId, detail: ErrorDetail) -> None:
     match detail:
-        case NotLeader():
+        case errors.NotLeader():
             cache.not_leader(route, store_id, detail)
-        case EpochNotMatch():
+        case errors.EpochNotMatch():
             cache.epoch_not_match(detail, route)
-        case ShuttingDown():
+        case errors.ShuttingDown():
             cache.leader_unreachable(route, store_id)
 
 
@@ -186,7 +266,7 @@ def _after_refusal(
         case Remedy.REROUTE:
             return _reroute(ctx, cache, route=route, store_id=store_id, tried=tried, detail=detail)
         case Remedy.BACK_OFF:
-            if isinstance(detail, DiskFull):
+            if isinstance(detail, errors.DiskFull):
                 if ctx.trace & NO_DISK_WAIT_TRACE:
                     raise ctx.failed(NokvError(str(cause), code=cause.code))
                 tried.skipped[store_id] = SkipReason.DISK_FULL
@@ -198,11 +278,11 @@ def _after_refusal(
                 return RetryDecision(NextStep.RETRY, delay_s, reserved=key)
             if is_throttling(detail):
                 return RetryDecision(NextStep.RETRY, (detail.retry_after_ms + 1) / 1000)
-            if isinstance(detail, ServerIsBusy):
+            if isinstance(detail, errors.ServerIsBusy):
                 _count_busy_answer(cache, route, store_id, tried)
             return RetryDecision(NextStep.RETRY, ctx.backoff(getattr(cause, "retry_after", 0.0)))
         case Remedy.RESOLVE:
-            assert isinstance(detail, KeyIsLocked)
+            assert isinstance(detail, errors.KeyIsLocked)
             return RetryDecision(NextStep.RESOLVE, lock=detail)
         case Remedy.RETRY_SAME:  # the store has lost its leadership, or the quorum
             ctx.maybe_applied = True
@@ -214,7 +294,7 @@ def _after_refusal(
             ctx.maybe_applied = False
             raise ctx.failed(cause)
         case Remedy.FAIL:
-            if isinstance(detail, DeadlineExceeded):
+            if isinstance(detail, errors.DeadlineExceeded):
                 return RetryDecision(NextStep.RETRY, ctx.backoff())
             raise ctx.failed(cause)
 
@@ -238,13 +318,13 @@ def _reroute(
 ) -> RetryDecision:
     _learn_refusal(cache, route, store_id, detail)
     match detail:
-        case NotLeader(leader_store=leader):
+        case errors.NotLeader(leader_store=leader):
             tried.skipped[store_id] = SkipReason.NOT_LEADER
             if leader and tried.skipped.get(leader) in (SkipReason.NOT_LEADER, SkipReason.BUSY):
                 del tried.skipped[leader]  # it may have been elected since it refused
                 if not tried.may_follow(leader):
                     return RetryDecision(NextStep.RETRY, ctx.backoff())
-        case EpochNotMatch():
+        case errors.EpochNotMatch():
             latest = cache.current(route)
             if detail.regions and (latest is None or latest.region.epoch != route.region.epoch):
                 # A replica on an unknown store means that our list of stores is old. Load a new one now, while a store
@@ -253,7 +333,7 @@ def _reroute(
                 return _follow(ctx, tried, NextStep.REFRESH if unknown else NextStep.RETRY)
             # The node does not have the region, or only an older version of it.
             tried.skipped[store_id] = SkipReason.NO_REGION
-        case ShuttingDown():
+        case errors.ShuttingDown():
             tried.skipped[store_id] = SkipReason.NOT_LEADER
         case _:  # StaleCommand: the leader will answer the next attempt with the new epoch
             return _follow(ctx, tried, NextStep.RETRY)

@@ -7,7 +7,7 @@ every transaction uses them to find the updates whose keys it has read.
 """
 
 from bisect import bisect_right
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from typing import Final, Literal, NamedTuple, get_args
 
 from nokv.client.errors import LimitError, UsageError
@@ -103,6 +103,17 @@ class ReadSpans(NamedTuple):
         """The spans that are ranges."""
         return [(start, end) for start, end in self.spans if end is not None]
 
+    def with_keys(self, keys: Collection[bytes]) -> "ReadSpans":
+        """The same with further keys."""
+        if not keys:
+            return self
+        ranges = self.ranges()
+        spans = dict(self.spans) | {key: None for key in keys if not ranges or range_with(ranges, key) is None}
+        return ReadSpans(tuple(sorted(spans.items())), self.fits_entry and len(spans) <= SPANS_MAX)
+
+
+NO_READS: Final = ReadSpans((), True)
+
 
 def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
     """The spans of all sets. A written key is left out unless its value may expire: its write conflicts with every
@@ -115,13 +126,9 @@ def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
         raise LimitError("txn_reads_max", READS_MAX, count)
     keys = {key for one in sets for key, may_expire in one.keys.items() if may_expire or key not in written}
     scans = [scan for one in sets for scan in one.scans]
-    if not scans:
-        return ReadSpans(tuple([(key, None) for key in sorted(keys)]), len(keys) <= SPANS_MAX)
-    ranges = _merged(scans)
-    spans: list[Span] = [*ranges, *((key, None) for key in keys if range_with(ranges, key) is None)]
-    spans.sort(key=lambda span: span[0])
-    fits_entry = len(spans) <= SPANS_MAX and sum(scan.pairs for scan in scans) <= ENTRY_PAIRS_MAX
-    return ReadSpans(tuple(spans), fits_entry)
+    ranges = tuple(_merged(scans)) if scans else ()
+    fits_entry = len(ranges) <= SPANS_MAX and sum([scan.pairs for scan in scans]) <= ENTRY_PAIRS_MAX
+    return ReadSpans(ranges, fits_entry).with_keys(keys)
 
 
 def range_with(ranges: Sequence[tuple[bytes, bytes]], key: bytes) -> tuple[bytes, bytes] | None:

@@ -4,10 +4,14 @@ part of it only, so a refresh can take several rounds of requests.
 The remaining spans are disjoint. So each is identified by its first key, which also finds its region.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final
 
-from nokv.proto.kv import SPANS_MAX, RefreshReply, Span
+from nokv.client.routing.retry import RegionRequest
+from nokv.proto.control import RegionRoute
+from nokv.proto.frame import Kind
+from nokv.proto.ids import Ts
+from nokv.proto.kv import SPANS_MAX, RefreshReply, RefreshRequest, Span
 from nokv.proto.region import Region
 
 
@@ -19,20 +23,24 @@ class RefreshProgress:
     def __init__(self, spans: Sequence[Span]) -> None:
         self._ends: Final = dict(spans)
 
-    def __len__(self) -> int:
-        return len(self._ends)
-
     def starts(self) -> Sequence[bytes]:
         """The first key of each span."""
         return tuple(self._ends)
 
-    def spans_in(self, region: Region, starts: Sequence[bytes]) -> Iterator[tuple[Span, ...]]:
-        """The parts of these spans that lie in the region, divided among requests."""
-        for at in range(0, len(starts), SPANS_MAX):
-            yield tuple([(start, _clipped(self._ends[start], region)) for start in starts[at : at + SPANS_MAX]])
+    def requests(
+        self, groups: Sequence[tuple[RegionRoute, Sequence[bytes]]], start_ts: Ts, ts: Ts
+    ) -> list[RegionRequest]:
+        """The requests for the part of each span that lies in its first region. `groups`: the `starts` by region."""
+        requests = []
+        for route, starts in groups:
+            spans = tuple([(start, _clipped(self._ends[start], route.region)) for start in starts])
+            for at in range(0, len(spans), SPANS_MAX):
+                body = RefreshRequest(route.region.epoch, spans[at : at + SPANS_MAX], start_ts, ts)
+                requests.append(RegionRequest(Kind.KV_REFRESH, route, body))
+        return requests
 
     def confirm(self, asked: Sequence[Span], reply: RefreshReply) -> None:
-        """Remove what a reply has confirmed of the spans of its request."""
+        """Remove the ranges that the reply has confirmed."""
         for start, end in asked[: reply.done]:
             if (whole_end := self._ends.pop(start)) != end and end is not None:
                 self._ends[end] = whole_end

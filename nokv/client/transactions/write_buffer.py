@@ -126,8 +126,9 @@ class WriteBuffer:
         return map(self._by_key.__getitem__, keys)
 
     def mutations(self) -> list[Mutation]:
-        """All mutations in key order."""
-        return [self._by_key[key] for key in sorted(self._by_key)]
+        """The updates in key order, and then the other mutations in key order."""
+        ordered = sorted([(one.op is not _UPDATE, key, one) for key, one in self._by_key.items()])
+        return [mutation for _, _, mutation in ordered]
 
 
 def value_of(mutation: Mutation) -> bytes | None:

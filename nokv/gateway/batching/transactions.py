@@ -14,9 +14,9 @@ from typing import Final
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
-from nokv.client._async.transactions.attempts import speculate
 from nokv.client.priority import DRAINS_TRACE, NO_DISK_WAIT_TRACE, Flagged
 from nokv.client.routing.backoff import Backoff
+from nokv.client.transactions.write import ConditionError
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.batching.draining import records_popped_task
 from nokv.gateway.batching.jobs import Access, Job
@@ -85,7 +85,7 @@ class Transactions:
         while jobs := [job for job in jobs if not job.result.done() and job not in postponed]:
             try:
                 await self._commit(jobs, drains=drains)
-            except (_SeparateError, OutdatedError):
+            except _SeparateError:
                 continue
             except nokv.NokvError as error:
                 is_full = is_disk_full(error) or isinstance(error, nokv.QuotaExceededError)
@@ -156,7 +156,13 @@ class Transactions:
                 job.result.set_result(replies)
 
     async def _transact(
-        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, locks_reads: bool = False
+        self,
+        jobs: list[Job],
+        keys: list[bytes],
+        *,
+        are_unrelated: bool,
+        locks_reads: bool = False,
+        assumes: bool = True,
     ) -> list[tuple[Job, list[Reply]]]:
         session, db = jobs[0].session, self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         results: list[tuple[Job, list[Reply]]] = []
@@ -178,9 +184,9 @@ class Transactions:
                 raise _SeparateError
             with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
                 if access is Access.OVERWRITE and not are_unrelated:
-                    await store.load_to_overwrite(keys)
+                    await store.load_to_overwrite(keys, assumes=assumes)
                 else:
-                    if access is Access.ELEMENTS and not (are_unrelated or locks_reads) and tx.attempt == 1:
+                    if access is Access.ELEMENTS and assumes and not (are_unrelated or locks_reads) and tx.attempt == 1:
                         store.assume(self._cache.expected(keys))
                     await store.load(keys)
                     await self._prefetch(store, (request for job in jobs for request in job.requests))
@@ -195,7 +201,7 @@ class Transactions:
 
         try:
             if _may_reserve(jobs, keys):
-                await speculate(db.attempts(), attempt)
+                await db.attempts(lazy=True).run(attempt)
             else:
                 await self._run_without_reserving(db, attempt, session)
         except nokv.CommitUnknownError as error:
@@ -204,9 +210,9 @@ class Transactions:
             if locks_reads:
                 raise
             return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=True)
-        except OutdatedError:
+        except (OutdatedError, ConditionError):
             self._cache.record_miss(keys)
-            raise
+            return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=locks_reads, assumes=False)
         if not jobs[0].only_reads:
             self._cache.learn(store.metadata_changes())
         if store.tx.expiry_delay_ms is not None:

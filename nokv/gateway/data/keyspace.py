@@ -19,7 +19,6 @@ from nokv.client.limits import Limits, checked_key
 from nokv.client.lookup import Found, Query
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
-from nokv.client.transactions.read_set import Isolation
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.data import layout
 from nokv.gateway.data.collection import Collection
@@ -32,6 +31,8 @@ from nokv.proto.ids import Ts, physical_ms
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 MANY_KEYS: Final = 2000
 """This many keys are read in larger pages, because all round trips must fit into one deadline."""
+ASSUMED_KEYS_MAX: Final = 256
+"""A larger transaction reads instead, because a wrong assumption would repeat much work."""
 SMALL_LENGTH_MAX: Final = 32
 SMALL_DROPS_MAX: Final = 4
 """A transaction deletes the elements of this many short collections itself, with one read for each. A sweep would take
@@ -140,12 +141,15 @@ class Keyspace:
                     expire_ms = sum(pair.expire_ms for pair in await self.read_page(name, name + b"\0", 1))
                 self._add(name, found.values[name], expire_ms, found.values.get(name + MARK))
 
-    async def load_to_overwrite(self, names: Sequence[bytes]) -> None:
-        """Like `load`, for a transaction that only calls `put`. It usually needs no round trip."""
+    async def load_to_overwrite(self, names: Sequence[bytes], *, assumes: bool) -> None:
+        """Like `load`, for a transaction that only calls `put`. `assumes`: the names are probably no collections."""
         keys = [key for name in names for key in stored_keys(_checked_name(name))[1:]]
-        found = await self._read(keys, guess=True)
+        if assumes and len(keys) <= ASSUMED_KEYS_MAX:
+            self.tx.expect(records := dict.fromkeys(keys), isolation="snapshot")
+        else:
+            records = (await self._read(keys)).values
         for name in names:
-            self._add(name, None, 0, found.values.get(name + MARK))
+            self._add(name, None, 0, records.get(name + MARK))
 
     def _add(self, name: bytes, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         slot = self._slots[name] = _Slot(string, expire_ms, record)
@@ -170,10 +174,9 @@ class Keyspace:
         await self._count_read([pair.value for pair in found.pairs])
         return found.pairs
 
-    async def _read(self, keys: Sequence[bytes], *, guess: bool = False) -> Found:
+    async def _read(self, keys: Sequence[bytes]) -> Found:
         page_keys = PAGE_KEYS if len(keys) < MANY_KEYS else 4 * PAGE_KEYS
-        expected = dict.fromkeys(keys) if guess and len(keys) <= page_keys else None
-        found = await self._lookup(Query(keys[:page_keys]), expected)
+        found = await self._lookup(Query(keys[:page_keys]))
         await self._count_read(list(found.values.values()))
         for at in range(page_keys, len(keys), page_keys):
             page = await self._lookup(Query(keys[at : at + page_keys]))
@@ -182,11 +185,11 @@ class Keyspace:
             found.expiries.update(page.expiries)
         return found
 
-    async def _lookup(self, query: Query, expected: Mapping[bytes, bytes | None] | None = None) -> Found:
+    async def _lookup(self, query: Query) -> Found:
         """Read from the snapshot, and check the assumptions in the same request."""
         if assumed := self._assumed:
             query = query._replace(keys=[*query.keys, *assumed])
-        found = await self.tx.lookup(query, expected=expected, isolation="snapshot")
+        found = await self.tx.lookup(query, isolation="snapshot")
         self.now_ms = physical_ms(found.ts) or self.now_ms
         if assumed:
             self._check_assumed(list(assumed), found)
@@ -347,7 +350,7 @@ class Keyspace:
         `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
         """
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
-        protected = await self._expect_assumed() if self._assumed else ()
+        protected = self._expect_assumed() if self._assumed else ()
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
@@ -368,17 +371,14 @@ class Keyspace:
         if only_read and tx.size_bytes:
             await (tx.lock(*only_read) if locks_reads else tx.lookup(Query(only_read), isolation="serializable"))
 
-    async def _expect_assumed(self) -> list[bytes]:
+    def _expect_assumed(self) -> list[bytes]:
         """Let the commit check the assumptions. Returns the unchanged names, on which it now depends."""
         changed = [key for name, slot in self._slots.items() if slot.is_changed for key in stored_keys(name)]
         unchanged = [name for name, slot in self._slots.items() if not slot.is_changed]
-        await self._expect(changed, "snapshot")
-        await self._expect(list(self._assumed), "serializable")
+        self.tx.expect({key: self._assumed.pop(key) for key in changed}, isolation="snapshot")
+        self.tx.expect(self._assumed, isolation="serializable")
+        self._assumed.clear()
         return unchanged
-
-    async def _expect(self, keys: list[bytes], isolation: Isolation) -> None:
-        if keys:  # the client reads them if it cannot guess
-            self._check_assumed(keys, await self.tx.lookup(Query(keys), expected=self._assumed, isolation=isolation))
 
     def metadata_changes(self) -> Iterator[MetadataChange]:
         """What the transaction has done to the metadata of its names. REQUIRES: `write` has returned."""

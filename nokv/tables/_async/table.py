@@ -12,7 +12,6 @@ from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, AsyncView
-from nokv.client._async.transactions.attempts import speculate
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
@@ -418,7 +417,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
             return await step(self._target)
         if not isinstance(self._target, AsyncClient):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        return await speculate(self._target.attempts(isolation="snapshot"), step)
+        return await self._target.attempts(isolation="snapshot", lazy=True).run(step)
 
     async def _read(
         self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None

@@ -15,7 +15,6 @@ from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable, SpaceCalls, View
-from nokv.client._sync.transactions.attempts import speculate
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
@@ -421,7 +420,7 @@ class Table(View, Generic[K, R]):
             return step(self._target)
         if not isinstance(self._target, Client):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        return speculate(self._target.attempts(isolation="snapshot"), step)
+        return self._target.attempts(isolation="snapshot", lazy=True).run(step)
 
     def _read(
         self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None

@@ -1,23 +1,36 @@
-"""A model of regions, network and other clients for one CommitMachine. All faults are choices, so all can be tried.
+"""A model of regions, network and other clients for one commit. All faults are choices, so all can be tried.
 
-The regions use the real MVCC rules with data in memory. Where n things may happen, a run calls `choose(n)`. 0 always
+The commit is that of the blocking client, and the regions use the real MVCC rules with data in memory.
+Where n things may happen, a run calls `choose(n)`. 0 always
 means "no fault". `every_run` enumerates all sequences of choices with up to a given number of faults.
 
-At the end, `CommitModel.check_outcome` compares the outcome that the machine reports with the data in the store. Before
+At the end, `CommitModel.check_outcome` compares the outcome that the commit reports with the data in the store. Before
 that, all late messages arrive, and a reader resolves the remaining locks.
 """
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
+from random import Random
+from types import SimpleNamespace
 
-from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup, Phase, RegionRequest
+from nokv.client._sync.transactions.commits import Commits
+from nokv.client._sync.transactions.locks import LockResolver
+from nokv.client._sync.transactions.one_phase import CommitParts
+from nokv.client.call_context import CallContext
+from nokv.client.errors import NokvError, TimeoutError, error_of
+from nokv.client.limits import Limits
+from nokv.client.older_nodes import OlderNodes
+from nokv.client.routing.retry import Exchange, RegionRequest, is_temporary
+from nokv.client.transactions.commit_machine import KeyGroup
+from nokv.client.transactions.read_set import ReadSpans
+from nokv.client.transactions.write import Outcome, Write
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.footprint import footprint_of
 from nokv.mvcc.key_state import outcome_of
 from nokv.proto import kv
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import EpochNotMatch, KeyIsLocked, NotLeader, OutcomeUnknown
+from nokv.proto.errors import EpochNotMatch, ErrorDetail, KeyIsLocked, NotLeader, OutcomeUnknown
+from nokv.proto.frame import Kind
 from nokv.proto.ids import TS_STEP, PeerId, RegionId, StoreId, Ts, ts_of
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.proto.region import Peer, Region, RegionEpoch
@@ -26,6 +39,7 @@ from nokv.storage.memory_engine import MemoryEngine
 
 Choose = Callable[[int], int]
 STEPS_MAX = 60
+RANDOM = Random(0)
 
 
 class Script:
@@ -73,6 +87,8 @@ class CommitModel:
         self.late: list[tuple[int, RegionRequest]] = []
         self.reads: list[tuple[Ts, bytes, bytes | None]] = []
         self.others: list[Ts] = []
+        self.avoids_primary = bool(cuts) and choose(2) == 1
+        """Whether readers use only the last key, so that the primary's region does not learn their timestamps."""
 
     def _region(self, start: bytes, end: bytes, version: int) -> Region:
         self.next_region += 1
@@ -104,8 +120,9 @@ class CommitModel:
         current = next((known for known in self.regions if known.id == region.id), None)
         if current is None or current.epoch != region.epoch:
             return EpochNotMatch(region.id, tuple(self.regions))
-        write = kv.WRITE_DECODERS[request.kind].decode(request.body)
-        return self.apply(write, current)
+        if request.kind in kv.STAMPED_KINDS:
+            self.max_read[current.id] = self.next_ts()
+        return self.apply(request.body, current)
 
     def apply(self, write: kv.WriteRequest, region: Region | None = None) -> object:
         """Execute a write."""
@@ -125,7 +142,7 @@ class CommitModel:
         region = request.route.region
         if region not in self.regions:
             return False
-        keys = sorted(request.keys)
+        keys = sorted(footprint_of(request.body).keys)
         cut = keys[1] if len(keys) > 1 else keys[0] + b"\0"
         if not region.start < cut or (region.end and cut >= region.end):
             return False
@@ -136,63 +153,50 @@ class CommitModel:
         self.max_read[right.id] = self.max_read.get(left.id, Ts(0))
         return True
 
-    def send(self, machine: CommitMachine, request: RegionRequest) -> None:
-        """Send a request, which may meet a fault."""
-        machine.sent(request)
-        match self.choose(9):
-            case 1:  # the request is lost
-                machine.unanswered(request)
-            case 2:  # the reply is lost
+    def send(self, request: RegionRequest) -> object:
+        """Send a request, which may meet a fault. Returns what the client learns."""
+        lost = OutcomeUnknown(request.route.region.id)
+        match self.choose(7):
+            case 1:  # the request is lost, or a deposed leader has not executed it
+                return lost
+            case 2:  # the reply is lost, or the leader was deposed before it knew the outcome
                 self.execute(request)
-                machine.unanswered(request)
+                return lost
             case 3:  # it arrives late, after the next step
                 self.late.append((2, request))
-                machine.unanswered(request)
+                return lost
             case 4:
-                machine.refused(request, NotLeader(request.route.region.id))
+                return NotLeader(request.route.region.id)
             case 5:
                 self.split(request)
-                self._answer(machine, request, self.execute(request))
-            case 6:  # executed by a leader that was deposed before it knew the outcome
-                self.execute(request)
-                machine.refused(request, OutcomeUnknown(request.route.region.id))
-            case 7:
-                machine.refused(request, OutcomeUnknown(request.route.region.id))
-            case 8:  # the network delivers it twice
-                self._answer(machine, request, self.execute(request))
+            case 6:  # the network delivers it twice
                 self.late.append((1, request))
-            case _:
-                self._answer(machine, request, self.execute(request))
-
-    def _answer(self, machine: CommitMachine, request: RegionRequest, result: object) -> None:
-        if type(result) in kv.REPLY_OF.values():
-            machine.accepted(request, result)
-        else:
-            machine.refused(request, result)  # type: ignore[arg-type]
+        return self.execute(request)
 
     # ---- other clients ----------------------------------------------------------------------------------------------
 
-    def run_others(self, machine: CommitMachine, keys: Sequence[bytes]) -> None:
+    def run_others(self, start_ts: Ts, keys: Sequence[bytes]) -> None:
         """The actions of other clients between two steps."""
         due = [request for left, request in self.late if left == 0]
         self.late = [(left - 1, request) for left, request in self.late if left > 0]
         for request in due:
             self.execute(request)
-        self.read(keys)
-        match self.choose(6):
+        choice = self.choose(6)
+        self.read(keys[-1:] if self.avoids_primary else keys)
+        match choice:
             case 1:  # the locks have expired, and a reader resolves them
                 self.now_ms += 100_000
-                self.resolve(machine.primary, machine.start_ts, keys)
+                self.resolve(keys[0], start_ts, keys)
             case 2:  # a reader pushes the transaction
                 reader = self.next_ts()
-                write = kv.CheckTxnStatusRequest(EPOCH, machine.primary, machine.start_ts, reader, reader, False)
+                write = kv.CheckTxnStatusRequest(EPOCH, keys[0], start_ts, reader, reader, False)
                 self.apply(write)
             case 3:  # the deadline passes
-                machine.give_up()
+                raise TimeoutError("the deadline has passed")
             case 4:  # a younger transaction locks a key and dies
                 self.foreign_lock(keys[-1], self.next_ts())
             case 5:  # an older transaction did
-                self.foreign_lock(keys[0], Ts(machine.start_ts - 1))
+                self.foreign_lock(keys[0], Ts(start_ts - 1))
             case _:
                 pass
 
@@ -212,17 +216,6 @@ class CommitModel:
         assert isinstance(resolved, kv.ResolveLockReply), resolved
         return status.commit_ts
 
-    def handle_locks(self, machine: CommitMachine) -> None:
-        """Handle the locks that block the commit: wait for older owners until they expire, give up for younger ones."""
-        met, machine.locks_met = machine.locks_met, []
-        for lock in met:
-            if not machine.may_wait_for(lock):
-                machine.give_up(lock)
-                return
-        for lock in met:
-            self.now_ms += 1
-            self.apply(kv.BatchRollbackRequest(EPOCH, (lock.key,), lock.start_ts))
-
     def read(self, keys: Sequence[bytes]) -> None:
         """Read all keys at a new timestamp. The results must stay valid."""
         ts = self.next_ts()
@@ -235,35 +228,35 @@ class CommitModel:
 
     # ---- the outcome ------------------------------------------------------------------------------------------------
 
-    def check_outcome(self, machine: CommitMachine, keys: Sequence[bytes]) -> str:
-        """Compare the outcome that the machine reports with the data in the store. Returns the outcome."""
-        believed = machine.committed, machine.commit_ts
+    def check_outcome(self, write: Write, keys: Sequence[bytes]) -> str:
+        """Compare the outcome that the commit reports with the data in the store. Returns the outcome."""
+        progress, start_ts = write.progress, write.snapshot_ts
         for _, request in self.late:
             self.execute(request)
-        for start_ts in self.others:
+        for other_ts in self.others:
             for key in keys:
-                self.apply(kv.BatchRollbackRequest(EPOCH, (key,), start_ts))
+                self.apply(kv.BatchRollbackRequest(EPOCH, (key,), other_ts))
         self.now_ms += 1_000_000
-        decided = self.resolve(machine.primary, machine.start_ts, keys)
-        outcomes = {key: outcome_of(self.engine, encode_key(key), machine.start_ts) or 0 for key in keys}
+        decided = self.resolve(keys[0], start_ts, keys)
+        outcomes = {key: outcome_of(self.engine, encode_key(key), start_ts) or 0 for key in keys}
         assert len(set(outcomes.values())) == 1, f"torn: {outcomes}"
         commit_ts = outcomes[keys[0]]
         assert commit_ts == decided
-        if machine.phase is not Phase.UNKNOWN:
-            assert believed[0] == bool(commit_ts), f"{machine.describe()}: {machine.failure}, in truth {commit_ts}"
-            assert not believed[0] or believed[1] == commit_ts
+        assert progress.outcome is Outcome.UNKNOWN or progress.commit_ts == commit_ts, (
+            f"{progress}, in truth {commit_ts}"
+        )
         for ts, key, value in self.reads:
             again = evaluate_read(self.engine, kv.GetRequest(EPOCH, key, ts))
             assert isinstance(again, kv.GetReply), again
             assert again.value == value, f"a reader at {ts} saw {value!r}, now it is {again.value!r}"
         for _, request in self.late:
             self.execute(request)  # a second delivery may lock keys again, but must not change the outcome
-        self.resolve(machine.primary, machine.start_ts, keys)
-        after = {key: outcome_of(self.engine, encode_key(key), machine.start_ts) or 0 for key in keys}
+        self.resolve(keys[0], start_ts, keys)
+        after = {key: outcome_of(self.engine, encode_key(key), start_ts) or 0 for key in keys}
         assert after == outcomes
         locks = [key for key in keys if isinstance(self._newest(key), KeyIsLocked)]
         assert not locks, f"left locked: {locks}"
-        return "unknown" if machine.phase is Phase.UNKNOWN else "committed" if believed[0] else "failed"
+        return progress.state.replace("rolled_back", "failed")
 
     def _newest(self, key: bytes) -> object:
         return evaluate_read(self.engine, kv.GetRequest(EPOCH, key, Ts(1 << 63)))
@@ -272,29 +265,92 @@ class CommitModel:
 EPOCH = RegionEpoch(1, 1)
 
 
-def run_commit(model: CommitModel, mutations: Sequence[Mutation], kind: type[CommitMachine] = CommitMachine) -> str:
-    """Run one commit. Returns its outcome."""
-    keys = [mutation.key for mutation in mutations]
-    machine = kind(mutations, model.next_ts(), begun_s=0.0)
-    for _ in range(STEPS_MAX):
-        model.run_others(machine, keys)
-        if not machine.is_open:
-            break
-        if machine.needs_timestamp(0.0):
-            was_waiting = machine.phase is Phase.TIMESTAMP
-            machine.set_timestamp(model.next_ts(), -math.inf)  # so old that expiring values get a new one each step
-            if was_waiting:
-                continue
-        for request in machine.requests(model.groups(machine.keys()), 0.0):
-            model.send(machine, request)
-        if machine.locks_met:
-            model.handle_locks(machine)
-    else:
-        raise AssertionError(f"no end: {machine.describe()}")
-    # The client cleans up in the background, or dies before.
-    for _ in range(STEPS_MAX if model.choose(2) == 0 else 0):
-        if not machine.has_cleanup:
-            break
-        for request in machine.requests(model.groups(machine.keys()), 0.0):
-            model.send(machine, request)
-    return model.check_outcome(machine, keys)
+class ModelClient:
+    """What a commit needs from its client: sender, oracle, lock resolver and background work, on a model."""
+
+    settle = LockResolver.settle
+
+    def __init__(self, model: CommitModel, write: Write) -> None:
+        self.model, self.write, self.steps, self.finishing, self.decided = model, write, 0, set(), []
+        self.net = SimpleNamespace(now=lambda: 0.0, on_close=lambda _finish: None)
+        self.cache, self.session = SimpleNamespace(lookup=None), SimpleNamespace(limits=Limits())
+        self.write_ids = SimpleNamespace(drop=lambda: None)
+        self.older_nodes = OlderNodes(self.net.now)
+        self._oracle = self
+
+    def step(self) -> None:
+        self.steps += 1
+        assert self.steps < STEPS_MAX, "the commit does not end"
+        self.model.run_others(self.write.snapshot_ts, [mutation.key for mutation in self.write.mutations])
+
+    def get_timestamp(self, _ctx):
+        self.step()
+        return self.model.next_ts()
+
+    def group_by_region(self, _ctx, keys):
+        return self.model.groups(keys)
+
+    def route_of(self, _ctx, key):
+        return self.model.groups([key])[0][0]
+
+    def send_all(self, _ctx, requests, on_send):
+        self.step()
+        for request in requests:
+            on_send(request)
+        return [Exchange(request, self.model.send(request), 1, None) for request in requests]
+
+    def call(self, ctx, kind, _locate, key, build, _decode, on_refusal, **_options):
+        while True:
+            self.step()
+            route = self.route_of(ctx, key)
+            body = kv.WRITE_DECODERS[kv.PLAIN_KINDS.get(kind, kind)].decode(build(route.region))
+            if not isinstance(result := self.model.send(RegionRequest(kind, route, body)), ErrorDetail):
+                return result
+            on_refusal(result)
+            assert is_temporary(result), result
+            ctx.maybe_applied |= isinstance(result, OutcomeUnknown)
+
+    def ask(self, ctx, primary, start_ts, now_ts):
+        while True:
+            route, body = self.route_of(ctx, primary), kv.CheckTxnStatusRequest(EPOCH, primary, start_ts, 0, now_ts)
+            if not is_temporary(result := self.model.send(RegionRequest(Kind.KV_CHECK_TXN_STATUS, route, body))):
+                return result if isinstance(result, kv.CheckTxnStatusReply) else None
+            self.step()
+
+    def wait_for_owners(self, _ctx, precedence, locks) -> None:
+        """Wait for older owners until they expire, and give up for younger ones."""
+        for lock in locks:
+            if not precedence.waits_for(lock, 0.0):
+                raise error_of(lock)
+        for lock in locks:
+            self.model.now_ms += 1
+            self.model.apply(kv.BatchRollbackRequest(EPOCH, (lock.key,), lock.start_ts))
+
+    def clean_up(self, machine) -> bool:
+        self.decided.append(machine)
+        return True
+
+    def recover(self, *_given) -> None:
+        """The model has no routes to correct, and no time."""
+
+    keep_alive = recover
+
+
+def run_commit(model: CommitModel, mutations: Sequence[Mutation], protocol: str) -> str:
+    """Run one commit. Returns its outcome. `protocol`: "stamped", "plain" or "two phases"."""
+    reads, start_ts = ReadSpans((), fits_entry=protocol != "two phases"), model.next_ts()
+    write = Write(mutations, reads=reads, snapshot_ts=start_ts, stamp_ts=start_ts * (protocol == "plain"))
+    client = ModelClient(model, write)
+    commits = Commits(CommitParts(*[client] * 5), None, None, (), lambda _write: NokvError("", outcome="unknown"))
+    commits._background = client
+    try:
+        commits.commit(CallContext("commit", 0.0, 1.0, RANDOM), write)
+    except NokvError as error:
+        assert (error.outcome == "unknown") == (write.progress.outcome is Outcome.UNKNOWN)
+    for machine in client.decided if model.choose(2) == 0 else ():  # the client cleans up, or dies before
+        while machine.has_cleanup:
+            for request in machine.requests(model.groups(machine.keys()), 0.0):
+                machine.answered(request, model.send(request))
+        if machine.commit_ts and write.progress.outcome is not Outcome.UNKNOWN:
+            write.progress.decide(machine.commit_ts)  # the rollback has found that a duplicate has committed
+    return model.check_outcome(write, [mutation.key for mutation in mutations])

@@ -1,16 +1,15 @@
-"""The moment at which a transaction takes its snapshot, and the guesses of calls that own their transaction."""
+"""The moment at which a transaction takes its snapshot, and the values that it expects instead of reading them."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
 
 import nokv
-from nokv.client._async.transactions import attempts
-from nokv.client._sync.transactions.attempts import speculate
 from nokv.client.lookup import Query
+from nokv.client.transactions.write import ConditionError
 from nokv.proto.frame import Kind
 from nokv.testing import MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
@@ -96,7 +95,7 @@ def test_a_key_is_read_once() -> None:
     assert sum(map(sim.cluster.count, (Kind.KV_LOOKUP, Kind.KV_GET, Kind.KV_BATCH_GET))) == 1
 
 
-# ---- guesses --------------------------------------------------------------------------------------------------------
+# ---- conditions -----------------------------------------------------------------------------------------------------
 
 
 def guessed(tx: nokv.Txn, key: bytes, value: bytes | None) -> bytes | None:
@@ -106,24 +105,19 @@ def guessed(tx: nokv.Txn, key: bytes, value: bytes | None) -> bytes | None:
 @REGIONS
 @pytest.mark.parametrize("stored", [None, b"guess", b"other"])
 @pytest.mark.parametrize("guess", [None, b"guess"])
-@pytest.mark.parametrize("end", ["writes", "reads", "raises"])
+@pytest.mark.parametrize("end", ["writes", "reads"])
 def test_only_a_right_guess_has_an_effect(splits, stored: bytes | None, guess: bytes | None, end: str) -> None:
-    def copy(tx: nokv.Txn) -> tuple[int, bytes | None]:
-        value = guessed(tx, b"a", guess)
-        if end == "raises":
-            raise KeyError((tx.attempt, value))
+    def copy(tx: nokv.Txn) -> None:
+        assert tx.attempt == 1
+        tx.expect({b"a": guess}, isolation="serializable")
         if end == "writes":
-            tx.put(b"z", value or b"none")
-        return tx.attempt, value
+            tx.put(b"z", b"written")
 
     with MemoryClient(splits=splits) as db:
         db.cas(b"a", None, stored)
-        try:
-            result = speculate(db.attempts(), copy)
-        except KeyError as error:
-            (result,) = error.args
-        assert result == (1 if stored == guess else 2, stored)
-        assert db.get(b"z") == (stored or b"none" if end == "writes" else None)
+        with nullcontext() if stored == guess else pytest.raises(ConditionError):
+            db.attempts(lazy=True).run(copy)
+        assert db.exists(b"z") == (end == "writes" and stored == guess)
 
 
 def test_a_transaction_of_a_program_does_not_guess() -> None:
@@ -145,15 +139,15 @@ def test_a_blind_commit_takes_effect_once(fault: Fault, splits: bool) -> None:
             sim.cluster.split(b"m")
 
     async def insert(tx: nokv.AsyncTxn) -> None:
-        if (await tx.lookup(Query((b"a",)), expected={b"a": None})).values[b"a"] is None:
-            await tx.put(b"a", b"1")
+        tx.expect({b"a": None})
+        await tx.put(b"a", b"1")
         await tx.add(b"z")
 
     async def scenario() -> dict[bytes, bytes]:
         async with sim.client() as db:
             await db.connect()
             sim.cluster.fail_next(Kind.KV_CONDITIONAL_WRITE, fault)
-            await attempts.speculate(db.attempts(), insert)
+            await db.attempts(lazy=True).run(insert)
             await asyncio.sleep(1)
             return await db.get_many([b"a", b"z"])
 

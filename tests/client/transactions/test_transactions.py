@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 import nokv
 from nokv.client._async.transactions import background_commits
-from nokv.client.transactions import commit_machine
+from nokv.client.transactions import write as write_module
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, LOCK_TTL_MS
 from nokv.proto import kv
 from nokv.proto.control import StoreInfo
@@ -46,7 +46,7 @@ def three_regions(*, live_clock: bool = False) -> Simulation:
 @pytest.fixture
 def two_phases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Commit every transaction in two phases."""
-    monkeypatch.setattr(commit_machine, "ONE_PHASE_KEYS_MAX", 0)
+    monkeypatch.setattr(write_module, "ONE_PHASE_KEYS_MAX", 0)
 
 
 @pytest.fixture(params=["decided at once", "in two phases"])
@@ -287,7 +287,7 @@ def test_secondaries_are_sent_separately_after_a_shared_request_has_failed() -> 
 
     sim.run(scenario())
     alone = {getattr(request, "start_ts", 0) for request in sim.cluster.requests(Kind.KV_COMMIT)}
-    assert len(alone) >= 5 * 3, "after all faults but the busy answer, with three transactions each"
+    assert len(alone) == 2 * 3, "after the two refusals that may concern one commit, with three transactions each"
 
 
 def test_secondaries_find_the_next_leader() -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 import nokv
-from nokv.client.transactions.commit_machine import DEADLOCK_S
+from nokv.client.transactions.precedence import DEADLOCK_S
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.updates import STEPS_MAX

@@ -143,19 +143,13 @@ import asyncio, os, signal, sys
 import nokv
 from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.client.transactions.commit_machine import CommitMachine
-from nokv.proto.frame import Kind
 
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)
 
-def die_at_the_decision(machine, request, sent=CommitMachine.sent):
-    if request.kind == Kind.KV_ONE_PHASE:
-        die()
-    sent(machine, request)
-
 url, where, *keys = sys.argv[1:]
 if where == "before the decision":
-    CommitMachine.sent = die_at_the_decision
+    CommitMachine.last_write = die
 else:
     BackgroundCommits.clean_up = die
 

@@ -6,12 +6,14 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.client._async.transactions.commits import Commits
 from nokv.client.call_context import CallContext
 from nokv.client.older_nodes import OlderNodes
-from nokv.client.transactions.commit_machine import CommitMachine, Stamp
+from nokv.client.transactions.write import Write
 from nokv.proto.frame import Kind
+from nokv.proto.ids import Ts
 from tests.sim.options import SECONDS
 
 Patches = Sequence[Any]
@@ -68,9 +70,8 @@ def unstamped() -> Patches:
     """A commit has no new timestamp, like that of a short transaction of version 0.3. A new one hides some bugs."""
     commit = Commits.commit
 
-    async def patched(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
-        machine.stamp = Stamp.TAKEN
-        await commit(self, ctx, machine)
+    async def patched(self: Commits, ctx: CallContext, write: Write) -> Ts:
+        return await commit(self, ctx, replace(write, stamp_ts=write.stamp_ts or write.snapshot_ts))
 
     allows = patch.object(OlderNodes, "allows", lambda _self, kind: kind != Kind.KV_LOOKUP)
     return [patch.object(Commits, "commit", patched), allows]

@@ -5,14 +5,13 @@ from collections.abc import Sequence
 from typing import Any, Final
 from unittest.mock import patch
 
-from msgspec.structs import replace
-
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.call_context import CallContext
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.key_range import KeyRange, successor
-from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup, RegionRequest
+from nokv.client.routing.retry import RegionRequest
+from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.refresh_progress import RefreshProgress
 from nokv.mvcc import one_phase, refresh
@@ -48,17 +47,17 @@ def phantom_at_a_region_border() -> Patches:
 @mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=1, seconds=4)
 def refresh_before_the_commit_timestamp() -> Patches:
     """A commit in two phases refreshes its reads at a timestamp from before its prewrites."""
-    decide, refreshes = Commits._decide, CommitMachine._refreshes
+    decide, refreshes = Commits._decide, RefreshProgress.requests
     early: dict[Ts, Ts] = {}
 
     async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
-        early[machine.start_ts] = await self._oracle.get_timestamp(ctx)
+        early[machine.write.snapshot_ts] = await self._parts.oracle.get_timestamp(ctx)
         await decide(self, ctx, machine)
 
-    def patched(self: CommitMachine, groups: Sequence[KeyGroup]) -> list[RegionRequest]:
-        return [one._replace(request=replace(one.request, ts=early[self.start_ts])) for one in refreshes(self, groups)]
+    def patched(self: RefreshProgress, groups: Sequence[KeyGroup], start_ts: Ts, _ts: Ts) -> list[RegionRequest]:
+        return refreshes(self, groups, start_ts, early[start_ts])
 
-    return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "_refreshes", patched)]
+    return [patch.object(Commits, "_decide", hasty), patch.object(RefreshProgress, "requests", patched)]
 
 
 @mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=6, seconds=3)
@@ -161,7 +160,7 @@ def read_misses_an_expiry() -> Patches:
 @mutant(faults="", workload="serial-lists", anomaly="BoundsError after an outdated read", seed=1, seconds=3)
 def bounds_before_the_refresh() -> Patches:
     """A commit in two phases reports a failed update without a refresh of its reads."""
-    return [patch.object(CommitMachine, "_spans_that_conflict", lambda _self: [])]
+    return [patch("nokv.client.transactions.commit_machine.is_failed_update", lambda _detail: False)]
 
 
 @mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=18, seconds=3)

@@ -12,7 +12,8 @@ from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.batching.write_ids import WriteIds
 from nokv.client.call_context import CallContext
-from nokv.client.transactions.commit_machine import CommitMachine, RegionRequest
+from nokv.client.transactions.commit_machine import CommitMachine
+from nokv.client.transactions.write import Write
 from nokv.control.state import ControlState
 from nokv.mvcc import evaluate, key_state, one_phase, reader
 from nokv.mvcc.key_state import ROLLED_BACK, outcome_of
@@ -177,11 +178,11 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     early: dict[Ts, Ts] = {}
 
     async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
-        early[machine.start_ts] = await self._oracle.get_timestamp(ctx)
+        early[machine.write.snapshot_ts] = await self._parts.oracle.get_timestamp(ctx)
         await decide(self, ctx, machine)
 
-    def taken(self: CommitMachine, ts: Ts, now_s: float) -> None:
-        set_timestamp(self, early.pop(self.start_ts, ts), now_s)
+    def taken(self: CommitMachine, ts: Ts) -> None:
+        set_timestamp(self, early.pop(self.write.snapshot_ts, ts))
 
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
@@ -189,17 +190,17 @@ def commit_timestamp_before_the_prewrites() -> Patches:
 @mutant(faults="", workload="lists", seed=40, seconds=6)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
-    accepted, decide, read = CommitMachine.accepted, Commits._decide, TxnView.read
+    last_write, commit, read = CommitMachine.last_write, Commits.commit, TxnView.read
 
-    def patched(self: CommitMachine, order: RegionRequest, reply: object) -> None:
-        locked = isinstance(reply, kv.PrewriteReply) and not reply.errors
-        accepted(self, order, kv.PrewriteReply() if locked else reply)
+    def patched(self: CommitMachine) -> Write:
+        return replace(last_write(self), min_commit_ts=0)
 
-    async def slow(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
+    async def slow(self: Commits, ctx: CallContext, write: Write) -> Ts:
         """A delay after the client's timestamp is no bug, but lets other reads come between."""
-        machine.set_timestamp(await self._oracle.get_timestamp(ctx), self._net.now())
-        await self._net.sleep(0.02)
-        await decide(self, ctx, machine)
+        if write.snapshot_ts:
+            write = replace(write, stamp_ts=await self._parts.oracle.get_timestamp(ctx))
+            await self._sender.net.sleep(0.02)
+        return await commit(self, ctx, write)
 
     async def slow_read(self: TxnView, *given: Any) -> Any:
         """Nor is a pause between two reads, which lets a commit come between."""
@@ -207,8 +208,8 @@ def decision_below_a_fence() -> Patches:
         await self._net.sleep(0.03)
         return found
 
-    delays = patch.object(Commits, "_decide", slow), patch.object(TxnView, "read", slow_read)
-    return [patch.object(CommitMachine, "accepted", patched), *delays]
+    delays = patch.object(Commits, "commit", slow), patch.object(TxnView, "read", slow_read)
+    return [patch.object(CommitMachine, "last_write", patched), *delays]
 
 
 @mutant(faults="", workload="contention", seconds=3)

@@ -1,220 +1,310 @@
-"""Drives commits: sends the requests of a `CommitMachine`, resolves locks in the way, and cleans up in the background.
+"""Brings a `Write` to its regions. Puts, tables, recipes, the loader and transactions all end in `Commits.commit`.
 
-The caller waits only until the transaction is committed or rolled back: two round trips, or one if all keys lie in one
-region. The remaining keys are processed in the background.
+The region cache tells which region has each key, and the sender delivers each request to the leader of that region.
 
-- Requests of one phase are sent together, as one message to each node.
-- An error says truthfully whether the transaction may be committed.
+1. If all keys of the write lie in one region, **one request** checks and commits it (one_phase.py). Stable keys in
+   other regions do not count while the client has leases on their values (value_leases.py).
+2. Otherwise the write takes the **general protocol**. So does a write that is too large for one log entry, or whose
+   conditions an older data format cannot check:
+
+   a. A blind write takes a snapshot. The conditions are read at the snapshot.
+   b. The keys outside the primary's region are locked, in all regions at once.
+   c. The primary's region commits its own keys in one request. This decides the write, and the caller returns.
+   d. In the background, the locks become commit records (background_commits.py).
+
+   If c cannot check all updates and reads, or if b has to wait, all keys are locked and the write commits in two
+   phases. `CommitMachine` has these steps, and this module sends its requests.
+
+For example, `put_many({b"a": 1, b"z": 2})` with a border at "m" takes a timestamp, locks "z", commits "a", and returns.
+
+A blind write is repeated after a conflict. Any other conflict is raised, because the caller has to read again.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
-from nokv.client._async.request_sender import RequestSender
+from msgspec.structs import replace
+
+from nokv.client._async.admin.data_format import request_format
+from nokv.client._async.lookups import Lookups
 from nokv.client._async.transactions.background_commits import BackgroundCommits
-from nokv.client._async.transactions.commit_rounds import address, start_request, take_answer
-from nokv.client._async.transactions.locks import LockResolver
-from nokv.client._async.transactions.reservations import Reservations
-from nokv.client.batching.async_oracle import AsyncOracle
+from nokv.client._async.transactions.one_phase import CommitParts, Declined, LeaseEndedError, OnePhaseCommit
+from nokv.client._async.transactions.value_leases import ValueLeases
 from nokv.client.call_context import CallContext
-from nokv.client.errors import ConflictError, LockedError, NokvError, error_of
-from nokv.client.routing.backoff import pause_for_lock
-from nokv.client.routing.retry import txn_log
-from nokv.client.transactions.commit_machine import (
-    CommitMachine,
-    Phase,
-    Stamp,
-)
+from nokv.client.errors import CommitUnknownError, ConflictError, LockedError, NokvError, error_of
+from nokv.client.hooks import Hooks
+from nokv.client.lookup import Query
+from nokv.client.routing.key_range import KeyRange
+from nokv.client.routing.retry import RegionRequest, is_temporary, needs_format
+from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine, Phase
 from nokv.client.transactions.contention import MANY_KEYS, Reservation
+from nokv.client.transactions.precedence import Precedence
+from nokv.client.transactions.write import ConditionError, Outcome, Write
+from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
+from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
-from nokv.proto.kv import (
-    Mutation,
-)
+from nokv.proto.kv import Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest
 
 
 class Commits:
-    """Commits of one client."""
+    """The commits of one client."""
 
     def __init__(
         self,
-        sender: RequestSender,
-        oracle: AsyncOracle,
-        resolver: LockResolver,
-        reservations: Reservations,
-        unknown: Callable[[Ts, bytes], NokvError],
+        parts: CommitParts,
+        lookups: Lookups,
+        leases: ValueLeases,
+        hooks: Sequence[Hooks],
+        unknown: Callable[[Write], NokvError],
     ) -> None:
-        """`unknown` makes the error for a commit with an unknown outcome, from its start_ts and primary."""
-        self._net = sender.net
-        self._sender = sender
-        self._oracle = oracle
-        self._resolver = resolver
-        self._reservations = reservations
+        """`unknown` makes the CommitUnknownError for a write."""
+        self._parts = parts
+        self._sender = parts.sender
+        self._now = parts.sender.net.now
+        self._lookups = lookups
+        self._leases = leases
+        self._hooks = hooks
         self._unknown = unknown
-        self._background = BackgroundCommits(sender)
+        self._background = BackgroundCommits(parts.sender, parts.resolver)
 
-    async def write(self, ctx: CallContext, mutations: Sequence[Mutation]) -> CommitMachine:
-        """Commit mutations of distinct keys of any regions, whatever the keys held before. Returns the commit.
+    async def commit(self, ctx: CallContext, write: Write) -> Ts:
+        """Commit a write, and return its commit timestamp. `write.progress` has the outcome, also if this raises.
 
         Raises:
-            CommitUnknownError: the mutations may be committed.
-            NokvError: the mutations are not committed.
+            ConditionError: a condition does not hold.
+            ConflictError, LockedError: the write has a snapshot, and another transaction has won (precedence.py).
+            NokvError: `outcome` says whether the write may be applied.
         """
-        reservations, keys = self._reservations, {mutation.key: None for mutation in mutations}
-        reservation = reservations.hot_keys.predict_for(keys)
-        delay_s, is_committed = 0.0, False
         try:
-            while True:
-                is_reserved = reservation is not None and await self._reserve(ctx, reservation)
-                if delay_s and not is_reserved:
-                    await self._sender.pause(ctx, delay_s)
-                start_ts = await self._oracle.get_timestamp(ctx)
-                begun_s = self._net.now()
-                ctx.reservation = reservation
-                yields = reservations.can_queue(ctx.deadline - ctx.started)
-                machine = CommitMachine(mutations, start_ts, begun_s=begun_s, yields=yields)
-                try:
-                    await self.commit(ctx, machine)
-                except (ConflictError, LockedError) as conflict:
-                    # Nothing was read, so the write may be repeated at a new timestamp. The last write wins.
-                    reservation = reservation or Reservation()
-                    reservation.add_conflict(conflict.key, keys, start_ts, self._net.now() - begun_s)
-                    delay_s = ctx.backoff()
-                    ctx.retrying(conflict, delay_s)
-                else:
-                    is_committed = True
-                    reservations.hot_keys.record(MANY_KEYS, reservation, keys, self._net.now() - begun_s)
-                    return machine
-        finally:
-            if reservation is not None:
-                reservations.release(reservation, keys if is_committed else ())
+            await self._send(ctx, await self._with_leases(ctx, write) if write.stable else write)
+        except LeaseEndedError:
+            # The timestamp before the one that is rolled back shows the same snapshot, and the oracle never issues it.
+            await self._send(ctx, replace(write, snapshot_ts=max(0, write.snapshot_ts - 1)))
+        except (ConflictError, LockedError) as conflict:
+            if write.yields or not write.has_only_updates:
+                raise
+            await self._sender.back_off(ctx, conflict)
+            await self._send(ctx, replace(write, snapshot_ts=Ts(0)))
+        return write.progress.commit_ts
 
-    async def _reserve(self, ctx: CallContext, reservation: Reservation) -> bool:
-        """See Reservations.acquire. A write without reads does not fail with a conflict, so it times out instead."""
+    async def commit_transaction(self, ctx: CallContext, write: Write, *, one_request: bool = False) -> Ts:
+        """Run `commit` as a whole call: hooks see a transaction, and each unknown outcome raises CommitUnknownError.
+
+        With `one_request`, a write that needs the general protocol has no effect and returns 0.
+        """
         try:
-            return await self._reservations.acquire(ctx, reservation)
+            with ctx:
+                try:
+                    await (OnePhaseCommit(self._parts, ctx, write).run() if one_request else self.commit(ctx, write))
+                    return write.progress.commit_ts
+                except NokvError as error:
+                    if error.outcome != "unknown" or isinstance(error, CommitUnknownError):
+                        raise
+                    raise self._unknown(write) from error
+        finally:
+            for hook in self._hooks:
+                hook.commit(write.progress.start_ts, write.progress.state, self._now() - (write.begun_s or ctx.started))
+
+    async def commit_some(self, ctx: CallContext, writes: Sequence[Write]) -> None:
+        """Commit at least one of several blind puts of distinct keys. Each is tried once, all at the same time.
+
+        Raises:
+            NokvError: as `commit`.
+        """
+        sender, new_ts, requests, sent = self._sender, await self._parts.oracle.get_timestamp(ctx), [], []
+        for write in writes:
+            route, progress = sender.cache.lookup(write.mutations[0].key), write.progress
+            if route is not None and write.lies_in(route.region):
+                sent.append((progress, progress.outcome))
+                if progress.outcome is not Outcome.UNKNOWN:
+                    progress.start_ts, progress.outcome = new_ts, Outcome.UNKNOWN
+                body = OnePhaseRequest(route.region.epoch, tuple(write.mutations), progress.start_ts, True)
+                requests.append(RegionRequest(Kind.KV_ONE_PHASE, route, body))
+        for (progress, outcome), exchange in zip(sent, await sender.send_all(ctx, requests), strict=True):
+            if isinstance(exchange.result, OnePhaseReply):
+                progress.decide(exchange.result.commit_ts)
+            elif not isinstance(exchange.result, OutcomeUnknown):
+                progress.outcome = outcome
+        if not any(write.progress.commit_ts for write in writes):
+            await self.commit(ctx, writes[0])
+
+    async def check(self, ctx: CallContext, conditions: Sequence[Condition], ts: Ts) -> Ts:
+        """Read the keys of conditions at `ts` (0: a new timestamp), and return the timestamp.
+
+        Raises:
+            ConditionError: a condition does not hold.
+            NokvError: a request has failed.
+        """
+        begin, keys = partial(ctx.child, ctx.name, self._now()), [one.key for one in conditions if one.end is None]
+        found = await self._lookups.read(begin, Query(list(dict.fromkeys(keys))), ts)
+        for one in conditions:
+            if one.end is None:
+                holds = one.holds_for(found.values[one.key], found.expiries.get(one.key) or 0)
+            else:
+                holds = not (await self._lookups.read(begin, Query((), KeyRange(one.key, one.end), 1), found.ts)).pairs
+            if not holds:
+                raise ConditionError(one.key)
+        return found.ts
+
+    # ---- the choice of the protocol ---------------------------------------------------------------------------------
+
+    async def _with_leases(self, ctx: CallContext, write: Write) -> Write:
+        """Replace the stable keys of a write in several regions by leases, as far as the client has them."""
+        region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
+        if write.stamp_ts or write.lies_in(region):
+            return write
+        # Without a lease, the commit would lock the keys of its updates, and all other commits of them would queue.
+        waits = bool(write.updates) and write.can_end_in(region)
+        ends = {}
+        for one in write.stable:
+            lease = self._leases.use(one.key) or (await self._leases.wait_for(one.key, ctx.deadline) if waits else None)
+            if lease is not None and lease.value == one.value:
+                ends[one.key] = lease.until
+        others = [one for one in write.stable if one.key not in ends]
+        return replace(write, stable=others, leased=list(ends), commit_before=min(ends.values(), default=0))
+
+    async def _send(self, ctx: CallContext, write: Write) -> None:
+        result: object = Declined.TOO_LARGE
+        try:
+            # Plain puts may fill a whole request, because locks would cost them more than a large entry.
+            if write.fits_entry if write.snapshot_ts or write.conditions else len(write.mutations) <= self._keys_max:
+                result = await OnePhaseCommit(self._parts, ctx, write).run()
+        finally:
+            if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
+                (machine := CommitMachine(write, None)).give_up()  # its rollback stops duplicates of the request
+                self._background.clean_up(machine)
+        if isinstance(result, Declined):
+            general = self._commit_generally if write.snapshot_ts else self._commit_blindly
+            await general(ctx, write, two_phases=result is Declined.TOO_LARGE)
+
+    @property
+    def _keys_max(self) -> int:
+        return self._sender.session.limits.txn_keys_max
+
+    # ---- the general protocol ---------------------------------------------------------------------------------------
+
+    async def _commit_blindly(self, ctx: CallContext, write: Write, *, two_phases: bool) -> None:
+        """Try new snapshots until one has no conflict. After a conflict, the write queues for its keys."""
+        reservations, progress, keys = self._parts.reservations, write.progress, write.conflicting_keys
+        ctx.reservation, delay_s = reservations.hot_keys.predict_for(keys), 0.0
+        try:
+            while not progress.commit_ts:
+                if not await self._reserve(ctx) and delay_s:
+                    await self._sender.pause(ctx, delay_s)
+                begun_s, yields = self._now(), reservations.can_queue(ctx.deadline - ctx.started)
+                try:
+                    await self._commit_generally(ctx, replace(write, yields=yields), two_phases=two_phases)
+                except (ConflictError, LockedError) as conflict:
+                    ctx.reservation = ctx.reservation or Reservation()
+                    ctx.reservation.add_conflict(conflict.key, keys, progress.start_ts, self._now() - begun_s)
+                    ctx.retrying(conflict, delay_s := ctx.backoff())
+            reservations.hot_keys.record(MANY_KEYS, ctx.reservation, keys, self._now() - begun_s)
+        finally:
+            if ctx.reservation is not None:
+                reservations.release(ctx.reservation, keys if progress.commit_ts else ())
+                ctx.reservation = None
+
+    async def _reserve(self, ctx: CallContext) -> bool:
+        """See Reservations.acquire. A blind write does not fail with a conflict, so it times out instead."""
+        try:
+            return ctx.reservation is not None and await self._parts.reservations.acquire(ctx, ctx.reservation)
         except ConflictError as conflict:
-            self._reservations.hot_keys.record_timeout(MANY_KEYS)
+            self._parts.reservations.hot_keys.record_timeout(MANY_KEYS)
             ctx.last, ctx.met_leader = conflict, True
             raise ctx.expired() from conflict
 
-    async def commit(self, ctx: CallContext, machine: CommitMachine) -> None:
-        """Commit a transaction. `machine.phase` tells the outcome, also if this raises.
+    async def _at_snapshot(self, ctx: CallContext, write: Write) -> Write:
+        """Step a: the same write with a snapshot and without conditions."""
+        if not write.snapshot_ts:
+            begun_s, ts = self._now(), await self.check(ctx, (*write.conditions, *write.stable), Ts(0))
+            write = replace(write, snapshot_ts=ts, begun_s=begun_s, stamp_ts=0 if write.has_ttl or write.leased else ts)
+        elif write.conditions:
+            await self.check(ctx, write.conditions, write.snapshot_ts)
+        write.progress.start_ts, write.progress.outcome = write.snapshot_ts, Outcome.NOT_APPLIED
+        return replace(write, conditions=(), stable=(), reads=write.reads.with_keys([one.key for one in write.stable]))
 
-        Raises:
-            CommitUnknownError: the transaction may be committed.
-            NokvError: the transaction is not committed.
-        """
-        error: NokvError | None = None
-        if machine.stamp is Stamp.LEADER and not self._sender.older_nodes.allows(machine.stamped_kind):
-            machine.stamp = Stamp.CLIENT
+    async def _commit_generally(self, ctx: CallContext, write: Write, *, two_phases: bool) -> None:
+        """One attempt of the general protocol."""
+        write = await self._at_snapshot(ctx, write)
+        region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
+        machine = CommitMachine(write, region if not two_phases and write.can_end_in(region) else None)
+        error, is_queued = None, False
         try:
             await self._decide(ctx, machine)
-            if ctx.reservation is not None and ctx.reservation.contended and machine.committed and machine.has_cleanup:
-                # Others wait for the locks, and the background thread may have to start and connect first.
-                await self._run_round(ctx, machine)
+            # Others wait for the locks, or the next read would have to resolve very many of them.
+            if machine.commit_ts and (
+                (ctx.reservation and ctx.reservation.contended) or len(write.mutations) > self._keys_max
+            ):
+                await self._background.clean_up_now(ctx, machine)
         except NokvError as failure:
-            machine.give_up()
             error = failure
-        except BaseException:
-            machine.give_up()
-            if machine.has_cleanup:
-                self._background.clean_up(ctx, machine)  # a cancelled caller does not wait, even if the queue is full
-            raise
         finally:
-            self._background.stop_heartbeats(machine)
-        if machine.has_cleanup and not self._background.clean_up(ctx, machine):
-            await self._clean_up_now(ctx, machine)
-        ctx.maybe_applied = machine.phase is Phase.UNKNOWN
-        if not machine.committed:
-            raise self._error_of(ctx, machine, error)
+            machine.give_up()
+            ctx.maybe_applied = machine.phase is Phase.UNKNOWN
+            if ctx.maybe_applied:
+                write.progress.outcome = Outcome.UNKNOWN
+            else:
+                write.progress.decide(machine.commit_ts)
+            is_queued = self._background.clean_up(machine)
+        if not is_queued:  # the caller must not commit faster than the cluster cleans up
+            await self._background.clean_up_now(ctx, machine)
+        if not write.progress.commit_ts:
+            error = error or error_of(machine.failure or OutcomeUnknown(region.id))
+            if ctx.maybe_applied:
+                raise ctx.failed(self._unknown(write)) from error
+            error.outcome = "not_applied"
+            raise ctx.failed(error)
 
     async def _decide(self, ctx: CallContext, machine: CommitMachine) -> None:
-        """Send rounds of requests until the outcome is decided."""
+        """Drive the machine until the outcome is decided."""
+        precedence, until_s = Precedence(machine.write, machine.locked), self._now() + HEARTBEAT_MS / 1000
         while machine.is_open:
-            if machine.phase >= Phase.PREWRITE:
-                self._background.start_heartbeats(machine)
-            if machine.needs_timestamp(self._net.now()):
-                ts = await self._oracle.get_timestamp(ctx)
-                machine.set_timestamp(ts, self._net.now())
-                continue
-            delay_s = await self._run_round(ctx, machine)
-            if machine.reservation_met is not None and machine.is_open:
-                machine.give_up(machine.reservation_met)
-            elif machine.blocked_updates and await self._queue_for_updates(ctx, machine):
-                continue
-            elif machine.locks_met:
-                delay_s = max(delay_s, await self._resolve_locks(ctx, machine))
-            if delay_s and machine.is_open:
-                await self._sender.pause(ctx, delay_s)
+            if machine.phase is Phase.ONE_PHASE:
+                result = await OnePhaseCommit(self._parts, ctx, machine.last_write(), precedence).run(until_s)
+                if isinstance(result, Declined):
+                    machine.delayed()
+                else:
+                    machine.committed(result.commit_ts)
+            elif machine.phase is Phase.TIMESTAMP:
+                machine.set_timestamp(await self._parts.oracle.get_timestamp(ctx))
+            else:
+                if self._now() > until_s:
+                    machine.delayed()
+                if machine.phase is Phase.PREWRITE:
+                    self._background.keep_alive(machine)
+                await self._run_round(ctx, machine, precedence)
 
-    async def _queue_for_updates(self, ctx: CallContext, machine: CommitMachine) -> bool:
-        """Wait for the turn to lock the blocked updates. Returns False if the commit must handle the locks itself.
+    async def _run_round(self, ctx: CallContext, machine: CommitMachine, precedence: Precedence) -> None:
+        """Send the machine's requests together, report their answers, and wait for whatever blocks the commit."""
+        sender = self._sender
+        requests = machine.requests(await sender.group_by_region(ctx, machine.keys()), self._now())
+        exchanges = await sender.send_all(ctx, requests, machine.sent)
+        locks: list[KeyIsLocked] = []
+        for one in exchanges:
+            if not needs_format(one.request.kind, one.result):
+                locks += machine.answered(one.request, one.result)
+        if not machine.is_open:
+            return
+        for one in exchanges:
+            if needs_format(one.request.kind, one.result):
+                await request_format(sender, ctx, one.request.kind)
+            if precedence.yields_to(one.result) and isinstance(one.result, ErrorDetail):
+                raise error_of(one.result)
+        await sender.recover(ctx, [one for one in exchanges if is_temporary(one.result)])
+        if locks and not await self._queue_for_updates(ctx, precedence, requests[0], locks):
+            await self._parts.resolver.wait_for_owners(ctx, precedence, locks)
+
+    async def _queue_for_updates(
+        self, ctx: CallContext, precedence: Precedence, request: RegionRequest, locks: list[KeyIsLocked]
+    ) -> bool:
+        """Wait for the turn to lock blocked updates. Returns False if the commit must handle the locks itself.
 
         Without the queue, all transactions that wait for a hot key would try again after each commit, and each attempt
         would be a command in the log.
         """
-        keys, machine.blocked_updates = machine.blocked_updates, ()
-        if not machine.is_open or not all(map(machine.may_wait_for, machine.locks_met)):
+        body = request.body
+        if not isinstance(body, PrewriteUpdatesRequest) or not all(
+            precedence.waits_for(one, self._now()) for one in locks
+        ):
             return False
-        if not await self._reservations.wait_for_updates(ctx, keys, machine.start_ts):
-            return False
-        machine.locks_met.clear()
-        return True
-
-    async def _resolve_locks(self, ctx: CallContext, machine: CommitMachine) -> float:
-        """Resolve the locks that block the commit. Returns how long to wait for live ones (seconds)."""
-        met, machine.locks_met = machine.locks_met, []
-        contended = [lock for lock in met if not self._background.is_cleaning_up(lock.start_ts)]
-        refused = [lock for lock in contended if not machine.may_wait_for(lock)]
-        if machine.yields and refused and self._resolver.is_new(refused[0], machine.start_ts):
-            machine.give_up(refused[0])  # the owner is probably alive, and asking for its status takes a log entry
-            return 0.0
-        if not refused and await self._resolver.wait_if_new(ctx, met[0], max(machine.start_ts, met[0].start_ts)):
-            return 0.0
-        live = await self._resolver.resolve(ctx, met)
-        if not live:
-            return 0.0
-        for lock, left_s in live:
-            if not machine.may_wait_for(lock):
-                txn_log.debug(
-                    "%s: gives up for txn %d, whose lock lives for %.3f s",
-                    machine.describe(), lock.start_ts, left_s,
-                )  # fmt: skip
-                machine.give_up(lock)
-                return 0.0
-        delay_s = ctx.backoff(at_most_s=pause_for_lock(min(left_s for _lock, left_s in live)))
-        ctx.retrying(live[0].error(), delay_s)
-        return await self._resolver.wait(ctx, live[0].lock, delay_s)
-
-    def _error_of(self, ctx: CallContext, machine: CommitMachine, error: NokvError | None) -> NokvError:
-        """The error for a transaction that is not known to be committed."""
-        if error is None:
-            assert machine.failure is not None, "a failed commit has a reason"
-            error = error_of(machine.failure)
-        if machine.phase is not Phase.UNKNOWN:
-            error.outcome = "not_applied"
-            return ctx.failed(error)
-        unknown = ctx.failed(self._unknown(machine.start_ts, machine.primary))
-        unknown.__cause__ = error
-        return unknown
-
-    async def _clean_up_now(self, ctx: CallContext, machine: CommitMachine) -> None:
-        """Clean up before returning, so that the caller cannot commit faster than the cluster cleans up."""
-        try:
-            while machine.has_cleanup and not await self._run_round(ctx, machine):
-                pass  # continue at once, unless the last round asks for a delay
-        except NokvError as error:
-            txn_log.debug("%s: cleanup is left to the clients that meet the locks: %s", machine.describe(), error)
-
-    async def _run_round(self, ctx: CallContext, machine: CommitMachine) -> float:
-        """Send the machine's requests and report all answers. Returns how long to wait before the next round (seconds).
-
-        Raises:
-            NokvError: a retry cannot help, or the deadline has passed.
-        """
-        addressed = await address(self._sender, ctx, machine)
-        due = ctx.attempt_due(self._net.now())
-        answers = await self._net.request_many([start_request(ctx, machine, one, due) for one in addressed])
-        delay_s = 0.0
-        for one, answer in zip(addressed, answers, strict=True):
-            delay_s = max(delay_s, await take_answer(self._sender, ctx, machine, one, answer))
-        return delay_s
+        return await self._parts.reservations.wait_for_updates(ctx, [one.key for one in body.mutations], body.start_ts)

@@ -23,8 +23,10 @@ from nokv.client.errors import LockedError, NokvError, PermissionDeniedError, Ti
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
+from nokv.client.routing.retry import txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
 from nokv.client.transactions.contention import WAIT_MS_MIN
+from nokv.client.transactions.precedence import Precedence
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, TxnNotFound
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms
@@ -87,6 +89,8 @@ class LockResolver:
         self._outcomes: OrderedDict[tuple[Ts, bytes], Ts] = OrderedDict()
         """Commit timestamps (0: rolled back) by start timestamp and primary. The start timestamp alone would let one
         user decide the transaction of another user, by reusing that timestamp."""
+        self.finishing: Final[set[Ts]] = set()
+        """The transactions whose locks this client is about to remove."""
 
     async def resolve(self, ctx: CallContext, locks: Sequence[KeyIsLocked]) -> list[LiveLock]:
         """Resolve locks whose transactions are over. Returns the locks of live transactions.
@@ -97,6 +101,7 @@ class LockResolver:
             NokvError: the deadline has passed, or a region refused and a retry cannot help.
         """
         own = ctx.child(f"{ctx.name}/resolve", self._net.now())
+        own.read_ts = ctx.read_ts
         by_txn: dict[tuple[Ts, bytes], list[KeyIsLocked]] = {}
         for lock in locks:
             by_txn.setdefault((lock.start_ts, lock.primary), []).append(lock)
@@ -104,7 +109,7 @@ class LockResolver:
         for txn, met in by_txn.items():
             commit_ts = self._outcomes.get(txn)
             if commit_ts is None:
-                status = await self._status_of(own, met[0], read_ts=ctx.read_ts)
+                status = await self._status_of(own, met[0])
                 if status.lock_ttl_ms:
                     pushed = status.action is TxnAction.MIN_COMMIT_TS_PUSHED
                     left_s = status.lock_ttl_ms / 1000
@@ -132,6 +137,48 @@ class LockResolver:
             return 0.0
         ctx.last = live[0].error()
         return await self.wait(ctx, lock, ctx.backoff(at_most_s=pause_for_lock(live[0].left_s)))
+
+    async def wait_for_owners(self, ctx: CallContext, precedence: Precedence, locks: Sequence[KeyIsLocked]) -> None:
+        """Resolve the locks that block a commit, and wait for the live ones if its precedence allows that.
+
+        Raises:
+            LockedError: the commit gives up.
+            NokvError: as `resolve`.
+        """
+        start_ts, now = precedence.write.snapshot_ts, self._net.now()
+        winners = [one for one in locks if one.start_ts not in self.finishing and not precedence.waits_for(one, now)]
+        if winners and precedence.write.yields and self.is_new(winners[0], start_ts):
+            raise error_of(winners[0])  # the owner is probably alive, and asking for its status takes a log entry
+        if not winners and await self.wait_if_new(ctx, locks[0], max(start_ts, locks[0].start_ts)):
+            return
+        live = await self.resolve(ctx, locks)
+        for lock, left_s in live:
+            if not precedence.waits_for(lock, now):
+                txn_log.debug(
+                    "txn %d gives up for txn %d, whose lock lives for %.3f s", start_ts, lock.start_ts, left_s
+                )
+                raise error_of(lock)
+        if live:
+            delay_s = ctx.backoff(at_most_s=pause_for_lock(min(left_s for _lock, left_s in live)))
+            ctx.retrying(live[0].error(), delay_s)
+            if await self.wait(ctx, live[0].lock, delay_s):
+                await self._sender.pause(ctx, delay_s)
+
+    async def settle(self, ctx: CallContext, primaries: Iterable[bytes], start_ts: Ts) -> Ts:
+        """The commit timestamp of a write that its client has given up. 0: it was not applied and never will be.
+
+        A batch names a key of each call, because another user may have committed one of them with the same start_ts.
+
+        Raises:
+            NokvError: as `resolve`.
+        """
+        now_ts, found = await self._oracle.get_timestamp(ctx), set()
+        for key in primaries:
+            status = await self.ask(ctx, key, start_ts, now_ts)
+            found.add(Ts(0) if status is None else status.commit_ts)
+            if 0 in found or len(found) > 1:
+                return Ts(0)
+        return found.pop()
 
     def is_new(self, lock: KeyIsLocked, now_ts: Ts) -> bool:
         """Whether the owner of a lock began at about `now_ts`, and is not known to have ended."""
@@ -169,11 +216,12 @@ class LockResolver:
         return ctx.decode(decode_await_unlock_reply, reply).unlocked if code == Kind.OK else None
 
     async def ask(
-        self, ctx: CallContext, *, primary: bytes, start_ts: Ts, read_ts: Ts, now_ts: Ts, rollback_if_missing: bool
+        self, ctx: CallContext, primary: bytes, start_ts: Ts, now_ts: Ts, *, rollback_if_missing: bool = True
     ) -> CheckTxnStatusReply | None:
         """The status of a transaction in the primary's region. None if the region has no record of it.
 
         With `rollback_if_missing`, the region rolls back such a transaction and reports the rollback.
+        A live transaction commits above the `read_ts` of the call afterwards.
         `lock_ttl_ms` of the reply is the time left at `now_ts`. It is at least 1 for a live lock.
 
         Raises:
@@ -181,7 +229,7 @@ class LockResolver:
         """
 
         def build(region: Region) -> bytes:
-            request = CheckTxnStatusRequest(region.epoch, primary, start_ts, read_ts, now_ts, rollback_if_missing)
+            request = CheckTxnStatusRequest(region.epoch, primary, start_ts, ctx.read_ts, now_ts, rollback_if_missing)
             return encode_body(request)
 
         lookup = self._cache.lookup
@@ -217,18 +265,11 @@ class LockResolver:
             left = [key for key in left if key not in done]
         return count
 
-    async def _status_of(self, ctx: CallContext, lock: KeyIsLocked, *, read_ts: Ts) -> CheckTxnStatusReply:
+    async def _status_of(self, ctx: CallContext, lock: KeyIsLocked) -> CheckTxnStatusReply:
         now_ts = await self._oracle.get_timestamp(ctx)
         left_ms = physical_ms(lock.start_ts) + lock.ttl_ms - physical_ms(now_ts)
         try:
-            status = await self.ask(
-                ctx,
-                primary=lock.primary,
-                start_ts=lock.start_ts,
-                read_ts=read_ts,
-                now_ts=now_ts,
-                rollback_if_missing=left_ms < 0,
-            )
+            status = await self.ask(ctx, lock.primary, lock.start_ts, now_ts, rollback_if_missing=left_ms < 0)
         except _StatusWithheld:
             status = None  # the region's leader resolves the lock
         # If the region has no record of the transaction, the prewrite of the primary may still be on its way.
@@ -342,9 +383,7 @@ class AsyncLocks:
     async def _status(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> TxnStatus:
         now_ts = await self._oracle.get_timestamp(ctx)
         refuse_unix_time(start_ts, origin=self._oracle.origin, now=now_ts)
-        reply = await self._resolver.ask(
-            ctx, primary=primary, start_ts=start_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=True
-        )
+        reply = await self._resolver.ask(ctx, primary, start_ts, now_ts)
         if reply is None or reply.lock_ttl_ms:
             return TxnStatus("alive", ttl_left=reply.lock_ttl_ms / 1000 if reply is not None else 0.0)
         return TxnStatus("committed", reply.commit_ts) if reply.commit_ts else TxnStatus("rolled_back")

@@ -12,17 +12,18 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import Enum
-from typing import Final
+from typing import Any, Final
 
-from nokv.client._async.request_sender import RequestSender
+from nokv.client._async.request_sender import DECODERS, RequestSender
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
+from nokv.client.connections.async_net import RenewTimestamp
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.net import Request
+from nokv.client.connections.net import BuildBody, Request
 from nokv.client.errors import ConflictError, NokvError, UnreachableError
-from nokv.client.routing.retry import learn
+from nokv.client.routing.retry import OnRefusal, learn
 from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, Strictness, is_nested
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, decode_error
@@ -112,7 +113,34 @@ class Reservations(Forkable):
 
     # ---- single writes ----------------------------------------------------------------------------------------------
 
-    async def wait_for_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
+    async def call_in_turn(
+        self,
+        ctx: CallContext,
+        kind: int,
+        key: bytes,
+        build: BuildBody,
+        on_refusal: OnRefusal | None = None,
+        renew_timestamp: RenewTimestamp | None = None,
+    ) -> Any:
+        """Like `RequestSender.call`, for a blind write, which queues for locked and reserved keys."""
+        try:
+            return await self._sender.call(
+                ctx,
+                kind,
+                self._cache.lookup,
+                key,
+                build,
+                DECODERS[kind],
+                on_refusal,
+                resolve_lock=self._wait_for_lock,
+                wait_for_reserved=self._wait_for_reserved,
+                renew_timestamp=renew_timestamp,
+            )
+        finally:
+            if ctx.reservation is not None:
+                self.release(ctx.reservation)
+
+    async def _wait_for_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         """Handle a lock that a single write has met. Returns how long to wait before the next attempt (seconds).
 
         After the first lock the write reserves its key. Otherwise a series of transactions could lock the key again
@@ -127,7 +155,7 @@ class Reservations(Forkable):
             return 0.0
         return await self._resolver.resolve_one(ctx, lock)
 
-    async def wait_for_reserved(self, ctx: CallContext, key: bytes, delay_s: float) -> float:
+    async def _wait_for_reserved(self, ctx: CallContext, key: bytes, delay_s: float) -> float:
         """Handle a reserved key that a single write has met. Returns `delay_s` if the key has not become free, else 0.
 
         At first the write only waits for the older reservations, so that waiting writes continue together.

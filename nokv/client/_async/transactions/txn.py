@@ -18,42 +18,30 @@ from typing import Literal, TypeVar, overload
 
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView
-from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import (
     ConflictError,
     LimitError,
-    LockedError,
-    NokvError,
     TxnClosedError,
-    UnreachableError,
     UsageError,
     WrongThreadError,
 )
 from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
-from nokv.client.transactions.commit_machine import (
-    NO_TERMS,
-    CommitMachine,
-    CommitTerms,
-    Phase,
-    Stamp,
-    fits_one_phase,
-    lock_ttl_ms,
-)
+from nokv.client.transactions.commit_machine import lock_ttl_ms
 from nokv.client.transactions.read_set import (
     Isolation,
     ReadSet,
-    ReadSpans,
     checked_isolation,
     range_with,
     read_spans,
 )
+from nokv.client.transactions.write import Progress, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, updated, value_of
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import GetReply, Mutation, MutationOp
+from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
 D = TypeVar("D")
@@ -105,7 +93,9 @@ class AsyncTxn:
         """The reads that are serializable at every level."""
         self._locked: set[bytes] = set()
         self._has_updates = False
-        self._refreshed: ReadSpans | None = None
+        self._conditions: list[Condition] = []
+        self._write: Write | None = None
+        """What the commit has sent."""
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._is_committing = False
@@ -304,7 +294,7 @@ class AsyncTxn:
         distinct, reads = list(dict.fromkeys(map(checked_key, keys))), self._read_set(isolation)
         if for_update:
             await self.lock(*distinct)
-        return (await self._lookup("get_many", Query(distinct), reads, None)).present(distinct)
+        return (await self._lookup("get_many", Query(distinct), reads)).present(distinct)
 
     async def lookup(
         self, query: Query, *, expected: Mapping[bytes, bytes | None] | None = None, isolation: Isolation | None = None
@@ -321,14 +311,14 @@ class AsyncTxn:
         self._check_usable()
         reads, wanted = self._read_set(isolation), query.range
         if not query.limit or self._buffer.next_written(wanted, reverse=query.reverse) is None:
-            return await self._lookup("lookup", query, reads, expected)
+            return await self._lookup("lookup", query, reads)
         scan = self.scan(
             wanted.start, wanted.end or None, limit=query.limit, reverse=query.reverse, isolation=isolation
         )
         pairs = [pair async for pair in scan]
         named = () if query.follow is None else query.follow.keys_of(pairs)
         keys = Query(list(dict.fromkeys((*query.keys, *named))), stable=query.stable)
-        return (await self._lookup("lookup", keys, reads, expected))._replace(pairs=pairs)
+        return (await self._lookup("lookup", keys, reads))._replace(pairs=pairs)
 
     def scan(
         self,
@@ -510,6 +500,21 @@ class AsyncTxn:
 
     # ---- the commit -------------------------------------------------------------------------------------------------
 
+    def expect(self, values: Mapping[bytes, bytes | None], *, isolation: Isolation | None = None) -> None:
+        """Let the commit check that keys have these stored values (None: no value), instead of reading them now.
+
+        Otherwise the commit raises ConditionError, and is not repeated. A lazy transaction that has called this takes
+        no snapshot for its writes. `isolation`: as for `get`.
+
+        Raises:
+            UsageError: the transaction has ended.
+        """
+        self._check_usable()
+        self._conditions += map(Condition, map(checked_key, values), values.values())
+        if (reads := self._read_set(isolation)) is not None:
+            for key in values:
+                reads.add_key(key, 0)
+
     def before_commit(self, step: Callable[[], Awaitable[None]]) -> None:
         """Call `step` when the commit begins. It may still use the transaction. If it raises, nothing is written.
 
@@ -538,22 +543,17 @@ class AsyncTxn:
             return self._reads
         return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
 
-    async def _lookup(
-        self, name: str, query: Query, reads: ReadSet | None, expected: Mapping[bytes, bytes | None] | None
-    ) -> Found:
+    async def _lookup(self, name: str, query: Query, reads: ReadSet | None) -> Found:
         """REQUIRES: the transaction has not written to the range."""
-        written, guessed = self._buffer.written, dict[bytes, bytes | None]()
+        written = self._buffer.written
         own = {key: None for key in query.keys if written(key) is not None} if len(self._buffer) else {}
         if own:
             query = query.without(own)
-        if expected is not None:
-            query, guessed = self._view.guess(query, expected, reads)
         found = await self._view.read(name, query, reads)
         for key in (*own, *found.values) if len(self._buffer) else ():
             if (mutation := written(key)) is not None:
                 found.values[key] = await self._own_value(mutation, reads)
                 found.expiries.pop(key, None)
-        found.values.update(guessed)
         return found
 
     async def _read_version(self, key: bytes, reads: ReadSet | None) -> GetReply:
@@ -577,9 +577,9 @@ class AsyncTxn:
         return value
 
     async def _prepare_writes(self, keys: Iterable[bytes]) -> None:
-        """Take the snapshot from which the writes conflict, unless the transaction depends only on guesses. Check the
+        """Take the snapshot from which the writes conflict, unless the transaction depends only on `expect`. Check the
         bounds of updates that the writes replace. These writes conflict if the value changes."""
-        if not self._view.ts and not self._view.guesses:
+        if not self._view.ts and not self._conditions:
             await self._view.start()
         for key in keys if self._has_updates else ():
             own = self._buffer.written(key)
@@ -605,15 +605,6 @@ class AsyncTxn:
             if key in read:
                 await self._own_value(update, self._reads)
 
-    def _refreshed_sets(self) -> tuple[ReadSet, ...]:
-        is_serializable = self._isolation == "serializable"
-        return (self._reads, self._serializable_reads) if is_serializable else (self._serializable_reads,)
-
-    def _spans_to_refresh(self) -> ReadSpans | None:
-        """The serializable reads. Raises LimitError."""
-        sets = self._refreshed_sets()
-        return read_spans(sets, self._buffer.keys()) if any(map(len, sets)) else None
-
     def _check_usable(self) -> None:
         """Raises an error unless the transaction is open and belongs to the current task or thread."""
         if self._outcome != "open" or self._is_committing:
@@ -626,98 +617,59 @@ class AsyncTxn:
     async def _commit(self) -> None:
         self._check_usable()
         try:
-            terms = await self._complete()
+            self._write = write = await self._complete()
+            ctx = self._parts.begin("commit", self._deadline) if write is not None else None
         except BaseException:
             self._outcome = "rolled_back"
             raise
-        if not len(self._buffer):
+        if write is None or ctx is None:
             self._outcome = "committed"
             return
-        parts, view = self._parts, self._view
         self._is_committing = True
-        machine = self._machine(terms)
         try:
-            with parts.begin("commit", self._deadline) as ctx:
-                self._check_age()
-                self._prepare_commit(ctx)
-                while (repeated := await self._try_commit(ctx, machine)) is not None:
-                    machine = repeated
-        except NokvError as error:
-            reads = self._refreshed
-            if view.guesses and view.may_guess and machine.may_have_failed_for_terms:
-                view.refute(getattr(error, "key", machine.primary))
-            if terms.blind and (isinstance(error, UnreachableError) or (machine.failure and is_stale(machine.failure))):
-                parts.oracle.write_ids.drop()
-            if isinstance(error, ConflictError) and reads and (scanned := range_with(reads.ranges(), error.key)):
+            self._prepare_commit(ctx)
+            await self._parts.commits.commit_transaction(ctx, write)
+        except ConflictError as error:
+            if scanned := range_with(write.reads.ranges(), error.key):
                 error.in_range(*scanned)
             raise
         finally:
-            self._is_committing = False
-            self._commit_ts = machine.commit_ts if machine.committed else 0
-            unknown = machine.phase is Phase.UNKNOWN
-            self._outcome = "committed" if machine.committed else "unknown" if unknown else "rolled_back"
-            for hook in parts.hooks:
-                hook.commit(view.ts, self._outcome, self._net.now() - view.begun_s)
+            self._is_committing, self._commit_ts, self._outcome = False, write.progress.commit_ts, write.progress.state
+            if write.progress.start_ts == self._view.ts - 1:  # the same snapshot, after the end of a lease
+                self._view.ts = write.progress.start_ts
 
-    async def _complete(self) -> CommitTerms:
-        """Do all that must precede the commit: the last writes, the check of the guesses, and the start timestamp."""
-        view, buffer, terms = self._view, self._buffer, NO_TERMS
+    async def _complete(self) -> Write | None:
+        """Do all that must precede the commit, and return what it sends. None: the transaction has written nothing."""
+        view, buffer = self._view, self._buffer
         while self._before_commit:
             await self._before_commit.pop(0)()
         if self._has_updates:
             await self._evaluate_read_updates()
-        view.add_stable_reads(self._refreshed_sets())
-        reads = self._spans_to_refresh() if len(buffer) else None
-        guessed = len(view.guesses)
-        if guessed and len(buffer) and not self._expiry_times:
-            fits_entry = fits_one_phase(len(buffer), buffer.size_bytes) and (reads is None or reads.fits_entry)
-            spans = () if reads is None else reads.spans
-            updates = [update.key for update in buffer.updates()]
-            terms = await view.terms(buffer.keys(), spans, fits_entry=fits_entry, updates=updates)
-        elif guessed:
-            await view.check_guesses()
-        await view.start(prefetched=terms.blind)
+        if not len(buffer):
+            if self._conditions:
+                with view.begin_call("get_many") as ctx:
+                    view.adopt(await self._parts.commits.check(ctx, self._conditions, view.ts))
+            return None
+        if view.ts:
+            self._check_age()
         if self._expiry_times:
             await self._convert_expiry_times()
-        # Guesses that were checked have become reads.
-        self._refreshed = self._spans_to_refresh() if len(view.guesses) < guessed and len(buffer) else reads
-        return terms
-
-    def _machine(self, terms: CommitTerms) -> CommitMachine:
-        machine = CommitMachine(
-            self._buffer.mutations(),
-            self._view.ts,
-            begun_s=self._view.begun_s,
-            yields=self._yields(),
-            reads=self._refreshed,
-            terms=terms,
-            stamp=Stamp.LEADER,
+        sets = (
+            (self._serializable_reads, self._reads)
+            if self._isolation == "serializable"
+            else (self._serializable_reads,)
         )
-        if self._expiry_ts:  # it is new, and a later timestamp would delay the expiry of the values
-            machine.set_timestamp(self._expiry_ts, self._net.now())
-        return machine
-
-    async def _try_commit(self, ctx: CallContext, machine: CommitMachine) -> CommitMachine | None:
-        """Commit, or return the commit to try next if this one has failed for a reason that is no conflict."""
-        view = self._view
-        try:
-            await self._parts.commits.commit(ctx, machine)
-        except (ConflictError, LockedError) as conflict:
-            if view.guesses and not view.may_guess and machine.may_have_failed_for_terms:
-                # A lease has ended, and start_ts is rolled back. The timestamp before it shows the same snapshot, and
-                # the oracle never issues it.
-                await view.check_guesses()
-                view.ts, self._refreshed = Ts(view.ts - 1), self._spans_to_refresh()
-                return self._machine(NO_TERMS)
-            if machine.yields or not machine.has_only_updates:
-                raise
-            # Updates alone do not depend on the snapshot.
-            delay_s = ctx.backoff()
-            ctx.retrying(conflict, delay_s)
-            await self._parts.sender.pause(ctx, delay_s)
-            start_ts = await self._parts.oracle.get_timestamp(ctx)
-            return CommitMachine(self._buffer.mutations(), start_ts, begun_s=self._net.now())
-        return None
+        stable = {key: Condition(key, value) for (key, reads), value in view.stable_reads.items() if reads in sets}
+        depends = self._conditions, read_spans(sets, buffer.keys()), list(stable.values())
+        return Write(
+            buffer.mutations(),
+            *depends,
+            view.ts,
+            view.begun_s,
+            self._yields(),
+            self._expiry_ts,
+            progress=Progress(view.ts),
+        )
 
     async def _convert_expiry_times(self) -> None:
         """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""

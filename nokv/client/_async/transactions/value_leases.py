@@ -4,7 +4,7 @@ While a client has the lease, its calls in other regions neither read the key no
 - A lease is a lock on the key that changes nothing and is never committed, extended or rolled back before it expires.
   So writers of all versions wait for its end, and readers ignore it. All clients share the one lock.
 - The end of a lease is a timestamp. A read that relies on the lease has a lower timestamp, and so has a commit
-  (`CommitTerms.commit_before`). The client's clock only decides whether that is worth a try.
+  (`Write.commit_before`). The client's clock only decides whether that is worth a try.
 - No new lease begins while a writer has reserved the key, so a writer waits for at most one lease.
 - A client takes a lease in the background, and only for a key that its calls need several times in a second.
 """
@@ -135,7 +135,7 @@ class ValueLeases(Forkable):
         demand = self._demands[key] = _Demand(self._net.now() + _LEASE_S, may_ask=False)
         if self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
             with suppress(NokvError):
-                await self._take(self._context(), key, demand)
+                await self._take(self._sender.context("lease", _LEASE_S), key, demand)
         demand.is_asking = False
 
     async def _take(self, ctx: CallContext, key: bytes, demand: _Demand) -> None:
@@ -170,14 +170,8 @@ class ValueLeases(Forkable):
 
     async def _remove_lock(self, key: bytes, own_ts: Ts) -> None:
         """Ask for the status of the last lease, which removes its lock if it has expired."""
-        ctx = self._context()
+        ctx = self._sender.context("lease", _LEASE_S)
         with suppress(NokvError):
             if own_ts:
                 now_ts = await self._reads.new_timestamp(ctx)
-                await self._resolver.ask(
-                    ctx, primary=key, start_ts=own_ts, read_ts=Ts(0), now_ts=now_ts, rollback_if_missing=False
-                )
-
-    def _context(self) -> CallContext:
-        now = self._net.now()
-        return CallContext("lease", now, now + _LEASE_S, self._sender.random)
+                await self._resolver.ask(ctx, key, own_ts, now_ts, rollback_if_missing=False)

@@ -14,12 +14,13 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext, Decode
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UpgradeRequiredError, error_of
+from nokv.client.errors import BusyError, ProtocolError, UpgradeRequiredError, error_of
 from nokv.proto.control import StatusReply, StatusRequest
 from nokv.proto.errors import FormatTooLow
 from nokv.proto.formats import NodeFormats, RaiseFormatReply, RaiseFormatRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId
+from nokv.proto.kv import FORMAT_OF
 
 T = TypeVar("T")
 
@@ -43,6 +44,20 @@ def raise_format(
     """
     body = encode_body(RaiseFormatRequest(data_format, by_operator))
     return _call(sender, ctx, data_format, Kind.RAISE_FORMAT, body, _decode_reply)
+
+
+def request_format(sender: RequestSender, ctx: CallContext, kind: int) -> None:
+    """Raise the format for a refused request of a commit, and give the region's leader a moment to learn it.
+
+    Raises:
+        UpgradeRequiredError: a node prevents the format.
+        NokvError: the control plane has not answered before the deadline.
+    """
+    needed = FORMAT_OF[kind]
+    outcome = raise_format(sender, ctx.child("raise_data_format", sender.net.now()), needed)
+    if isinstance(outcome, FormatTooLow):
+        raise error_of(outcome)
+    sender.back_off(ctx, BusyError(f"the region's leader has not learned yet that the data format is {needed}"))
 
 
 def call_with_format(

@@ -6,13 +6,11 @@
 - An attempt is repeated only if it has written nothing (TransientError with the outcome "not_applied"), or if its
   block has exceeded a limit that the cluster has raised since.
 - After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
-- The code of a program sees only values that were read. Only `speculate` lets a first attempt guess (txn_view.py).
 """
 
 import warnings
 import weakref
 from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable, Iterable, Sequence
-from contextlib import suppress
 from random import Random
 from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar
@@ -33,12 +31,13 @@ from nokv.client.errors import (
     UsageError,
 )
 from nokv.client.routing.backoff import Backoff
-from nokv.client.routing.retry import txn_log
+from nokv.client.routing.retry import may_run_again, txn_log
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
 from nokv.client.transactions.txn_function import (
     check_blocking,
 )
+from nokv.client.transactions.write import Write
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 
@@ -82,7 +81,7 @@ class Attempts(Iterator["Attempt"]):
         # Volatile
         self._function: Hashable = LOOPS
         self._reservation: Reservation | None = None
-        self.starts_late, self.may_guess = lazy, False
+        self.starts_late = lazy
         self._count = 0
         self._limits = parts.sender.session.limits
         """The limits with which the current attempt has begun."""
@@ -193,7 +192,7 @@ class Attempts(Iterator["Attempt"]):
         now = self._net.now()
         if not isinstance(error, NokvError):
             return False
-        if not (isinstance(error, TransientError) or self._is_lifted(error)) or error.outcome != "not_applied":
+        if not (may_run_again(error) or self._is_lifted(error)):
             if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
                 error.gave_up(self._count, now - self.begun_s)
             return False
@@ -206,7 +205,7 @@ class Attempts(Iterator["Attempt"]):
 
     def _announce_retry(self, error: NokvError, delay_s: float) -> None:
         self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)
-        self._continues, self.may_guess = True, False
+        self._continues = True
         txn_log.debug(
             "attempt %d failed: %s/%s; next in %.3f s", self._count, type(error).__name__, error.code, delay_s
         )
@@ -218,7 +217,7 @@ class Attempts(Iterator["Attempt"]):
 
     def _is_lifted(self, error: NokvError) -> bool:
         """Whether the error names a limit that was raised far enough during the current attempt."""
-        if not isinstance(error, LimitError):
+        if not isinstance(error, LimitError) or error.outcome != "not_applied":
             return False
         before, now = (getattr(limits, error.what, 0) for limits in (self._limits, self._parts.sender.session.limits))
         return before < error.actual <= now
@@ -238,13 +237,6 @@ class Attempts(Iterator["Attempt"]):
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
-def speculate(attempts: Attempts, function: Callable[[Txn], R]) -> R:
-    """Like `run`, but the first attempt takes the `expected` values of its lookups without reading them. After a wrong
-    guess the function runs again, so it must pass no guessed value to the code of a program."""
-    attempts.starts_late = attempts.may_guess = True
-    return attempts.run(function)
-
-
 class Attempt(Txn):
     """A transaction of `Attempts`."""
 
@@ -256,7 +248,6 @@ class Attempt(Txn):
         self._reservation = attempts.reservation
         self._is_last = attempts.is_last
         self._first_begun_s = attempts.begun_s
-        self._view.may_guess = attempts.may_guess
         self._starts_late = attempts.starts_late and self._reservation is None
 
     def __enter__(self) -> "Txn":
@@ -279,9 +270,6 @@ class Attempt(Txn):
             reservation.is_in_use = False
         is_followed = False
         try:
-            if self._view.guesses and isinstance(error, Exception) and not isinstance(error, TransientError):
-                with suppress(NokvError):  # a wrong guess may have caused the error
-                    self._view.check_guesses()
             super().__exit__(kind, error, trace)
         except NokvError as failure:
             is_followed = self._is_followed(failure, at_commit=True)
@@ -318,14 +306,10 @@ class Attempt(Txn):
         attempts = self._attempts()
         if attempts is None:
             return False
-        if self._view.wrong_guess is not None and isinstance(error, Exception):
-            attempts.repeat_without_guesses(self._view.wrong_guess)
-            return True
         if at_commit and not isinstance(error, TransientError):
             return False
         if at_commit and isinstance(error, ConflictError | LockedError):
-            # Updates do not conflict, and reserving their keys would make them wait for each other.
-            written = {*self._buffer.keys()}.difference(update.key for update in self._buffer.updates())
-            spans = () if self._refreshed is None else self._refreshed.spans
+            write = self._write or Write(self._buffer.mutations())  # a step of `before_commit` may raise a conflict
+            written, spans = write.conflicting_keys, write.reads.spans
             attempts.add_conflict(error.key, written, spans, self._view.ts, self._net.now() - self._view.begun_s)
         return attempts.may_go_on(error)

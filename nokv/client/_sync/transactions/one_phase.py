@@ -1,0 +1,293 @@
+# Generated from _async/transactions/one_phase.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""Commits a write in one request to one region, where one log entry checks and applies it without locks. Most writes
+take only this step, and the general protocol uses it for its last region.
+
+- The start timestamp identifies the write, so the store recognises a repeated request and returns the first outcome.
+  A blind write takes this timestamp from a block that was fetched in advance (`write_ids.py`).
+- A write commits above a timestamp that is issued after its call began. For a *stamped* request the leader takes that
+  timestamp. If the leader cannot do that, the client asks the oracle and sends a *plain* request.
+- If a request may have been applied but cannot be repeated, the region is asked for its outcome, which is then final.
+"""
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import Final, NamedTuple
+
+import msgspec
+
+from nokv.client._sync.admin.data_format import request_format
+from nokv.client._sync.reads import Reads
+from nokv.client._sync.request_sender import DECODERS, RequestSender
+from nokv.client._sync.transactions.locks import LockResolver
+from nokv.client._sync.transactions.reservations import Reservations
+from nokv.client.batching.blocking_oracle import BlockingOracle
+from nokv.client.batching.write_ids import is_stale
+from nokv.client.call_context import CallContext, Decode
+from nokv.client.errors import LockedError, NokvError, UnreachableError, UpgradeRequiredError, error_of
+from nokv.client.routing.key_range import ManyRegionsError
+from nokv.client.routing.retry import WriteStep, after_refused_write
+from nokv.client.transactions.precedence import Precedence
+from nokv.client.transactions.write import ConditionError, Outcome, Write
+from nokv.proto import kv
+from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, OutcomeUnknown, ReadConflict, RolledBack
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.region import Region, RegionEpoch
+
+Reply = kv.OnePhaseReply | kv.AtomicReply | kv.SequenceReply
+
+
+class CommitParts(NamedTuple):
+    """What a commit needs from its client."""
+
+    sender: RequestSender
+    oracle: BlockingOracle
+    reads: Reads
+    resolver: LockResolver
+    reservations: Reservations
+
+
+class Declined(Enum):
+    """Why one request cannot commit a write. Nothing was written."""
+
+    MANY_REGIONS = "its keys lie in several regions"
+    NOT_STAMPED = "it needs a stamped request, which the leader does not accept"
+    TOO_LARGE = "one log entry cannot check it"
+    TOO_SLOW = "its locks in other regions need heartbeats"
+
+
+class LeaseEndedError(NokvError):
+    """The commit has come after `commit_before`, and its start timestamp is rolled back."""
+
+
+class _Refused(Exception):
+    """Ends the sender's repetitions of a request, because the commit has to take a step."""
+
+
+class _TooSlowError(Exception):
+    """Ends the sender's repetitions of a request at the commit's `until_s`."""
+
+
+class OnePhaseCommit:
+    """The attempts to commit one write in one request. Subclasses send other kinds of requests."""
+
+    def __init__(
+        self, parts: CommitParts, ctx: CallContext, write: Write, precedence: Precedence | None = None
+    ) -> None:
+        self._parts: Final = parts
+        self._ctx: Final = ctx
+        self._write = write
+        self._progress: Final = write.progress
+        self._precedence = precedence
+        self._stamped_kind, self._plain_kind = self._kinds()
+        self._kind = self._stamped_kind
+        self._min_commit_ts = max(write.min_commit_ts, write.stamp_ts)
+        self._refused_outcome = Outcome.NOT_APPLIED
+        """The outcome of the write while all its requests have answers."""
+        self._has_conflicted = False
+        self._until_s: float | None = None
+        self._region: Region | None = None
+        """The last region that was found to have all keys."""
+
+    def run(self, until_s: float | None = None) -> Reply | Declined:
+        """Send the request until it has a result. After `until_s`, only a request that may still commit is repeated.
+
+        A write whose reply is lost for good returns a OnePhaseReply, whatever its kind.
+
+        Raises:
+            NokvError: the write was refused, or the deadline has passed. `outcome` says whether it may be applied.
+        """
+        ctx, progress, self._until_s = self._ctx, self._progress, until_s
+        ctx.maybe_applied = progress.outcome is Outcome.UNKNOWN
+        try:
+            result = self._begin() or self._send()
+            if not isinstance(result, Declined):
+                progress.decide(result.commit_ts)
+            elif ctx.maybe_applied or (self._refused_outcome is Outcome.BLOCKED and result is not Declined.TOO_LARGE):
+                result = self._settle() or result
+                if not progress.commit_ts and self._write.snapshot_ts:  # only a blind write can begin again
+                    raise error_of(RolledBack(self._write.mutations[0].key, progress.start_ts))
+            else:
+                progress.outcome = Outcome.NOT_APPLIED
+            return result
+        except NokvError as error:
+            progress.outcome = Outcome.UNKNOWN if ctx.maybe_applied else self._refused_outcome
+            if isinstance(error, UnreachableError):
+                self._parts.oracle.write_ids.drop()  # if the oracle is down, later calls fail before they send a write
+            error.outcome = "not_applied"  # that of an inner request does not count
+            ctx.failed(error)
+            raise
+
+    # ---- the request ------------------------------------------------------------------------------------------------
+
+    def _kinds(self) -> tuple[int, int]:
+        """The stamped and the plain kind of the request. 0: no plain request can express the write."""
+        write = self._write
+        if write.conditions or write.stable or write.leased:
+            return Kind.KV_CONDITIONAL_WRITE, 0
+        if write.reads.spans or write.mutations[0].op is kv.MutationOp.UPDATE:
+            return Kind.KV_CONDITIONAL_WRITE, Kind.KV_EXTENDED_ONE_PHASE if write.snapshot_ts else 0
+        return Kind.KV_ONE_PHASE_PREFETCHED, Kind.KV_ONE_PHASE
+
+    def _lies_in(self, region: Region) -> bool:
+        return self._write.lies_in(region)
+
+    def _request(self, epoch: RegionEpoch) -> msgspec.Struct:
+        write = self._write
+        common = epoch, tuple(write.mutations), self._progress.start_ts, not write.snapshot_ts, self._min_commit_ts
+        if self._kind == Kind.KV_CONDITIONAL_WRITE:
+            reads = write.reads.spans if write.snapshot_ts else ()  # the snapshot of a blind request is its commit
+            return kv.ConditionalWriteRequest(*common, reads, (*write.conditions, *write.stable), write.commit_before)
+        return (
+            kv.OnePhaseRequest(*common)
+            if self._plain_kind == Kind.KV_ONE_PHASE
+            else kv.ExtendedOnePhaseRequest(*common, write.reads.spans)
+        )
+
+    def _primaries(self) -> Iterable[bytes]:
+        """The keys whose status shows the outcome of the request."""
+        return (self._write.mutations[0].key,)
+
+    def _build(self, region: Region) -> bytes:
+        if region is not self._region and not self._lies_in(region):
+            raise ManyRegionsError
+        may_commit = self._ctx.maybe_applied or self._refused_outcome is Outcome.BLOCKED
+        if self._until_s and not may_commit and self._parts.sender.net.now() > self._until_s:
+            raise _TooSlowError
+        self._progress.outcome = Outcome.UNKNOWN
+        return encode_body(self._request(region.epoch))
+
+    # ---- attempts ---------------------------------------------------------------------------------------------------
+
+    def _begin(self) -> Declined | None:
+        """Choose the kind and the timestamps of the first request."""
+        sender, write, progress = self._parts.sender, self._write, self._progress
+        self._region = (sender.route_of(self._ctx, write.mutations[0].key)).region
+        if not self._lies_in(self._region):
+            return Declined.MANY_REGIONS
+        progress.start_ts = write.snapshot_ts or progress.start_ts
+        if write.stamp_ts and self._plain_kind:
+            self._kind = self._plain_kind
+        elif write.stamp_ts or not sender.older_nodes.allows(self._kind):
+            return self._change_to_plain()
+        elif not write.snapshot_ts and not self._ctx.maybe_applied:
+            progress.start_ts = self._parts.oracle.write_ids.take()
+            if not progress.start_ts:
+                self._start_anew(refill=True)
+        return None
+
+    def _send(self) -> Reply | Declined:
+        sender, ctx, renew = self._parts.sender, self._ctx, self._renew_timestamp
+        while True:
+            kind, key = self._kind, self._write.mutations[0].key
+            try:
+                if not self._write.snapshot_ts:
+                    reply: Reply = self._parts.reservations.call_in_turn(
+                        ctx, kind, key, self._build, self._check, renew
+                    )
+                    return reply
+                decode: Decode[Reply] = DECODERS[kind]
+                return sender.call(
+                    ctx, kind, sender.cache.lookup, key, self._build, decode, self._check, renew_timestamp=renew
+                )
+            except ManyRegionsError:
+                return Declined.MANY_REGIONS
+            except _TooSlowError:
+                return Declined.TOO_SLOW
+            except _Refused as refused:
+                step, detail = refused.args
+            if (result := self._take_step(step, detail)) is not None:
+                return result
+
+    def _check(self, detail: ErrorDetail) -> None:
+        """Record a refusal, and interrupt the sender unless it should repeat the request as usual."""
+        ctx, write = self._ctx, self._write
+        if isinstance(detail, KeyIsLocked | CommitTsTooLow):
+            self._refused_outcome = Outcome.BLOCKED
+        if not ctx.maybe_applied and not isinstance(detail, OutcomeUnknown):
+            self._progress.outcome = self._refused_outcome
+        if is_stale(detail):
+            self._parts.oracle.write_ids.drop()
+        if write.snapshot_ts and self._rules().yields_to(detail) and not ctx.maybe_applied:
+            raise error_of(detail)
+        step = after_refused_write(
+            ctx, self._parts.sender.older_nodes, self._kind, detail, is_blind=not write.snapshot_ts
+        )
+        if step is not WriteStep.USUAL:
+            ctx.met_leader = True
+            raise _Refused(step, detail)
+
+    def _take_step(self, step: WriteStep, detail: ErrorDetail) -> Reply | Declined | None:
+        """Prepare the next request, or return the result of the commit."""
+        sender, ctx = self._parts.sender, self._ctx
+        match step:
+            case WriteStep.PLAIN:
+                return self._change_to_plain()
+            case WriteStep.TWO_PHASES:
+                return Declined.TOO_LARGE
+            case WriteStep.RAISE_FORMAT | WriteStep.CONTEND:
+                try:
+                    if isinstance(detail, KeyIsLocked):
+                        self._parts.resolver.wait_for_owners(ctx, self._rules(), [detail])
+                    else:
+                        request_format(sender, ctx, self._kind)
+                except (LockedError, UpgradeRequiredError):
+                    if ctx.maybe_applied and (reply := self._settle()):
+                        return reply
+                    raise
+            case WriteStep.NEW_START | WriteStep.FAIL:
+                ctx.maybe_applied, self._refused_outcome, self._has_conflicted = False, Outcome.NOT_APPLIED, True
+                if step is WriteStep.FAIL:
+                    raise self._error_of(detail)
+                sender.back_off(ctx, error_of(detail))
+                self._start_anew()
+                return None
+        self._renew_timestamp(is_needed=step is WriteStep.NEW_STAMP)
+        return None
+
+    def _rules(self) -> Precedence:
+        self._precedence = self._precedence or Precedence(self._write, frozenset())
+        return self._precedence
+
+    def _error_of(self, detail: ErrorDetail) -> NokvError:
+        write = self._write
+        if isinstance(detail, ReadConflict):
+            if write.leased and detail.key == write.mutations[0].key and not detail.conflict_commit_ts:
+                return LeaseEndedError("a lease has ended before the commit")
+            if not write.snapshot_ts or any(condition.key == detail.key for condition in write.conditions):
+                return ConditionError(detail.key)
+        return error_of(detail)
+
+    def _settle(self) -> kv.OnePhaseReply | None:
+        """Find the outcome of the requests so far. None: their start timestamp is rolled back now."""
+        ctx, progress = self._ctx, self._progress
+        commit_ts = self._parts.resolver.settle(ctx, self._primaries(), progress.start_ts)
+        ctx.maybe_applied, self._refused_outcome = False, Outcome.NOT_APPLIED
+        progress.decide(commit_ts)
+        return kv.OnePhaseReply(commit_ts) if commit_ts else None
+
+    # ---- timestamps -------------------------------------------------------------------------------------------------
+
+    def _start_anew(self, *, refill: bool = False) -> None:
+        """Give a blind write a new start timestamp, after which it needs none from the leader."""
+        self._progress.start_ts = self._parts.oracle.get_timestamp(self._ctx, refill=refill)
+        self._kind = self._plain_kind or self._stamped_kind
+
+    def _change_to_plain(self) -> Declined | None:
+        if not self._plain_kind:
+            return Declined.NOT_STAMPED
+        self._kind = self._plain_kind
+        if self._ctx.maybe_applied and not self._write.snapshot_ts:  # it must keep its start timestamp
+            self._parts.reads.raise_commit_floor(self._ctx, self._write.mutations[0].key)
+        self._renew_timestamp(is_needed=True)
+        return None
+
+    def _renew_timestamp(self, *, is_needed: bool = False) -> None:
+        """Give a plain request a new timestamp after a delay. A TTL counts from this timestamp, and a write that has
+        had a conflict would conflict again with each commit that it has waited for."""
+        if self._kind == self._plain_kind and (is_needed or self._has_conflicted or self._write.has_ttl):
+            if self._write.snapshot_ts:
+                self._min_commit_ts = max(self._min_commit_ts, self._parts.oracle.get_timestamp(self._ctx))
+            elif not self._ctx.maybe_applied:
+                self._start_anew()

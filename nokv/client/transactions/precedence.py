@@ -1,0 +1,70 @@
+"""Decides who wins when two transactions want the same key. The rules prevent lost updates, deadlocks and starvation.
+
+A transaction takes no lock before its commit, and it is *older* if its start timestamp is lower. Its commit meets
+another transaction in one of three ways:
+
+1. **The other one has committed the key since our snapshot.** The first commit wins, at any age. The region refuses
+   ours, which raises ConflictError. Blind writes and updates do not depend on a snapshot, so they commit afterwards.
+2. **The other one has locked the key, and is still committing.** It keeps the lock until it ends or its client dies.
+   A commit that `yields` gives up at once, because its caller will try again. Any other commit waits for an older owner
+   and gives up for a younger one, with LockedError. So no two commits wait for each other.
+3. **The other one has reserved the key.** A transaction that has lost reserves its keys for its next attempt, with the
+   age of its first attempt. Leaders grant the oldest reservation first, so a loser wins in the end. A commit that
+   yields gives up and joins this queue. Any other commit repeats its request until the leader admits it.
+
+For example, A and B both run `db.run` on one key, and B commits first. A gets a conflict, reserves the key, and runs
+again. C begins meanwhile and meets the reservation, so it commits after A.
+
+A blind write within one region holds no locks, so it always waits and never gives up.
+
+Updates (atomic operations) must not conflict with each other, so they wait for locks of any age. They are locked first
+and in key order, which excludes cycles among them. A cycle with other locks ends after DEADLOCK_S. A commit that yields
+avoids such cycles: while it holds locks, its updates give up for other writes.
+"""
+
+from collections.abc import Set
+from typing import Final
+
+from nokv.client.transactions.write import Write
+from nokv.proto.errors import KeyIsLocked, ServerIsBusy
+from nokv.proto.ids import Ts
+from nokv.proto.kv import MutationOp
+from nokv.proto.waiting.reservations import reserved_key
+
+DEADLOCK_S: Final = 2.0
+"""How long an update waits for the same lock of a younger transaction before it assumes a deadlock."""
+
+
+class Precedence:
+    """Rules 2 and 3 for the commit of one write with a snapshot."""
+
+    def __init__(self, write: Write, locked: Set[bytes]) -> None:
+        """`locked`: the keys that the commit has locked so far. The set may grow."""
+        self.write: Final = write
+        self._updates: Final = frozenset(write.updates)
+        self._locked: Final = locked
+        self._first_met_s: Final[dict[tuple[bytes, Ts], float]] = {}
+        self._was_reserved = False
+
+    def waits_for(self, lock: KeyIsLocked, now_s: float) -> bool:
+        """Whether the commit waits for the owner of a live lock. Otherwise it gives up."""
+        is_older = lock.start_ts < self.write.snapshot_ts
+        if lock.key not in self._updates:
+            waits_for_us = lock.primary in self._updates and lock.primary in self._locked
+            return is_older and not self.write.yields and not waits_for_us
+        if not self._locked:
+            return True
+        if self.write.yields and lock.kind != MutationOp.UPDATE:
+            return False
+        return is_older or now_s < self._first_met_s.setdefault((lock.key, lock.start_ts), now_s) + DEADLOCK_S
+
+    def yields_to(self, answer: object) -> bool:
+        """Whether an answer names a reservation for which the commit gives up. Call this for every answer.
+
+        Only a *strict* reservation refuses a repeated request. Its holder may be waiting for a lock of this commit.
+        """
+        key = reserved_key(answer) if isinstance(answer, ServerIsBusy) else b""
+        is_strict, self._was_reserved = self._was_reserved, bool(key)
+        if key in self._updates:  # no conflict: a holder that meets a live lock admits this commit
+            return is_strict and self.write.yields and not self.write.has_only_updates and bool(self._locked)
+        return bool(key) and (self.write.yields or (is_strict and not self._updates.isdisjoint(self._locked)))

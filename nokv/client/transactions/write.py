@@ -1,0 +1,152 @@
+"""The one value that describes a change of the store. Puts, tables, recipes, the loader and transactions each build a
+`Write`, and `_async/transactions/commits.py` sends it.
+
+An insert into a table, for example, is::
+
+    Write([put of the record, put of its entry], [the record has no value], stable=[the definition is unchanged])
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum
+from typing import Final, Literal
+
+from msgspec import Struct, field
+
+from nokv.client.errors import NokvError
+from nokv.client.transactions.read_set import NO_READS, ReadSpans
+from nokv.proto.ids import Ts
+from nokv.proto.kv import SPANS_MAX, Condition, Mutation, MutationOp, are_within
+from nokv.proto.region import Region, printable
+
+ONE_PHASE_KEYS_MAX: Final = 4096
+ONE_PHASE_BYTES_MAX: Final = 4 << 20
+"""Larger transactions take two phases even inside one region, because one large log entry delays all other writes."""
+BATCH_KEYS_MAX: Final = 1024
+BATCH_BYTES_MAX: Final = 1 << 20
+"""Limits of one prewrite, commit or rollback request. Larger ones are split into several, which are sent together."""
+
+
+class ConditionError(NokvError):
+    """A condition of a write does not hold, and nothing was written. A range also fails its condition if it has too
+    many deleted keys to check."""
+
+    def __init__(self, key: bytes) -> None:
+        super().__init__(f"{printable(key)} does not have the expected value", code="condition")
+
+
+class Outcome(Enum):
+    """What the client knows about the requests that could commit a write."""
+
+    NOT_APPLIED = "none was sent, or none can commit any more"
+    BLOCKED = "all were refused, but for a reason that may pass, so a duplicate could still commit"
+    UNKNOWN = "one has no answer"
+    COMMITTED = "one has committed"
+
+
+class Progress(Struct, gc=False):
+    """How far the commit of a write has come. It stays valid if the commit raises an error or is cancelled."""
+
+    start_ts: Ts = Ts(0)
+    """Identifies the last attempt, together with the primary. Earlier attempts with another start_ts had no effect."""
+    outcome: Outcome = Outcome.NOT_APPLIED
+    commit_ts: Ts = Ts(0)
+
+    @property
+    def state(self) -> Literal["committed", "rolled_back", "unknown"]:
+        """The outcome as transactions and hooks name it."""
+        return "committed" if self.commit_ts else "unknown" if self.outcome is Outcome.UNKNOWN else "rolled_back"
+
+    def decide(self, commit_ts: Ts) -> None:
+        """Record the final outcome of the attempt. 0: it is rolled back."""
+        self.commit_ts, self.outcome = commit_ts, Outcome.COMMITTED if commit_ts else Outcome.NOT_APPLIED
+
+
+class Write(Struct, frozen=True):
+    """Mutations that take effect together or not at all, and what they depend on. Commit each object only once.
+
+    A write without a snapshot is *blind*. The commit chooses its snapshot, and takes a later one after a conflict.
+    """
+
+    mutations: Sequence[Mutation]
+    """At least one, of distinct keys. Updates come first, in key order. The first key is the *primary*."""
+    conditions: Sequence[Condition] = ()
+    """What must hold at the snapshot or at the commit. Only keys in `mutations` and `reads` cannot change between."""
+    reads: ReadSpans = NO_READS
+    """Keys and ranges that must not change between the snapshot and the commit."""
+    stable: Sequence[Condition] = ()
+    """Keys that seldom change, with the values that they must have at the commit. A lease may prove these values.
+    A write with a snapshot must have read them there."""
+    snapshot_ts: Ts = Ts(0)
+    begun_s: float = 0.0
+    """When `snapshot_ts` was issued, on the client's clock."""
+    yields: bool = False
+    """The caller queues and tries again after a conflict, so the commit does not wait for others (precedence.py)."""
+    stamp_ts: Ts = Ts(0)
+    """A timestamp that was issued after the commit was called. 0: the leader takes one."""
+    min_commit_ts: Ts = Ts(0)
+    leased: Sequence[bytes] = ()
+    """Keys that the commit has moved out of `stable`, because their leases last until `commit_before`."""
+    commit_before: Ts = Ts(0)
+    progress: Progress = field(default_factory=Progress)
+
+    @property
+    def size_bytes(self) -> int:
+        """The bytes of all keys and values."""
+        return sum([len(mutation.key) + len(mutation.value) for mutation in self.mutations])
+
+    @property
+    def updates(self) -> list[bytes]:
+        """The keys of the atomic operations."""
+        return [mutation.key for mutation in self.mutations if mutation.op is MutationOp.UPDATE]
+
+    @property
+    def conflicting_keys(self) -> set[bytes]:
+        """The keys to reserve after a conflict. Reserving those of updates would make them wait for each other."""
+        return {mutation.key for mutation in self.mutations if mutation.op is not MutationOp.UPDATE}
+
+    @property
+    def has_only_updates(self) -> bool:
+        """Whether nothing conflicts with the write, so that it does not depend on its snapshot."""
+        depends = self.conditions or self.reads.spans or self.stable or self.leased
+        return not depends and self.mutations[-1].op is MutationOp.UPDATE
+
+    @property
+    def has_ttl(self) -> bool:
+        """Whether a value expires. Its lifetime counts from the commit timestamp, which must therefore be recent."""
+        return any(mutation.ttl_ms for mutation in self.mutations)
+
+    @property
+    def fits_entry(self) -> bool:
+        """Whether one log entry may commit the write."""
+        is_small = len(self.mutations) <= ONE_PHASE_KEYS_MAX and self.size_bytes <= ONE_PHASE_BYTES_MAX
+        return is_small and self.reads.fits_entry and len(self.conditions) + len(self.stable) <= SPANS_MAX
+
+    def lies_in(self, region: Region) -> bool:
+        """Whether the region has all keys that the write changes or depends on."""
+        spans = [(one.key, one.end) for one in (*self.conditions, *self.stable)]
+        keys = [mutation.key for mutation in self.mutations]
+        return region.covers_all(keys) and are_within((*spans, *self.reads.spans), region.start, region.end)
+
+    def can_end_in(self, region: Region) -> bool:
+        """Whether one log entry of the region can evaluate all updates and refresh all reads."""
+        spans = (*[(key, None) for key in self.updates], *self.reads.spans)
+        return self.fits_entry and are_within(spans, region.start, region.end)
+
+    def identify(self, error: NokvError) -> None:
+        """Name the write in an error with an unknown outcome, for `client.resolve`."""
+        if error.outcome == "unknown" and not error.start_ts:
+            error.primary, error.start_ts = self.mutations[0].key, self.progress.start_ts
+
+
+def chunks_of(mutations: Iterable[Mutation], keys_max: int = BATCH_KEYS_MAX) -> Iterator[list[Mutation]]:
+    """Divide mutations into as few parts as possible that each fit into one request."""
+    chunk: list[Mutation] = []
+    chunk_bytes = 0
+    for mutation in mutations:
+        size_bytes = len(mutation.key) + len(mutation.value)
+        if chunk and (len(chunk) == keys_max or chunk_bytes + size_bytes > BATCH_BYTES_MAX):
+            yield chunk
+            chunk, chunk_bytes = [], 0
+        chunk.append(mutation)
+        chunk_bytes += size_bytes
+    yield chunk

@@ -20,13 +20,21 @@ Modules
     connections/     requests over ZeroMQ: handshake, answers, timeouts, limits in flight
     routing/         region cache, decisions after a failed attempt, key ranges
     batching/        concurrent single-key calls and timestamps in shared requests; start timestamps in blocks
-    transactions/    the commit state machine, the write buffer, the decorators
+    transactions/    the `Write`, the commit state machine, the write buffer, the decorators
     spaces/          typed views of keys, codecs
     watching/        the changes of a key range as they happen
     older_nodes      what to send instead of a request that a node of an older version refuses
     call_context     deadline and history of one call
     deadline         one deadline for all calls of a block
     priority         a low priority for all calls of a block
+
+Where to begin
+--------------
+::
+
+    How does a write reach its regions?           _async/transactions/commits.py
+    When is a request sent again?                 routing/retry.py
+    Who wins when two transactions want a key?    transactions/precedence.py
 
 Terms
 -----
@@ -36,7 +44,7 @@ attempt     One request of a call to one store. It may use a part of the call's 
 route       A region with its leader, as the region cache knows it. It may be outdated; then the store refuses.
 remedy      What to do after a refusal. `proto.errors.REMEDY` defines it, and `routing/retry.py` applies it.
 link        One connection to one node, from the handshake to its end. A new connection is a new link.
-oracle      The source of timestamps in group 0. For a write and for the first read of `run`, the region's leader asks
+oracle      The source of timestamps in group 0. For a write and for a lazy snapshot, the region's leader asks
             it. A write without reads takes its start timestamp from a block that was fetched in advance.
 
 Guarantees
@@ -59,6 +67,7 @@ How a call works
 
     db.put(k, v)                                               client            checks k and v, sets the deadline
       │ coalescer.submit(...)                                  async_coalescer   several calls, one request
+      │ commit(Write([put]))                                   commits           one region: one_phase
       │ start_ts from the current block                        write_ids         without a block: async_oracle
       ▼
     RequestSender.call ◄───────────────────────┐               request_sender

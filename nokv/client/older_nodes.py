@@ -9,7 +9,7 @@ It does the same while a leader gets no timestamps. All results stay the same, b
 | a stamped write           | a request to the oracle, and the write with that timestamp           |
 | a lookup                  | a request to the oracle, and gets and scans at that timestamp        |
 | a write with conditions   | reads of the keys, and a commit that depends on these reads          |
-| a request for a sequence  | a transaction                                                        |
+| a request for a sequence  | a write of the appended keys; for a claim, a transaction             |
 | a reservation             | nothing: it repeats its attempts after delays                        |
 """
 

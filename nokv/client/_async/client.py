@@ -66,7 +66,7 @@ from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.client.watching.async_watch import AsyncWatch, AsyncWatches
 from nokv.proto.ids import LATEST, physical_ms
-from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply
+from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, name_at
 from nokv.proto.region import KEY_BYTES_MAX
 
 D = TypeVar("D")
@@ -783,13 +783,12 @@ class AsyncClient:
             await self.locks.outcome(write.mutations[0].key, write.progress.start_ts)
 
     async def enqueue(self, prefix: bytes, items: Sequence[tuple[bytes, bytes]], *, receipt: bytes) -> bool:
-        """Put values under the keys `prefix` + the commit timestamp in 16 hex digits + a suffix, in one round trip.
+        """Put values under the keys `prefix` + a new timestamp in 16 hex digits + a suffix, and return True.
 
         Args:
             items: pairs of a suffix and a value.
             receipt: a new key beside the prefix. It gets no value, and lets the region recognise a repeated request.
-
-        Returns False and does nothing if one request cannot do it, as for `write_if`, or if the items are too many.
+                The region's leader then takes the timestamp, which saves a round trip. May be empty.
 
         Raises:
             LimitError: a value is too long.
@@ -798,10 +797,15 @@ class AsyncClient:
         await self._learn_limits((), [value for _suffix, value in items])
         limits = self._session.limits
         puts = [Mutation(MutationOp.PUT, prefix + suffix, checked_value(value, limits)) for suffix, value in items]
-        if len(items) >= limits.txn_keys_max or not Write(puts).fits_entry:
-            return False
+        check_size(puts, limits)
+        is_small = receipt and len(items) < limits.txn_keys_max and Write(puts).fits_entry
         with self._begin("enqueue") as ctx:
-            return not isinstance(await self._writes.sequence(ctx, receipt, prefix, items, None), Declined)
+            if not is_small or isinstance(await self._writes.sequence(ctx, receipt, prefix, items, None), Declined):
+                start = prefix + name_at(await self._oracle.get_timestamp(ctx))
+                await self._writes.write(
+                    ctx, *[Mutation(MutationOp.PUT, start + suffix, value) for suffix, value in items]
+                )
+        return True
 
     async def claim(self, prefix: bytes, claim: Claim, *, receipt: bytes) -> SequenceReply | None:
         """Mark the first free keys of `enqueue` whose timestamps have passed, and return them, in one round trip.

@@ -17,7 +17,6 @@ from msgspec.structs import astuple
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
 from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange, prefix_end
@@ -28,7 +27,7 @@ from nokv.proto.updates import Add, encode_steps
 from nokv.recipes._async.job import add_job, decode_job, give_back_job, make_dead, remove_job
 from nokv.recipes._async.lease import Predecessors, Terms, Written, new_token, run_timed, seconds_until
 from nokv.recipes._async.line import Blocked
-from nokv.recipes._async.retries import transact
+from nokv.recipes._async.retries import add_to, transact
 from nokv.recipes.queue_layout import ATTEMPT, DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, due_ms, job_id_at
 
 CHOICE: Final = 32
@@ -181,14 +180,10 @@ class NextJobs(Generic[V]):
 
     def _request(self, taken: Taken[V]) -> Claim:
         """What `_claim` writes for a new job."""
-        keys, terms = self._keys, self._terms(taken, b"")
-        marks = [
-            Mark(MutationOp.PUT, keys.claims, b"", terms.value, checked_ttl(terms.ttl)),
-            Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT),
-        ]
-        if terms.marker:
-            suffix = terms.marker.removeprefix(keys.markers)
-            marks.append(Mark(MutationOp.PUT, keys.markers, suffix, terms.marker_value, checked_ttl(terms.marker_ttl)))
+        keys, puts = self._keys, map(astuple, self._terms(taken, b"").puts())
+        marks = [Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT)]
+        for prefix, (op, key, value, ttl_ms) in zip((keys.claims, keys.markers), puts, strict=False):
+            marks.append(Mark(op, prefix, key.removeprefix(prefix), value, ttl_ms))
         return Claim(self._limit, tuple(marks), (keys.claims,), (keys.markers,))
 
     async def _move(
@@ -220,7 +215,7 @@ class NextJobs(Generic[V]):
             await remove_job(tx, keys, job_id)
             job_id = await add_job(tx, keys, job_id[TS_DIGITS:], raw)
         claim = self._terms(taken, job_id)
-        await claim.write(tx)
+        await add_to(tx, claim.puts())
         await tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
         return [Claimed(job_id, value, attempts + 1, claim)]
 

@@ -124,7 +124,7 @@ class Waiter(Generic[T]):
         except BaseException as error:
             self._leave_local()
             if self._ticket is not None or self._must_give_back():
-                await clean_up(self._db, self._withdraw, after=error, within_s=CLEANUP_S)
+                await clean_up(partial(transact, self._db, self._withdraw), after=error, within_s=CLEANUP_S)
             has_waited = self._ticket is not None and not self._retries.left_s and self._now() < block_deadline()
             if has_waited and isinstance(error, NokvError) and is_temporary(error):
                 return None

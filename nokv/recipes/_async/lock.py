@@ -14,6 +14,7 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -21,12 +22,12 @@ from weakref import WeakKeyDictionary, ref
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client._async.writes import PendingWrite
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
-from nokv.client.limits import BytesLike, checked_key, checked_ttl
+from nokv.client.limits import BytesLike, checked_key
 from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
 from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.transactions.write import Write
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import KEY_BYTES_MAX, printable
@@ -41,7 +42,7 @@ from nokv.recipes._async.lease import (
     new_token,
 )
 from nokv.recipes._async.line import Blocked, Waiter
-from nokv.recipes._async.retries import Retries, clean_up
+from nokv.recipes._async.retries import Retries, add_to, clean_up, commit_if, transact
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.local_line import LocalLine, Place
@@ -71,7 +72,7 @@ class _Try(NamedTuple):
     """A lease that may be stored."""
 
     terms: Terms
-    blind_write: PendingWrite | None = None
+    blind_write: Write | None = None
 
 
 class _Holding(NamedTuple):
@@ -205,7 +206,7 @@ class AsyncLock:
                     await lease.renew()
             except BaseException as error:
                 lease.stop()
-                await clean_up(db, lease.terms.remove, after=error, within_s=self._ttl)
+                await clean_up(partial(transact, db, lease.terms.remove), after=error, within_s=self._ttl)
                 raise
         return lease
 
@@ -343,11 +344,10 @@ class _FreeLock:
         db, keys, terms = self._db, self._keys, self._new_terms()
         if terms.marker or not self._is_first_try:
             return None
-        put = Mutation(MutationOp.PUT, keys.lock, terms.value, checked_ttl(terms.ttl))
-        write, since = PendingWrite(put, Mutation(MutationOp.LOCK, keys.fence)), db.expiry_clock().now()
-        self._is_first_try, self.tried = False, _Try(terms, write)
-        if ts := await db.write_if(write, Condition(keys.lock), Condition(keys.markers, None, keys.end)):
-            return self.tried, Written(since, ts)
+        write = Write(self._acquisition(terms), (Condition(keys.lock), Condition(keys.markers, None, keys.end)))
+        self._is_first_try, self.tried, since = False, _Try(terms, write), db.expiry_clock().now()
+        if await commit_if(db, write):
+            return self.tried, Written(since, write.progress.commit_ts)
         self.tried = None
         return None
 
@@ -372,10 +372,11 @@ class _FreeLock:
             return Blocked(ts)
         if wait_s:
             return Blocked(ts, wait_s, is_soon=True)
-        terms = self._new_terms()
-        await terms.write(tx)
-        await tx.lock(keys.fence)
+        await add_to(tx, self._acquisition(terms := self._new_terms()))
         return _Try(terms)
+
+    def _acquisition(self, terms: Terms) -> list[Mutation]:
+        return [*terms.puts(), Mutation(MutationOp.LOCK, self._keys.fence)]
 
     def _new_terms(self) -> Terms:
         keys, number = self._keys, new_token()

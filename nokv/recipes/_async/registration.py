@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
@@ -9,7 +10,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.async_space import AsyncSpace
 from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, Terms, checked_lease_ttl, run_repeatable
-from nokv.recipes._async.retries import clean_up
+from nokv.recipes._async.retries import add_to, clean_up, transact
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -65,13 +66,13 @@ class AsyncRegistration(Generic[K, V]):
         terms = Terms(self._raw_key, self._space.encoded_value(self._raw_key, self._value), self._ttl)
         try:
             self._starting_pid = os.getpid()
-            _, written = await run_repeatable(self._db, terms.write)
+            _, written = await run_repeatable(self._db, lambda tx: add_to(tx, terms.puts()))
             self._lease = AsyncLease(self._db, terms, written, keeper := Keeper(), restores=True)
             keeper.start(self._db, terms.ttl, written)
         except NokvError:
             raise  # a cleanup could remove the entry of the program's next attempt
         except BaseException as error:
-            await clean_up(self._db, terms.remove, after=error, within_s=0.0)
+            await clean_up(partial(transact, self._db, terms.remove), after=error, within_s=0.0)
             raise
         finally:
             self._starting_pid = 0

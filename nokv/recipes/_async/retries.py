@@ -2,10 +2,12 @@
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from random import Random
 from typing import Concatenate, Final, ParamSpec, TypeVar
+
+from msgspec.structs import astuple
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -23,6 +25,8 @@ from nokv.client.errors import (
 from nokv.client.limits import checked_seconds
 from nokv.client.priority import draining
 from nokv.client.routing.backoff import Backoff
+from nokv.client.transactions.write import ConditionError, Write
+from nokv.proto.kv import Mutation, MutationOp
 from nokv.recipes.async_helper import AsyncHelper
 
 CLEANUP_WAIT_S: Final = 0.5
@@ -42,9 +46,27 @@ log: Final = logging.getLogger("nokv.recipes")
 async def transact(
     db: AsyncClient, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """As `db.run`, at the level ISOLATION. It may use the reserve of a full quota or disk, so it must add no job."""
+    """Run a lazy transaction. It may use the reserve of a full quota or disk, so it must add no job."""
     with draining():
-        return await db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
+        return await db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
+
+
+async def commit_if(db: AsyncClient, write: Write) -> bool:
+    """Commit a write. Returns False if one of its conditions does not hold."""
+    try:
+        await db.commit(write)
+    except ConditionError:
+        return False
+    return True
+
+
+async def add_to(tx: AsyncTxn, mutations: Iterable[Mutation]) -> None:
+    """Make puts, deletes and locks a part of a transaction."""
+    for op, key, value, ttl_ms in map(astuple, mutations):
+        if op is MutationOp.PUT:
+            await tx.put(key, value, ttl=(ttl_ms - 0.5) / 1000 if ttl_ms else None)  # put rounds up
+        else:
+            await (tx.lock if op is MutationOp.LOCK else tx.delete)(key)
 
 
 class Retries:
@@ -122,10 +144,8 @@ def _is_outdated(error: NokvError) -> bool:
     return is_old_transaction or isinstance(error, WatchCompactedError | SnapshotTooOldError)
 
 
-async def clean_up(
-    db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, after: BaseException, within_s: float
-) -> None:
-    """Commit `work` in the background, where neither cancellation nor the program's `deadline` ends it.
+async def clean_up(work: Callable[[], Awaitable[R]], *, after: BaseException, within_s: float) -> None:
+    """Run `work` in the background, where neither cancellation nor the program's `deadline` ends it.
 
     Args:
         after: the exception that has ended the caller.
@@ -140,7 +160,7 @@ async def clean_up(
     async def main() -> None:
         try:
             await helper.wait_for(lambda: False, pause_s)
-            await Retries("a cleanup", within_s).run(lambda: transact(db, work))
+            await Retries("a cleanup", within_s).run(work)
         except NokvError as error:
             log.info("a cleanup failed, so its keys stay until they expire: %s", error)
         finally:

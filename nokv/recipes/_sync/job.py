@@ -6,18 +6,19 @@
 import os
 from asyncio import CancelledError
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client._sync.writes import PendingWrite
 from nokv.client.errors import NokvError
 from nokv.client.spaces.codecs import Codec
+from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 from nokv.recipes._sync.lease import TTL_S, Lease, Terms
-from nokv.recipes._sync.retries import Retries, clean_up, log, transact
+from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
@@ -149,7 +150,7 @@ class Job(Generic[V]):
         """
         if tx is None:
             self._lease.stop()
-            if not (self._remove_at_once() or transact(self._db, self._remove, needs_claim=True)):
+            if not self._remove(needs_claim=True):
                 raise self._lease.lost()
             self._is_finished = True
         elif self._is_ours(checked_kind("tx", tx, Txn), needs_claim=True):
@@ -172,7 +173,7 @@ class Job(Generic[V]):
         finishing = self._lease.ends_with
         if error is not None and _is_shutdown(error):
             self._is_given_back = True
-            clean_up(self._db, self._give_back, after=error, within_s=self._lease.terms.ttl)
+            clean_up(partial(transact, self._db, self._give_back), after=error, within_s=self._lease.terms.ttl)
         elif error is not None:
             self._end_unfinished(error_text(error), error)
         elif finishing is None:
@@ -184,16 +185,13 @@ class Job(Generic[V]):
         """The work is done. After an outage, it counts as long as no other worker has taken the job."""
         retries = Retries(f"finishing the job {printable(self._key)}")
 
-        def remove(tx: Txn) -> bool:
-            return self._remove(tx, needs_claim=self._raises_if_lost and not retries.has_failed)
-
         def finish() -> bool:
-            return self._remove_at_once() or transact(self._db, remove)
+            return self._remove(needs_claim=self._raises_if_lost and not retries.has_failed)
 
         try:
             self._is_finished = retries.run(finish)
         except BaseException as error:
-            clean_up(self._db, remove, after=error, within_s=self._lease.terms.ttl)
+            clean_up(finish, after=error, within_s=self._lease.terms.ttl)
             raise
         if not self._is_finished and not (retries.has_failed and self._may_be_finished):
             if self._raises_if_lost:
@@ -222,42 +220,34 @@ class Job(Generic[V]):
 
         within_s = self._lease.terms.ttl
         if error is not None and not isinstance(error, Exception):  # the program may end next
-            clean_up(self._db, end, after=error, within_s=within_s)
+            clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
             return
         try:
             transact(self._db, end)
         except BaseException as failure:
-            clean_up(self._db, end, after=failure, within_s=within_s)
+            clean_up(partial(transact, self._db, end), after=failure, within_s=within_s)
             if not isinstance(failure, NokvError):  # else the claim expires by itself
                 raise
 
+    def _ownership(self, *, needs_claim: bool) -> dict[bytes, bytes]:
+        """The stored values that show that the job is unfinished and no other worker has taken it since."""
+        claim = {self._claim_key: self._lease.terms.value} if needs_claim or self._is_given_back else {}
+        return {self._keys.attempts(self._id): self._attempts, **claim}
+
     def _is_ours(self, tx: Txn, *, needs_claim: bool) -> bool:
-        """Whether the job is unfinished and no other worker has taken it since."""
-        count_key = self._keys.attempts(self._id)
         # A serializable read would conflict with renewals. Callers write the count, which conflicts with other workers.
-        found = tx.get_many((self._claim_key, count_key), isolation="snapshot")
-        has_claim = found.get(self._claim_key) == self._lease.terms.value
-        return found.get(count_key) == self._attempts and (has_claim or not (needs_claim or self._is_given_back))
+        values = self._ownership(needs_claim=needs_claim)
+        return tx.get_many(values, isolation="snapshot") == values
 
-    def _remove_at_once(self) -> bool:
-        """As `_remove` without reading, if the claim probably exists. False: nothing was changed."""
-        lease, count_key = self._lease, self._keys.attempts(self._id)
-        if self._may_be_finished or lease.ends_with is not None or not lease.is_recent:
-            return False
-        deletes = [Mutation(MutationOp.DELETE, key) for key in (self._key, count_key)]
-        is_ours = Condition(self._claim_key, lease.terms.value), Condition(count_key, self._attempts)
-        self._may_be_finished = True
-        self._may_be_finished = bool(self._db.write_if(PendingWrite(*deletes, *lease.terms.removal()), *is_ours))
-        return self._may_be_finished
-
-    def _remove(self, tx: Txn, *, needs_claim: bool) -> bool:
-        if not self._is_ours(tx, needs_claim=needs_claim):
-            return False
-        remove_job(tx, self._keys, self._id)
-        if self._lease.terms.marker:
-            tx.delete(self._lease.terms.marker)
-        self._may_be_finished = True
-        return True
+    def _remove(self, *, needs_claim: bool) -> bool:
+        """Remove the job with its claim, if it is still ours."""
+        values, keys = self._ownership(needs_claim=needs_claim), (self._key, self._keys.attempts(self._id))
+        deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
+        write = Write(deletes, list(map(Condition, values, values.values())))
+        try:
+            return commit_if(self._db, write)
+        finally:
+            self._may_be_finished |= write.progress.state != "rolled_back"
 
     def _move(self, tx: Txn, reason: str) -> None:
         keys, value, attempts = self._keys, tx.get(self._key), int(self._attempts)
@@ -297,6 +287,6 @@ class Jobs(list[Job[V]]):
                 transact(db, give_back)
                 return
         except BaseException as failure:
-            clean_up(db, give_back, after=failure, within_s=within_s)
+            clean_up(partial(transact, db, give_back), after=failure, within_s=within_s)
             raise
-        clean_up(db, give_back, after=error, within_s=within_s)
+        clean_up(partial(transact, db, give_back), after=error, within_s=within_s)

@@ -19,11 +19,11 @@ import os
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client._sync.writes import PendingWrite
 from nokv.client.deadline import deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
@@ -35,11 +35,12 @@ from nokv.client.errors import (
 )
 from nokv.client.limits import checked_seconds, checked_ttl
 from nokv.client.results import KV
+from nokv.client.transactions.write import Write
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 from nokv.recipes._sync.renewer import Renewer
-from nokv.recipes._sync.retries import clean_up, log, transact
+from nokv.recipes._sync.retries import add_to, clean_up, commit_if, log, transact
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import LeaseLostError
 
@@ -78,25 +79,22 @@ class Terms(NamedTuple):
         marker_ttl = SAFE_PART * self.ttl + jump_s
         return self._replace(marker=marker, marker_ttl=marker_ttl) if marker_ttl > self.ttl else self
 
-    def write(self, tx: Txn) -> None:
-        """Store the lease with a full TTL."""
-        tx.put(self.key, self.value, ttl=self.ttl)
+    def puts(self) -> list[Mutation]:
+        """The mutations that store the lease with a full TTL."""
+        puts = [Mutation(MutationOp.PUT, self.key, self.value, checked_ttl(self.ttl))]
         if self.marker:
-            tx.put(self.marker, self.marker_value, ttl=self.marker_ttl)
+            puts.append(Mutation(MutationOp.PUT, self.marker, self.marker_value, checked_ttl(self.marker_ttl)))
+        return puts
 
     def removal(self) -> list[Mutation]:
-        """What `remove` writes if the lease exists."""
+        """The mutations that remove a lease that exists."""
         return [Mutation(MutationOp.DELETE, key) for key in (self.key, self.marker) if key]
 
     def remove(self, tx: Txn) -> bool:
         """Remove the lease, and return whether it existed. A write of it that is still in flight fails afterwards."""
-        found = tx.get(self.key)
-        if found == self.value:
-            tx.delete(self.key)
-        elif found is None:
+        if (found := tx.get(self.key)) is None:
             tx.lock(self.key)
-        if self.marker:
-            tx.delete(self.marker)
+        add_to(tx, [delete for delete in self.removal() if delete.key != self.key or found == self.value])
         return found == self.value
 
 
@@ -262,7 +260,7 @@ class Lease:
             return None
         if self._renewer is not None and (age := self._renewer.foreign_age(tx)) is not None:
             return age
-        self.terms.write(tx)
+        add_to(tx, self.terms.puts())
         return 0.0
 
     def lock_in(self, tx: Txn) -> bool:
@@ -294,23 +292,20 @@ class Lease:
             NokvError: the request has failed. The removal continues in the background, as after a cancellation.
         """
         self._check_process()
+        terms = self.terms
         try:
             self.stop()
-            was_valid = self._remove_at_once() or (run_repeatable(self._db, self._remove))[0]
+            if self._renewer is None and commit_if(
+                self._db, Write(terms.removal(), [Condition(terms.key, terms.value)])
+            ):
+                return True
+            # A lost lease may have left a marker or a renewal in flight, and a shared value does not show its owner.
+            return transact(self._db, self._remove)
         except BaseException as error:
-            clean_up(self._db, self._remove, after=error, within_s=self.terms.ttl)
+            clean_up(partial(transact, self._db, self._remove), after=error, within_s=self.terms.ttl)
+            if isinstance(error, CommitUnknownError):
+                raise _as_timeout(error) from error
             raise
-        return was_valid
-
-    def _remove_at_once(self) -> bool:
-        """Remove a lease that probably exists, without reading it. A shared value does not show whose it is."""
-        terms = self.terms
-        if self._renewer is not None or not self.is_recent:
-            return False
-        try:
-            return bool(self._db.write_if(PendingWrite(*terms.removal()), Condition(terms.key, terms.value)))
-        except CommitUnknownError as error:
-            raise _as_timeout(error) from error
 
     def _remove(self, tx: Txn) -> bool:
         if self._renewer is not None and self._renewer.is_foreign(tx):

@@ -17,6 +17,7 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -24,12 +25,12 @@ from weakref import WeakKeyDictionary, ref
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client._sync.writes import PendingWrite
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
-from nokv.client.limits import BytesLike, checked_key, checked_ttl
+from nokv.client.limits import BytesLike, checked_key
 from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
 from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.transactions.write import Write
 from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import KEY_BYTES_MAX, printable
@@ -44,7 +45,7 @@ from nokv.recipes._sync.lease import (
     new_token,
 )
 from nokv.recipes._sync.line import Blocked, Waiter
-from nokv.recipes._sync.retries import Retries, clean_up
+from nokv.recipes._sync.retries import Retries, add_to, clean_up, commit_if, transact
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.local_line import LocalLine, Place
@@ -74,7 +75,7 @@ class _Try(NamedTuple):
     """A lease that may be stored."""
 
     terms: Terms
-    blind_write: PendingWrite | None = None
+    blind_write: Write | None = None
 
 
 class _Holding(NamedTuple):
@@ -208,7 +209,7 @@ class Lock:
                     lease.renew()
             except BaseException as error:
                 lease.stop()
-                clean_up(db, lease.terms.remove, after=error, within_s=self._ttl)
+                clean_up(partial(transact, db, lease.terms.remove), after=error, within_s=self._ttl)
                 raise
         return lease
 
@@ -346,11 +347,10 @@ class _FreeLock:
         db, keys, terms = self._db, self._keys, self._new_terms()
         if terms.marker or not self._is_first_try:
             return None
-        put = Mutation(MutationOp.PUT, keys.lock, terms.value, checked_ttl(terms.ttl))
-        write, since = PendingWrite(put, Mutation(MutationOp.LOCK, keys.fence)), db.expiry_clock().now()
-        self._is_first_try, self.tried = False, _Try(terms, write)
-        if ts := db.write_if(write, Condition(keys.lock), Condition(keys.markers, None, keys.end)):
-            return self.tried, Written(since, ts)
+        write = Write(self._acquisition(terms), (Condition(keys.lock), Condition(keys.markers, None, keys.end)))
+        self._is_first_try, self.tried, since = False, _Try(terms, write), db.expiry_clock().now()
+        if commit_if(db, write):
+            return self.tried, Written(since, write.progress.commit_ts)
         self.tried = None
         return None
 
@@ -375,10 +375,11 @@ class _FreeLock:
             return Blocked(ts)
         if wait_s:
             return Blocked(ts, wait_s, is_soon=True)
-        terms = self._new_terms()
-        terms.write(tx)
-        tx.lock(keys.fence)
+        add_to(tx, self._acquisition(terms := self._new_terms()))
         return _Try(terms)
+
+    def _acquisition(self, terms: Terms) -> list[Mutation]:
+        return [*terms.puts(), Mutation(MutationOp.LOCK, self._keys.fence)]
 
     def _new_terms(self) -> Terms:
         keys, number = self._keys, new_token()

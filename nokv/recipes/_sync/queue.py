@@ -25,7 +25,7 @@ from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, checked_lease_ttl
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_kind
-from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, job_id_at
+from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
@@ -91,7 +91,7 @@ class Queue(Iterator[Job[V]]):
 
         # Volatile
         self._numbers = count()
-        self._may_enqueue = True
+        self._may_write_receipts = True
         self._reads_first = False
 
     def put(self, value: V, *, tx: Txn | None = None, delay: float = 0.0) -> str:
@@ -127,22 +127,19 @@ class Queue(Iterator[Job[V]]):
             add(checked_kind("tx", tx, Txn))
         elif (written := len(jobs) * (2 if delay_s else 1)) > db.limits.txn_keys_max:
             raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
-        elif jobs and (delay_s or not self._enqueue(jobs)):
-            if len(jobs) == 1 and not delay_s:
-                db.put(keys.jobs + job_id_at(db.now(), jobs[0][0]), jobs[0][1])
-            else:
-                db.attempts(isolation=ISOLATION).run(add)
+        elif jobs:
+            (db.attempts(isolation=ISOLATION).run(add) if delay_s else self._enqueue(jobs))
         return [suffix.decode() for suffix, _encoded in jobs]
 
-    def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> bool:
-        """Let the leader choose the IDs, if that is possible."""
+    def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> None:
+        receipt = self._keys.new_receipt() if self._may_write_receipts else b""
         try:
-            return self._may_enqueue and self._db.enqueue(self._keys.jobs, jobs, receipt=self._keys.new_receipt())
+            self._db.enqueue(self._keys.jobs, jobs, receipt=receipt)
         except PermissionDeniedError as error:
-            if error.outcome != "not_applied":
+            if error.outcome != "not_applied" or not receipt:
                 raise
-            self._may_enqueue = False  # the user may have rights only for the keys of jobs
-            return False
+            self._may_write_receipts = False  # the user may have rights only for the keys of jobs
+            self._enqueue(jobs)
 
     def _new_suffix(self) -> bytes:
         # The number keeps the order within a transaction, and random bytes tell apart the jobs of several objects.

@@ -5,6 +5,7 @@
 
 import os
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
@@ -12,7 +13,7 @@ from nokv.client._sync.client import Client
 from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.blocking_space import Space
 from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, Terms, checked_lease_ttl, run_repeatable
-from nokv.recipes._sync.retries import clean_up
+from nokv.recipes._sync.retries import add_to, clean_up, transact
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -68,13 +69,13 @@ class Registration(Generic[K, V]):
         terms = Terms(self._raw_key, self._space.encoded_value(self._raw_key, self._value), self._ttl)
         try:
             self._starting_pid = os.getpid()
-            _, written = run_repeatable(self._db, terms.write)
+            _, written = run_repeatable(self._db, lambda tx: add_to(tx, terms.puts()))
             self._lease = Lease(self._db, terms, written, keeper := Keeper(), restores=True)
             keeper.start(self._db, terms.ttl, written)
         except NokvError:
             raise  # a cleanup could remove the entry of the program's next attempt
         except BaseException as error:
-            clean_up(self._db, terms.remove, after=error, within_s=0.0)
+            clean_up(partial(transact, self._db, terms.remove), after=error, within_s=0.0)
             raise
         finally:
             self._starting_pid = 0

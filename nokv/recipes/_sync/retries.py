@@ -5,10 +5,12 @@
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from random import Random
 from typing import Concatenate, Final, ParamSpec, TypeVar
+
+from msgspec.structs import astuple
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -26,6 +28,8 @@ from nokv.client.errors import (
 from nokv.client.limits import checked_seconds
 from nokv.client.priority import draining
 from nokv.client.routing.backoff import Backoff
+from nokv.client.transactions.write import ConditionError, Write
+from nokv.proto.kv import Mutation, MutationOp
 from nokv.recipes.blocking_helper import BlockingHelper
 
 CLEANUP_WAIT_S: Final = 0.5
@@ -45,9 +49,27 @@ log: Final = logging.getLogger("nokv.recipes")
 def transact(
     db: Client, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """As `db.run`, at the level ISOLATION. It may use the reserve of a full quota or disk, so it must add no job."""
+    """Run a lazy transaction. It may use the reserve of a full quota or disk, so it must add no job."""
     with draining():
-        return db.attempts(isolation=ISOLATION).run(function, *args, **kwargs)
+        return db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
+
+
+def commit_if(db: Client, write: Write) -> bool:
+    """Commit a write. Returns False if one of its conditions does not hold."""
+    try:
+        db.commit(write)
+    except ConditionError:
+        return False
+    return True
+
+
+def add_to(tx: Txn, mutations: Iterable[Mutation]) -> None:
+    """Make puts, deletes and locks a part of a transaction."""
+    for op, key, value, ttl_ms in map(astuple, mutations):
+        if op is MutationOp.PUT:
+            tx.put(key, value, ttl=(ttl_ms - 0.5) / 1000 if ttl_ms else None)  # put rounds up
+        else:
+            (tx.lock if op is MutationOp.LOCK else tx.delete)(key)
 
 
 class Retries:
@@ -125,10 +147,8 @@ def _is_outdated(error: NokvError) -> bool:
     return is_old_transaction or isinstance(error, WatchCompactedError | SnapshotTooOldError)
 
 
-def clean_up(
-    db: Client, work: Callable[[Txn], R], *, after: BaseException, within_s: float
-) -> None:
-    """Commit `work` in the background, where neither cancellation nor the program's `deadline` ends it.
+def clean_up(work: Callable[[], R], *, after: BaseException, within_s: float) -> None:
+    """Run `work` in the background, where neither cancellation nor the program's `deadline` ends it.
 
     Args:
         after: the exception that has ended the caller.
@@ -143,7 +163,7 @@ def clean_up(
     def main() -> None:
         try:
             helper.wait_for(lambda: False, pause_s)
-            Retries("a cleanup", within_s).run(lambda: transact(db, work))
+            Retries("a cleanup", within_s).run(work)
         except NokvError as error:
             log.info("a cleanup failed, so its keys stay until they expire: %s", error)
         finally:

@@ -1,141 +1,113 @@
-"""The index entries that a write of records adds and removes. The package documentation has the invariants.
+"""The records and index entries that a write adds and removes. The package documentation has the invariants.
 
 Old entries are released before new entries are taken, so the records of one write may exchange their unique values.
 """
 
-from collections.abc import Container, Iterable, Mapping, Sequence
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from collections.abc import Container, Mapping, Sequence
+from typing import Any, Final, Generic, TypeVar
 
 from nokv.tables.definition import EXPIRING, PERMANENT
 from nokv.tables.errors import ProgramError, RecordError
 from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord
-from nokv.tables.schema import Schema
+from nokv.tables.schema import Prepared, Schema
 
 R = TypeVar("R")
 
-Entries = dict[str, dict[bytes, Sequence[bytes]]]
-"""Name of an index -> encoded primary key -> the keys of the record's entries."""
+Values = dict[bytes, bytes | None]
+"""Key -> its value. None: the key has no value."""
+Entries = dict[tuple[bytes, bytes], Indexer[R]]
+"""The key of an entry and the encoded primary key of its record -> its index."""
 
 
-class _Move(NamedTuple, Generic[R]):
-    """The key of one entry of a record, before and after the write. None: the entry does not exist then."""
+class Plan(Generic[R]):
+    """Replaces the stored records `old` by `puts` under one definition. Both are given by their encoded primary keys.
 
-    indexer: Indexer[R]
-    primary: bytes
-    old: bytes | None
-    new: bytes | None
+    Raises:
+        BAD_RECORD: a new record cannot be stored. Any error of a function of the program.
+    """
 
+    def __init__(
+        self,
+        schema: Schema[Any, R],
+        prepared: Prepared[R],
+        puts: Mapping[bytes, NewRecord[R]],
+        old: Mapping[bytes, bytes],
+    ) -> None:
+        self.prepared: Final = prepared
+        self.records: Final[Values] = {}
+        """The writes of records."""
+        self.old: Entries[R] = {}
+        self.new: Final[Entries[R]] = {}
+        self.unknown: Final[dict[Indexer[R], list[bytes]]] = {}
+        """The primary keys of the old records whose entries cannot be computed."""
+        self._schema = schema
+        for primary, raw in old.items():
+            self._remove(primary, raw)
+        for primary, record in puts.items():
+            self._add(schema.to_store(record, old.get(primary), prepared.definition))
 
-class EntryChanges(NamedTuple):
-    """What a transaction has to do with entries."""
-
-    writes: dict[bytes, bytes | None]
-    """Key -> its value, or None to delete it."""
-    locks: list[bytes]
-
-
-class EntryPlan(Generic[R]):
-    """The entries of records before and after a write."""
-
-    def __init__(self, indexers: Sequence[Indexer[R]], old: Entries, new: Entries) -> None:
-        self._moves: Final[list[_Move[R]]] = []
-        for indexer in indexers:
-            before, after = old[indexer.name], new[indexer.name]
-            for primary in {**before, **after}:
-                left, right = dict.fromkeys(before.get(primary, ())), dict.fromkeys(after.get(primary, ()))
-                self._moves.extend(
-                    _Move(indexer, primary, key if key in left else None, key if key in right else None)
-                    for key in left | right
-                )
-
-    def keys(self) -> list[bytes]:
-        """The entries whose stored values `changes` needs."""
-        old = [move.old for move in self._moves if move.old is not None]
+    def expected(self, expiring: Container[bytes] = ()) -> Values:
+        """The entries that `changes` needs, with their probable values. `expiring`: the keys of such old records."""
         # An entry whose key contains the primary key cannot belong to another record.
-        new = [move.new for move in self._moves if move.new is not None and move.indexer.index.unique]
-        return list(dict.fromkeys(old + new))
-
-    def expected(self, expiring: Container[bytes]) -> dict[bytes, bytes | None]:
-        """The probable values of `keys`. `expiring`: the primary keys of the old records that expire."""
-        if any(move.indexer.is_building for move in self._moves):
-            return {}  # nobody knows which records the builder has reached
-        values: dict[bytes, bytes | None] = dict.fromkeys(self.keys())
-        for _indexer, primary, old, _new in self._moves:
-            if old is not None:
-                values[old] = (EXPIRING if primary in expiring else PERMANENT) + primary
+        values: Values = {entry: None for (entry, _), indexer in self.new.items() if indexer.index.unique}
+        for entry, primary in self.old:
+            values[entry] = (EXPIRING if self._schema.layout.records + primary in expiring else PERMANENT) + primary
         return values
 
-    def missing(self, stored: Mapping[bytes, bytes]) -> list[tuple[Indexer[R], bytes, bytes]]:
-        """The entries that old records lack in ready indexes, each after its indexer and before the primary key."""
-        return [
-            (indexer, old, primary)
-            for indexer, primary, old, _new in self._moves
-            if old is not None and not indexer.is_building and stored.get(old, b"")[1:] != primary
-        ]
+    def missing(self, stored: Values) -> Entries[R]:
+        """The entries that old records lack in ready indexes."""
+        return {
+            (entry, primary): indexer
+            for (entry, primary), indexer in self.old.items()
+            if not indexer.is_building and (stored[entry] or b"")[1:] != primary
+        }
 
-    def changes(self, stored: Mapping[bytes, bytes], *, expires: bool) -> EntryChanges:
-        """The changes for new records that expire or do not expire. REQUIRES: no entry is `missing`.
+    def correct(self, indexer: Indexer[R], found: Mapping[bytes, Sequence[bytes]]) -> None:
+        """Replace the computed entries of some old records in one index by their stored entries."""
+        self.old = {key: owner for key, owner in self.old.items() if owner is not indexer or key[1] not in found}
+        self.old.update(((entry, primary), indexer) for primary, entries in found.items() for entry in entries)
 
+    def changes(self, stored: Values, *, expires: bool) -> tuple[Values, list[bytes]]:
+        """All writes, and the keys to lock. `expires`: the new records expire. REQUIRES: no entry is `missing`.
 
         Raises:
             UniqueError: another record has the value of a new record.
         """
-        writes: dict[bytes, bytes | None] = {}
-        locks = []
-        mark = EXPIRING if expires else PERMANENT
-        arrivals = []
-        for move in self._moves:
-            indexer, primary, old, new = move
-            if old is not None:
-                held = stored.get(old)
-                is_own = held is not None and held[1:] == primary
-                if is_own and new == old:
-                    if expires or held != PERMANENT + primary:
-                        writes[old] = mark + primary
-                    continue
-                if is_own or held is None:
-                    writes[old] = None
-                else:
-                    locks.append(old)
-            arrivals.append(move)
-        for indexer, primary, old, new in arrivals:
-            if new is None:
-                continue
-            held = writes[new] if new in writes else stored.get(new)
-            if held is None or held[1:] == primary:
-                writes[new] = mark + primary
-            elif new != old:  # a duplicate from before the index was added is left to the builder, which reports it
-                raise indexer.duplicate(new, held[1:], primary)
-        return EntryChanges(writes, locks)
+        writes, locks = self.records.copy(), []
+        for entry, primary in self.old:
+            if (held := stored[entry]) is not None and held[1:] != primary:
+                locks.append(entry)
+            elif held is None or (entry, primary) not in self.new:
+                writes[entry] = None
+        for (entry, primary), indexer in self.new.items():
+            held, stays = writes[entry] if entry in writes else stored.get(entry), (entry, primary) in self.old
+            if held is not None and held[1:] != primary:
+                if not stays:  # a duplicate from before the index was added is left to the builder, which reports it
+                    raise indexer.duplicate(entry, held[1:], primary)
+            elif expires or not stays or held != PERMANENT + primary:
+                writes[entry] = (EXPIRING if expires else PERMANENT) + primary
+        return writes, locks
 
-
-def new_entries(schema: Schema[Any, R], indexers: Sequence[Indexer[R]], records: Iterable[NewRecord[R]]) -> Entries:
-    """The entries of records to write. Raises BAD_RECORD, or the error of a function of the program."""
-    entries: Entries = {indexer.name: {} for indexer in indexers}
-    for stored in records:
-        for indexer in indexers:
-            try:
-                entries[indexer.name][stored.primary] = indexer.new_entries(stored, schema.decoded)
-            except RecordError as error:
-                if not isinstance(error.__cause__, ProgramError) or (cause := error.__cause__.__cause__) is None:
-                    raise
-                cause.add_note(str(error))  # a program may refuse records with errors of its own
-                raise cause from cause.__cause__
-    return entries
-
-
-def old_entries(
-    schema: Schema[Any, R], indexers: Sequence[Indexer[R]], records: Mapping[bytes, bytes]
-) -> tuple[Entries, dict[str, list[bytes]]]:
-    """The entries of stored records. For each index, also the primary keys whose entries cannot be computed."""
-    entries: Entries = {indexer.name: {} for indexer in indexers}
-    unknown: dict[str, list[bytes]] = {}
-    for primary, raw in records.items():
+    def _remove(self, primary: bytes, raw: bytes) -> None:
+        self.records[self._schema.layout.records + primary] = None
         record = None
-        for indexer in indexers:
+        for indexer in self.prepared.indexers:
             try:
-                record = record or schema.decoded(primary, raw)
-                entries[indexer.name][primary] = indexer.entries(record)
+                record = record or self._schema.decoded(primary, raw)
+                for entry in indexer.entries(record):
+                    self.old[entry, primary] = indexer
             except BAD_RECORD:
-                unknown.setdefault(indexer.name, []).append(primary)
-    return entries, unknown
+                self.unknown.setdefault(indexer, []).append(primary)
+
+    def _add(self, record: NewRecord[R]) -> None:
+        self.records[self._schema.layout.records + record.primary] = record.raw
+        try:
+            for indexer in self.prepared.indexers:
+                for entry in indexer.new_entries(record, self._schema.decoded):
+                    self.new[entry, record.primary] = indexer
+        except RecordError as error:
+            cause = error.__cause__.__cause__ if isinstance(error.__cause__, ProgramError) else None
+            if cause is None or error.index is None:
+                raise
+            cause.add_note(str(error))  # a program may refuse records with errors of its own
+            raise cause from cause.__cause__

@@ -148,6 +148,15 @@ class Schema(Generic[K, R]):
         """The stored definition that this object has last accepted."""
         return None if self._last is None else self._last[0]
 
+    def last_prepared(self) -> tuple[bytes, Prepared[R]] | None:
+        """`last_stored`, and what a writer has derived from it. None: no write has verified this definition yet."""
+        last, prepared = self._last, self.prepared
+        return (
+            (last[0], prepared)
+            if last and prepared and prepared.definition is last[1] and prepared.is_verified
+            else None
+        )
+
     def definition(self, raw: bytes | None) -> Definition:
         """The definition in stored bytes.
 

@@ -8,7 +8,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from msgspec import Struct
+from msgspec import Struct, field
 
 import nokv
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
@@ -375,3 +375,50 @@ def test_update_changes_a_record_and_runs_again_after_a_conflict(users: Users, c
     assert users.update(2, older) is None and users.ttl(1) == pytest.approx(6, abs=0.1)
     with pytest.raises(nokv.UsageError, match="changed the primary key"):
         users.update(1, lambda _user: User(2))
+
+
+def test_an_insert_decodes_its_record_once(db: MemoryClient) -> None:
+    decoded = []
+
+    class Counting(nokv.Json[User]):
+        def decode(self, data: bytes) -> User:
+            decoded.append(data)
+            return super().decode(data)
+
+    table = nokv.Table[int, User](db, "users", Counting(User), key="id", indexes={"email": nokv.Index("email")})
+    table.create()
+    table.insert(User(1, "a"))
+    decoded.clear()
+    table.insert(User(2, "b"))
+    assert len(decoded) == 1
+
+
+def test_a_random_default_that_the_record_does_not_store_is_refused(db: MemoryClient) -> None:
+    class Session(Struct):
+        id: int
+        token: UUID = field(default_factory=uuid4)
+
+    table = nokv.Table[int, Any](db, "s", nokv.Json(Session), key="id", indexes={"token": nokv.Index("token")})
+    table.create()
+    table.insert(Session(1))
+    with pytest.raises(nokv.CodecError, match="different each time"):
+        table.insert({"id": 2})
+
+
+def test_an_update_to_a_taken_value_calls_its_function_once(users: Users) -> None:
+    users.put_many([User(1, "a"), User(2, "b")])
+    results = iter([User(2, "a"), User(2, "c")])
+    with pytest.raises(nokv.UniqueError):
+        users.update(2, lambda _user: next(results))
+    assert users.get(2) == User(2, "b")
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_an_insert_maintains_an_index_that_was_added_since_the_last_write(
+    users: Users, db: MemoryClient, in_transaction: bool
+) -> None:
+    users.insert(User(1, age=1))
+    (other := users_with(db, age=nokv.Index("age", unique=True))).create()
+    with db.begin() as tx:
+        users.on(tx if in_transaction else db).insert(User(2, age=2))
+    assert ids(other.find("age")) == [1, 2]

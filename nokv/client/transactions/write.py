@@ -32,6 +32,7 @@ class ConditionError(NokvError):
 
     def __init__(self, key: bytes) -> None:
         super().__init__(f"{printable(key)} does not have the expected value", code="condition")
+        self.key = key
 
 
 class Outcome(Enum):

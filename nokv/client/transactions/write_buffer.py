@@ -5,14 +5,14 @@
 - The limits of a transaction hold after every call. A call that would exceed one changes nothing.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
 from sortedcontainers import SortedList
 
 from nokv.client.errors import LimitError, error_of
-from nokv.client.limits import Limits
+from nokv.client.limits import BytesLike, Limits, checked_key, checked_ttl, checked_value
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, Mutation, MutationOp
 from nokv.proto.updates import STEPS_MAX, Add, Append, Max, Min, Step, apply_steps, decode_steps, encode_steps
@@ -129,6 +129,17 @@ class WriteBuffer:
         """The updates in key order, and then the other mutations in key order."""
         ordered = sorted([(one.op is not _UPDATE, key, one) for key, one in self._by_key.items()])
         return [mutation for _, _, mutation in ordered]
+
+
+def mutations_of(changes: Mapping[bytes, BytesLike | None], ttl: float | None, limits: Limits) -> list[Mutation]:
+    """Puts, and deletes for the keys whose value is None. Raises LimitError, UsageError or TypeError."""
+    ttl_ms = checked_ttl(ttl)
+    return [
+        Mutation(MutationOp.DELETE, checked_key(key))
+        if value is None
+        else Mutation(_PUT, checked_key(key, limits.key_bytes_max), checked_value(value, limits), ttl_ms)
+        for key, value in changes.items()
+    ]
 
 
 def value_of(mutation: Mutation) -> bytes | None:

@@ -15,7 +15,7 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.results import KV
 from nokv.tables._async.batches import OnProgress, Reached, next_batch, run_batches
-from nokv.tables._async.writes import indexers_of
+from nokv.tables._async.writes import prepare
 from nokv.tables.definition import EXPIRING, PERMANENT
 from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import BAD_RECORD, Indexer
@@ -94,7 +94,7 @@ async def _build_batch(tx: AsyncTxn, schema: Schema[Any, R], name: str, size: in
     definition = schema.definition(found.get(layout.definition))
     if schema.index(definition, name).state == "ready":
         return Reached(None, True)
-    indexers = await indexers_of(tx, schema, definition)
+    indexers = (await prepare(tx, schema, definition)).indexers
     batch = await next_batch(tx, layout, found.get(position_key), size)
     await _add_entries(tx, schema, next(one for one in indexers if one.name == name), indexers, batch.records)
     is_ready = batch.is_last and not tx.size_bytes

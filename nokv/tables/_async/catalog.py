@@ -23,7 +23,7 @@ from nokv.client.routing.key_range import prefix_end, successor
 from nokv.tables import values
 from nokv.tables._async.batches import BATCH_RECORDS, OnProgress, next_batch, run_step
 from nokv.tables._async.builder import build, entries_of, find_duplicates
-from nokv.tables._async.writes import check_key_types, indexers_of
+from nokv.tables._async.writes import check_key_types, prepare
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, IndexDefinition, Layout, is_name
 from nokv.tables.errors import RecordError, TableError, UniqueError, subject
 from nokv.tables.indexes import BAD_RECORD
@@ -120,7 +120,7 @@ async def _define(tx: AsyncTxn, schema: Schema[Any, R], restored: Container[str]
             fields | annex.fields, {key: one for key, one in (annex.dropped | {name: dropped}).items() if one}
         )
     if raw is not None and added:
-        await indexers_of(tx, schema, before)  # a program that could not build an index must not add it
+        await prepare(tx, schema, before)  # a program that could not build an index must not add it
         first = await next_batch(tx, layout, None, BATCH_RECORDS)
         for indexer in schema.indexers(definition, annex):
             if indexer.name in added:
@@ -135,7 +135,7 @@ async def _define(tx: AsyncTxn, schema: Schema[Any, R], restored: Container[str]
 
 async def try_migrations(tx: AsyncTxn, schema: Schema[Any, R], definition: Definition) -> None:
     """Raises an error if the first records show that a migration fails, changes entries, or misnames a field."""
-    await indexers_of(tx, schema, definition)
+    await prepare(tx, schema, definition)
     unknown, failure = [], None
     for primary, (_key, raw) in (await next_batch(tx, schema.layout, None, BATCH_RECORDS)).records.items():
         if schema.versions.of(raw)[0] < schema.versions.newest:

@@ -5,13 +5,14 @@ part of this transaction.
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, AsyncView
+from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
@@ -27,7 +28,7 @@ from nokv.tables._async.check import check
 from nokv.tables._async.conditions import check_declared_types, check_types
 from nokv.tables._async.expiry import expiry_of
 from nokv.tables._async.selection import AsyncSelection, Target
-from nokv.tables._async.writes import Mode, write
+from nokv.tables._async.writes import Mode, try_insert, write
 from nokv.tables.bounds import Bounds, Row
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError
@@ -38,7 +39,6 @@ from nokv.tables.schema import Schema, UnknownFields
 
 K = TypeVar("K")
 R = TypeVar("R")
-T = TypeVar("T")
 
 TRUSTED_HITS: Final = 16
 """Reads in a row that must find their records before a table reads without its definition."""
@@ -382,16 +382,20 @@ class AsyncTable(AsyncView, Generic[K, R]):
                 raw := (await self.on(tx)._read({(stored := schema.layout.records + primary): key})).get(stored)
             ) is None:
                 return None
-            if (new := changed.get(raw)) is None:  # a wrong guess about the entries must not repeat the function
+            if (new := changed.get(raw)) is None:  # a failed condition must not repeat the function
                 result = function(record := schema.typed(primary, raw))
                 new = changed[raw] = schema.encoded(record if result is None else result)
             if new.primary != primary:
                 text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
                 raise UsageError(f"the function of update {text}")
-            await write(tx, self._schema, {new.primary: new}, (), None, "keep_ttl")
+            await write(
+                tx, schema, {primary: new}, (), None, "keep_ttl", may_expect=tx is not self._target and tx.attempt == 1
+            )
             return new.given
 
-        return await self._transact(change)
+        if isinstance(self._target, AsyncTxn):
+            return await change(self._target)
+        return await self._attempts().run_expecting(change)
 
     async def delete(self, key: K) -> bool:
         """Remove the record with a primary key. Returns whether it existed. Raises as `put` does."""
@@ -407,17 +411,22 @@ class AsyncTable(AsyncView, Generic[K, R]):
         checked_ttl(ttl)
         schema = self._schema
         puts = {record.primary: record for record in map(schema.encoded, records)}
-        deletes = [schema.key.encode(key) for key in keys]
+        deletes = list(map(schema.key.encode, keys))
         if keys:
             await self._check_keys(keys)
-        return await self._transact(lambda tx: write(tx, schema, puts, deletes, ttl, mode))
-
-    async def _transact(self, step: Callable[[AsyncTxn], Awaitable[T]]) -> T:
         if isinstance(self._target, AsyncTxn):
-            return await step(self._target)
+            return await write(self._target, schema, puts, deletes, ttl, mode)
+        attempts = self._attempts()
+        if mode == "insert" and await try_insert(attempts, schema, puts, ttl):
+            return 0
+        return await attempts.run_expecting(
+            lambda tx: write(tx, schema, puts, deletes, ttl, mode, may_expect=tx.attempt == 1)
+        )
+
+    def _attempts(self) -> AsyncAttempts:
         if not isinstance(self._target, AsyncClient):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        return await self._target.attempts(isolation="snapshot", lazy=True).run(step)
+        return self._target.attempts(isolation="snapshot", lazy=True)
 
     async def _read(
         self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None

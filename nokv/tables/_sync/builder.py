@@ -18,7 +18,7 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
 from nokv.tables._sync.batches import OnProgress, Reached, next_batch, run_batches
-from nokv.tables._sync.writes import indexers_of
+from nokv.tables._sync.writes import prepare
 from nokv.tables.definition import EXPIRING, PERMANENT
 from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import BAD_RECORD, Indexer
@@ -97,7 +97,7 @@ def _build_batch(tx: Txn, schema: Schema[Any, R], name: str, size: int) -> Reach
     definition = schema.definition(found.get(layout.definition))
     if schema.index(definition, name).state == "ready":
         return Reached(None, True)
-    indexers = indexers_of(tx, schema, definition)
+    indexers = (prepare(tx, schema, definition)).indexers
     batch = next_batch(tx, layout, found.get(position_key), size)
     _add_entries(tx, schema, next(one for one in indexers if one.name == name), indexers, batch.records)
     is_ready = batch.is_last and not tx.size_bytes

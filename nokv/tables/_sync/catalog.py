@@ -26,7 +26,7 @@ from nokv.client.routing.key_range import prefix_end, successor
 from nokv.tables import values
 from nokv.tables._sync.batches import BATCH_RECORDS, OnProgress, next_batch, run_step
 from nokv.tables._sync.builder import build, entries_of, find_duplicates
-from nokv.tables._sync.writes import check_key_types, indexers_of
+from nokv.tables._sync.writes import check_key_types, prepare
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, IndexDefinition, Layout, is_name
 from nokv.tables.errors import RecordError, TableError, UniqueError, subject
 from nokv.tables.indexes import BAD_RECORD
@@ -123,7 +123,7 @@ def _define(tx: Txn, schema: Schema[Any, R], restored: Container[str]) -> tuple[
             fields | annex.fields, {key: one for key, one in (annex.dropped | {name: dropped}).items() if one}
         )
     if raw is not None and added:
-        indexers_of(tx, schema, before)  # a program that could not build an index must not add it
+        prepare(tx, schema, before)  # a program that could not build an index must not add it
         first = next_batch(tx, layout, None, BATCH_RECORDS)
         for indexer in schema.indexers(definition, annex):
             if indexer.name in added:
@@ -138,7 +138,7 @@ def _define(tx: Txn, schema: Schema[Any, R], restored: Container[str]) -> tuple[
 
 def try_migrations(tx: Txn, schema: Schema[Any, R], definition: Definition) -> None:
     """Raises an error if the first records show that a migration fails, changes entries, or misnames a field."""
-    indexers_of(tx, schema, definition)
+    prepare(tx, schema, definition)
     unknown, failure = [], None
     for primary, (_key, raw) in (next_batch(tx, schema.layout, None, BATCH_RECORDS)).records.items():
         if schema.versions.of(raw)[0] < schema.versions.newest:

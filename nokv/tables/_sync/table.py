@@ -8,13 +8,14 @@ part of this transaction.
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable, SpaceCalls, View
+from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
@@ -30,7 +31,7 @@ from nokv.tables._sync.check import check
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.expiry import expiry_of
 from nokv.tables._sync.selection import Selection, Target
-from nokv.tables._sync.writes import Mode, write
+from nokv.tables._sync.writes import Mode, try_insert, write
 from nokv.tables.bounds import Bounds, Row
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError
@@ -41,7 +42,6 @@ from nokv.tables.schema import Schema, UnknownFields
 
 K = TypeVar("K")
 R = TypeVar("R")
-T = TypeVar("T")
 
 TRUSTED_HITS: Final = 16
 """Reads in a row that must find their records before a table reads without its definition."""
@@ -385,16 +385,20 @@ class Table(View, Generic[K, R]):
                 raw := (self.on(tx)._read({(stored := schema.layout.records + primary): key})).get(stored)
             ) is None:
                 return None
-            if (new := changed.get(raw)) is None:  # a wrong guess about the entries must not repeat the function
+            if (new := changed.get(raw)) is None:  # a failed condition must not repeat the function
                 result = function(record := schema.typed(primary, raw))
                 new = changed[raw] = schema.encoded(record if result is None else result)
             if new.primary != primary:
                 text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
                 raise UsageError(f"the function of update {text}")
-            write(tx, self._schema, {new.primary: new}, (), None, "keep_ttl")
+            write(
+                tx, schema, {primary: new}, (), None, "keep_ttl", may_expect=tx is not self._target and tx.attempt == 1
+            )
             return new.given
 
-        return self._transact(change)
+        if isinstance(self._target, Txn):
+            return change(self._target)
+        return self._attempts().run_expecting(change)
 
     def delete(self, key: K) -> bool:
         """Remove the record with a primary key. Returns whether it existed. Raises as `put` does."""
@@ -410,17 +414,22 @@ class Table(View, Generic[K, R]):
         checked_ttl(ttl)
         schema = self._schema
         puts = {record.primary: record for record in map(schema.encoded, records)}
-        deletes = [schema.key.encode(key) for key in keys]
+        deletes = list(map(schema.key.encode, keys))
         if keys:
             self._check_keys(keys)
-        return self._transact(lambda tx: write(tx, schema, puts, deletes, ttl, mode))
-
-    def _transact(self, step: Callable[[Txn], T]) -> T:
         if isinstance(self._target, Txn):
-            return step(self._target)
+            return write(self._target, schema, puts, deletes, ttl, mode)
+        attempts = self._attempts()
+        if mode == "insert" and try_insert(attempts, schema, puts, ttl):
+            return 0
+        return attempts.run_expecting(
+            lambda tx: write(tx, schema, puts, deletes, ttl, mode, may_expect=tx.attempt == 1)
+        )
+
+    def _attempts(self) -> Attempts:
         if not isinstance(self._target, Client):
             raise UsageError("a snapshot is read-only: write through a client or a transaction")
-        return self._target.attempts(isolation="snapshot", lazy=True).run(step)
+        return self._target.attempts(isolation="snapshot", lazy=True)
 
     def _read(
         self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None

@@ -1,22 +1,27 @@
 # Generated from _async/writes.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
-"""Writes records together with their index entries in a transaction.
+"""Writes records together with their index entries. It gets the values that a `Plan` needs, and sends its changes.
 
-A write depends on the definition, the old records and their entries. It tells the transaction which values it expects,
-so that `run` reads only old records. It changes the transaction only after all checks, in one step. So a caller that
-catches an error can still commit.
+A write depends on the definition, the old records and their entries.
+
+- In a program's transaction, it reads all these keys. It changes the transaction only after all checks, in one step.
+  So a caller that catches an error can still commit.
+- On a client, the first attempt reads only old records, so an insert reads nothing. The expected values of the other
+  keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
 """
 
 from collections.abc import Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, TypeVar
 
+from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.lookup import Query
+from nokv.proto.kv import Condition
 from nokv.tables import values
 from nokv.tables._sync.expiry import NEVER, Expiry, expiry_in, write_with
-from nokv.tables.changes import EntryPlan, new_entries, old_entries
+from nokv.tables.changes import Plan, Values
 from nokv.tables.definition import DECODE_ERRORS, Definition
 from nokv.tables.errors import TableError, UniqueError
 from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord, Record
@@ -28,9 +33,23 @@ SAMPLE_ENTRIES: Final = 16
 """Entries of each index that a program computes again before its first write."""
 SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
+CONDITIONS_MAX: Final = 256
+"""A larger write reads its entries, because a failed condition would repeat much work."""
 
 Mode = Literal["put", "insert", "keep_ttl"]
 """What happens to an existing record: it is replaced, the write fails, or the only record keeps its expiry."""
+
+
+def try_insert(
+    attempts: Attempts, schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]], ttl: float | None
+) -> bool:
+    """Insert one record without a read. Returns False if nothing was written, so that `write` has to decide."""
+    definition, plan = _draft(schema, puts)
+    if plan is None or len(free := plan.expected()) > CONDITIONS_MAX:
+        return False
+    writes, _locks = plan.changes(free, expires=ttl is not None)
+    conditions, stable = list(map(Condition, (*plan.records, *free))), Condition(schema.layout.definition, definition)
+    return attempts.try_blindly(writes, ttl, conditions, [stable])
 
 
 def write(
@@ -40,83 +59,85 @@ def write(
     deletes: Sequence[bytes],
     ttl: float | None,
     mode: Mode,
+    *,
+    may_expect: bool = False,
 ) -> int:
     """Put and delete records. Returns the number of those that existed.
 
-    `puts` has the records by their encoded primary keys.
+    `puts` has the records by their encoded primary keys. `may_expect`: the commit may raise ConditionError.
 
     Raises:
         UniqueError, TableError, CodecError, LimitError: the transaction has not changed.
     """
     layout = schema.layout
     keys = {layout.records + primary: primary for primary in (*puts, *deletes)}
-    expected: dict[bytes, bytes | None] = dict.fromkeys(keys if mode == "insert" else ())
-    if schema.last_stored is not None:
-        expected[layout.definition] = schema.last_stored
-    query = Query([*keys, layout.definition], stable=layout.definition)
-    records = tx.lookup(query, expected=expected, isolation="serializable")
-    definition, found = schema.definition(records.values[layout.definition]), records.present(keys)
-    indexers = indexers_of(tx, schema, definition, puts)
-    if mode == "insert" and found:
-        taken = next(iter(found))
-        key = values.shown(keys[taken])
-        raise UniqueError(table=layout.name, value=key, keys=(key, key), key=taken)
-    writes: dict[bytes, bytes | None] = dict.fromkeys(found)
-    new = [schema.to_store(one, found.get(layout.records + primary), definition) for primary, one in puts.items()]
-    writes.update((layout.records + one.primary, one.raw) for one in new)
-    expiry = Expiry(ttl)
-    if mode == "keep_ttl" and found:
-        (kept,) = found
-        expiry = expiry_in(tx, records, kept) or expiry
-    if indexers:
-        old = {keys[key]: raw for key, raw in found.items()}
-        expiring = {keys[key] for key in found if key in records.expiries}
-        writes.update(_entry_writes(tx, schema, indexers, old, new, expiring, expires=expiry != NEVER))
-    write_with(tx, writes, keys, expiry)
-    return len(found)
-
-
-def _entry_writes(
-    tx: Txn,
-    schema: Schema[Any, R],
-    indexers: list[Indexer[R]],
-    old_records: Mapping[bytes, bytes],
-    new_records: list[NewRecord[R]],
-    expiring: Container[bytes],
-    *,
-    expires: bool,
-) -> dict[bytes, bytes | None]:
-    """The writes of entries, after taking the locks that they need. `expiring`: the old records that expire."""
-    new = new_entries(schema, indexers, new_records)
-    old, unknown = old_entries(schema, indexers, old_records)
-    locks = []
-    while True:
-        for indexer in indexers:
-            if primaries := unknown.get(indexer.name):
-                records = {primary: old_records[primary] for primary in primaries}
-                old[indexer.name] |= _find_entries(tx, schema, indexer, records, new[indexer.name])
-                locks += [schema.layout.build_position(indexer.name)] * indexer.is_building
-        plan = EntryPlan(indexers, old, new)
-        # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
-        query, expected = Query(plan.keys()), {} if unknown else plan.expected(expiring)
-        stored = (tx.lookup(query, expected=expected, isolation="snapshot")).present(query.keys)
-        if not (missing := plan.missing(stored)):
-            break
-        searched, unknown = unknown, {}
-        for indexer, entry, primary in missing:
-            # A new entry of another function would be wrong for all other programs.
-            if primary in searched.get(indexer.name, ()) or (
-                indexer.index.needs_function and primary in new[indexer.name]
-            ):
-                raise indexer.mismatch(entry, primary)
-            unknown.setdefault(indexer.name, []).append(primary)
+    plan = _draft(schema, puts)[1] if mode == "insert" else None
+    query = Query([*keys, *(plan.expected() if plan else ()), layout.definition], stable=layout.definition)
+    found = tx.lookup(query, isolation="serializable")
+    prepared = prepare(tx, schema, schema.definition(found.values[layout.definition]), puts)
+    old = {primary: raw for key, primary in keys.items() if (raw := found.values[key]) is not None}
+    if mode == "insert" and old:
+        key = values.shown(taken := next(iter(old)))
+        raise UniqueError(table=layout.name, value=key, keys=(key, key), key=layout.records + taken)
+    expiry = NEVER if ttl is None else Expiry(ttl)
+    if mode == "keep_ttl" and old:
+        (kept,) = keys
+        expiry = expiry_in(tx, found, kept) or expiry
+    stored, positions = found.values, []
+    if plan is None or plan.prepared is not prepared:
+        plan = Plan(schema, prepared, puts, old)
+        if may_expect and _is_predictable(plan) and len(stored := plan.expected(found.expiries)) <= CONDITIONS_MAX:
+            tx.expect(stored, isolation="snapshot")
+        else:
+            stored = _read_entries(tx, schema, plan, old, puts)
+            positions = [layout.build_position(indexer.name) for indexer in plan.unknown if indexer.is_building]
     try:
-        entries = plan.changes(stored, expires=expires)
+        writes, locks = plan.changes(stored, expires=expiry != NEVER)
     except UniqueError as error:
         tx.get(error.key)  # a caller that continues depends on this entry
         raise
-    tx.lock(*locks, *entries.locks)
-    return entries.writes
+    if positions or locks:
+        tx.lock(*positions, *locks)
+    write_with(tx, writes, keys, expiry)
+    return len(old)
+
+
+def _draft(schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]]) -> tuple[bytes, Plan[R] | None]:
+    """The last stored definition, and the plan of an insert under it. None: only a read can lead to a plan."""
+    last = schema.last_prepared()
+    try:
+        return (b"", None) if last is None else (last[0], Plan(schema, last[1], puts, {}))
+    except Exception:  # noqa: BLE001 - the error recurs unless the definition has changed
+        return b"", None
+
+
+def _is_predictable(plan: Plan[R]) -> bool:
+    """Whether the expected entries are probable, and lead to no error. Nobody knows how far a builder is."""
+    are_distinct = all(len({entry for entry, _ in entries}) == len(entries) for entries in (plan.old, plan.new))
+    return are_distinct and not plan.unknown and not any(indexer.is_building for indexer in plan.prepared.indexers)
+
+
+def _read_entries(
+    tx: Txn, schema: Schema[Any, R], plan: Plan[R], old: Mapping[bytes, bytes], puts: Container[bytes]
+) -> Values:
+    """The stored values of the entries of a plan, which is corrected if the `old` records have other entries."""
+    unknown = plan.unknown
+    while True:
+        for indexer, primaries in unknown.items():
+            records = {primary: old[primary] for primary in primaries}
+            new = [entry for (entry, primary), owner in plan.new.items() if owner is indexer and primary in records]
+            plan.correct(indexer, _find_entries(tx, schema, indexer, records, new))
+        # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
+        keys = list(plan.expected())
+        stored = (tx.lookup(Query(keys), isolation="snapshot")).values if keys else {}
+        if not (missing := plan.missing(stored)):
+            return stored
+        searched, unknown = unknown, {}
+        for (entry, primary), indexer in missing.items():
+            # A new entry of another function would be wrong for all other programs.
+            if primary in searched.get(indexer, ()) or (indexer.index.needs_function and primary in puts):
+                raise indexer.mismatch(entry, primary)
+            unknown.setdefault(indexer, []).append(primary)
 
 
 def _find_entries(
@@ -124,14 +145,14 @@ def _find_entries(
     schema: Schema[Any, R],
     indexer: Indexer[R],
     records: Mapping[bytes, bytes],
-    new: Mapping[bytes, Sequence[bytes]],
+    new: Sequence[bytes],
 ) -> dict[bytes, Sequence[bytes]]:
     """The stored entries of records for which this program cannot compute them, by the encoded primary keys.
 
     An entry names its record. So this tries the entries of the records without their type and of their `new` versions,
     and scans the index only for the remaining records.
     """
-    guesses = [key for primary in records for key in new.get(primary, ())]
+    guesses = list(new)
     for primary, raw in records.items() if not indexer.index.needs_function else ():
         with suppress(*BAD_RECORD, *DECODE_ERRORS, KeyError):
             guesses += indexer.entries(Record(primary, raw, schema.document(raw)))
@@ -146,9 +167,9 @@ def _find_entries(
     return {primary: entries.get(primary, ()) for primary in records}
 
 
-def indexers_of(
+def prepare(
     tx: Txn, schema: Schema[Any, R], definition: Definition, written: Collection[bytes] | None = None
-) -> list[Indexer[R]]:
+) -> Prepared[R]:
     """The indexers for a write that puts the records `written`.
 
     A definition cannot contain a function or a record type. So once for each definition, a sample of entries shows
@@ -166,8 +187,8 @@ def indexers_of(
         check_key_types(tx, schema)
         for indexer in prepared.indexers:
             _compare_sample(tx, schema, indexer, written or ())
-        schema.prepared = prepared._replace(is_verified=True)
-    return prepared.indexers
+        prepared = schema.prepared = prepared._replace(is_verified=True)
+    return prepared
 
 
 def check_key_types(tx: Txn, schema: Schema[Any, R]) -> None:

@@ -122,6 +122,22 @@ def test_gets_of_missing_records_and_update_need_no_further_round_trips() -> Non
     assert sim.run(scenario()) == [1, 2]
 
 
+def test_an_insert_in_a_transaction_reads_its_key_and_its_unique_values_together() -> None:
+    sim = Simulation()
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await (shop := Shop(db)).open()
+            async with db.begin() as tx:
+                sim.cluster.received.clear()
+                await shop.users.on(tx).insert(User(50, "new", "Rome"))
+                with pytest.raises(nokv.UniqueError, match="records 7 and 51"):
+                    await shop.users.on(tx).insert(User(51, "7@example.com", "Rome"))
+                assert len(sim.cluster.received) == 2
+
+    sim.run(scenario())
+
+
 def test_calls_in_several_regions_need_no_more_than_in_version_0_3() -> None:
     counted = round_trips(FakeCluster(cuts=CUTS))
     assert {name: trips for name, trips in counted.items() if trips > IN_VERSION_0_3[name]} == {}

@@ -39,7 +39,7 @@ from nokv.client.transactions.read_set import (
     read_spans,
 )
 from nokv.client.transactions.write import Progress, Write
-from nokv.client.transactions.write_buffer import WriteBuffer, updated, value_of
+from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
@@ -435,13 +435,8 @@ class AsyncTxn:
             UsageError: as for `put`.
         """
         self._check_usable()
-        limits, ttl_ms = self._session.limits, checked_ttl(ttl)
-        mutations = [
-            Mutation(MutationOp.DELETE, checked_key(key))
-            if value is None
-            else Mutation(MutationOp.PUT, checked_key(key, limits.key_bytes_max), checked_value(value, limits), ttl_ms)
-            for key, value in changes.items()
-        ]
+        limits = self._session.limits
+        mutations = mutations_of(changes, ttl, limits)
         await self._prepare_writes(mutation.key for mutation in mutations)
         self._buffer.write_all(mutations, limits)
 

@@ -10,7 +10,7 @@
 
 import warnings
 import weakref
-from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from random import Random
 from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar
@@ -37,9 +37,10 @@ from nokv.client.transactions.read_set import Isolation
 from nokv.client.transactions.txn_function import (
     check_blocking,
 )
-from nokv.client.transactions.write import Write
+from nokv.client.transactions.write import ConditionError, Write
+from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of
 from nokv.proto.ids import Ts
-from nokv.proto.kv import Span
+from nokv.proto.kv import Condition, Span
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -109,7 +110,7 @@ class Attempts(Iterator["Attempt"]):
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
         if not self._continues:
             raise StopIteration
-        if self._last is None:
+        if self._last is None and not self._count:
             self._reservation = self._parts.reservations.hot_keys.predict(self._function)
         elif self._delay_s and self._reservation is None:
             self._net.sleep(self._delay_s)
@@ -139,6 +140,40 @@ class Attempts(Iterator["Attempt"]):
         finally:
             self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
         raise AssertionError("the last attempt neither committed nor raised")
+
+    def run_expecting(self, function: Callable[[Txn], R]) -> R:
+        """Like `run`, for a function whose first attempt calls `expect`. It runs again if a condition fails."""
+        try:
+            return self.run(function)
+        except ConditionError as error:
+            self._repeat_after(error)
+        return self.run(function)
+
+    def try_blindly(
+        self,
+        changes: Mapping[bytes, bytes | None],
+        ttl: float | None,
+        conditions: list[Condition],
+        stable: list[Condition],
+    ) -> bool:
+        """Make the first attempt with a blind `Write`. Returns False if the caller must continue with `run`.
+
+        Raises:
+            NokvError: as `run`.
+        """
+        try:
+            (buffer := WriteBuffer()).write_all(mutations_of(changes, ttl, self._limits), self._limits)
+        except LimitError:  # a transaction asks whether the limit still applies
+            return False
+        self._count, write = 1, Write(buffer.mutations(), conditions, stable=stable)
+        try:
+            self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)
+        except ConditionError as error:
+            self._repeat_after(error)
+        except TransientError as error:
+            if not self.may_go_on(error):
+                raise
+        return bool(write.progress.commit_ts)
 
     @property
     def reservation(self) -> Reservation | None:
@@ -183,10 +218,6 @@ class Attempts(Iterator["Attempt"]):
         """Begin the current attempt again, with a snapshot from its beginning."""
         self._count, self._continues, self.starts_late = self._count - 1, True, False
 
-    def repeat_without_guesses(self, wrong_guess: ConflictError) -> None:
-        """Let the next attempt follow at once."""
-        self._announce_retry(wrong_guess, 0.0)
-
     def may_go_on(self, error: BaseException) -> bool:
         """Whether another attempt follows after this error. If so, the error is suppressed."""
         now = self._net.now()
@@ -202,6 +233,10 @@ class Attempts(Iterator["Attempt"]):
             return False
         self._announce_retry(error, delay_s)
         return True
+
+    def _repeat_after(self, error: ConditionError) -> None:
+        """Let the next attempt follow at once. Hooks see a conflict."""
+        self._announce_retry(ConflictError(error.args[0], key=error.key), 0.0)
 
     def _announce_retry(self, error: NokvError, delay_s: float) -> None:
         self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)

@@ -239,6 +239,7 @@ class ManifestCore:
         """Commands that wait until group 0's log accepts more proposals."""
         self._deferred_heartbeats: list[control.WorkerHeartbeat] = []
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
+        self._followed_index = -1
         self._reconcile_due = False
         self._has_news = False
         """Whether a region of this node has changed its range or its worker, or has got its first leader, or the
@@ -439,6 +440,17 @@ class ManifestCore:
         logged = self.host.apply(now_ms)
         if self.host.jobs.active and not self.host.checkpoint.blocks_engine:
             logged |= self.host.jobs.step(self.host.effects, now_ms)
+        if self._followed_index != self._replica.applied:
+            self._follow_state(now_ms)
+        # If `reads` is empty, the request that needed a window has timed out.
+        if self._oracle.has_waiting_request and self._replica.reads and not self._replica.pipeline.full:
+            self._oracle_driver.has_deferred_window = True  # proposed in the next pass, which begins at once
+            self.host.touch(self._replica)
+        return self._take_effects(), logged
+
+    def _follow_state(self, now_ms: int) -> None:
+        """Pass on what applied entries or a snapshot have changed."""
+        self._followed_index = self._replica.applied
         if self._settings.follow_cluster():
             self._use_settings()
         revision = self._access.revision
@@ -450,11 +462,6 @@ class ManifestCore:
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
             # send appends at once, not only in the next tick
             replica.sender.flush(replica.region, replica.term, self.host.effects)
-        # If `reads` is empty, the request that needed a window has timed out.
-        if self._oracle.has_waiting_request and self._replica.reads and not self._replica.pipeline.full:
-            self._oracle_driver.has_deferred_window = True  # proposed in the next pass, which begins at once
-            self.host.touch(self._replica)
-        return self._take_effects(), logged
 
     def _take_effects(self) -> Effects:
         """Return the messages so far, with the replies to region leaders."""

@@ -234,20 +234,17 @@ class Loop:
         # Waking up is the most expensive part of a pass. So the end of a sync wakes the loop only if a message waits
         # for the sync.
         link, syncer, host = self._link, self._syncer, self._core.host
-        without_sync, everything = select.poll(), select.poll()
-        for fd in (link.fd, self._checkpoint_written.fd, self._checkpoint_ended.fd, self._stop_requested.fd):
-            without_sync.register(fd, select.POLLIN)
-            everything.register(fd, select.POLLIN)
-        everything.register(syncer.fd, select.POLLIN)
+        for fd in (syncer.fd, self._checkpoint_written.fd, self._checkpoint_ended.fd, self._stop_requested.fd):
+            link.watch(fd)
+        sync_wakes = True
         while not self._core.stopped:
-            wait_ms = 0 if link.behind else min(self.wait_ms(), link.look())
-            if syncer.busy and not host.wants_sync:
-                without_sync.poll(wait_ms)
-                wait_ms = 0
-            readable = dict(everything.poll(wait_ms))
-            if link.behind:
-                readable[link.fd] = select.POLLIN
-            self.run_once(readable)
+            if sync_wakes != (not syncer.busy or host.wants_sync):
+                sync_wakes = not sync_wakes
+                link.watch(syncer.fd, wakes=sync_wakes)
+            ready = link.wait(self.wait_ms())
+            if not sync_wakes:
+                ready[syncer.fd] = select.POLLIN  # the pass finds out whether the sync has ended
+            self.run_once(ready)
         self.finish()
 
     def wait_ms(self) -> int:

@@ -3,6 +3,7 @@ process has a link to each router. A worker also has a link to the manifest, so 
 router.
 
 - `nokv.proto.replication.link.by_link` decides which link gets which part of a message.
+- The loop waits for the links and for its own descriptors with one system call.
 - A pass reads only the links that have data.
 - Each link has its own queue, so a process that is down or does not read delays no message for another process.
 """
@@ -17,8 +18,8 @@ from nokv.router.link import Links
 
 RETRY_MS: Final = 20
 """Time between two attempts to connect to a process that starts."""
-NEVER_MS: Final = 1 << 30
-"""A timeout that means that the process need not wake up for its links."""
+READY_MAX: Final = 32
+"""Maximum number of ready descriptors in one pass. epoll reports the other descriptors first in the next pass."""
 
 
 class ProcessLinks:
@@ -30,9 +31,9 @@ class ProcessLinks:
         self._linger_ms: Final = config.router.linger_ms
         self._poll: Final = select.epoll()
         self.fd: Final = self._poll.fileno()
-        """Readable when there is something to receive."""
-        self.behind = False
-        """Whether more messages can be received, although `fd` may not be readable."""
+        """Stands for all links in the result of `wait`."""
+        self._watched: Final[set[int]] = set()
+        self._ready: dict[int, int] = {}
         self._links: Final = Links(self._poll, waiting_max=config.router.link_hwm)
         if worker_id is None:
             own_name = MANIFEST
@@ -43,16 +44,27 @@ class ProcessLinks:
         for router in range(self._routers):
             self._links.connect(router_link(router), link_path(config, router), own_name=own_name)
 
-    def look(self) -> int:
-        """Connect if necessary. Returns the maximum number of milliseconds until the next call."""
-        if self._links.down:
-            self._links.reconnect()
-        return RETRY_MS if self._links.down else NEVER_MS
+    def watch(self, fd: int, *, wakes: bool = True) -> None:
+        """Set whether a readable descriptor of the caller ends a `wait`."""
+        if fd not in self._watched:
+            self._watched.add(fd)
+            self._poll.register(fd, 0)
+        self._poll.modify(fd, select.EPOLLIN if wakes else 0)
+
+    def wait(self, timeout_ms: int) -> dict[int, int]:
+        """Connect if necessary, and wait for a message or a watched descriptor. Returns descriptor -> events."""
+        links = self._links
+        if links.down:
+            links.reconnect()
+            timeout_ms = min(timeout_ms, RETRY_MS)
+        ready = self._ready = dict(self._poll.poll(0 if links.behind else timeout_ms / 1000, READY_MAX))
+        if links.behind or not self._watched.issuperset(ready):
+            ready[self.fd] = select.EPOLLIN
+        return ready
 
     def receive(self, most: int) -> list[list[bytes]]:
-        """Received messages. See Links.receive for `most`."""
-        messages = self._links.receive(dict(self._poll.poll(0)), most)
-        self.behind = bool(self._links.behind)
+        """The messages of the links that the last `wait` has found ready. See Links.receive for `most`."""
+        messages = self._links.receive(self._ready, most)
         for parts in messages:
             del parts[0]  # the addresses name the senders
         return messages

@@ -121,6 +121,20 @@ def test_a_router_takes_no_reply_for_the_same_identity_at_another_router() -> No
 # ---- the links of a worker ------------------------------------------------------------------------------------------
 
 
+def receive(links: ProcessLinks, most: int) -> list[list[bytes]]:
+    return links.receive(most) if links.fd in links.wait(0) else []
+
+
+def test_a_descriptor_of_the_loop_ends_a_wait_only_while_it_may_wake(tmp_path: Path) -> None:
+    config = NodeConfig(node=NodeSection(run_dir=str(tmp_path), routers=1))
+    readable, writer = socket.socketpair()
+    with readable, writer, closing(ProcessLinks(config, 0)) as worker:
+        writer.send(b"x")
+        for wakes in (True, False, True):
+            worker.watch(readable.fileno(), wakes=wakes)
+            assert list(worker.wait(0)) == [readable.fileno()] * wakes
+
+
 def test_a_worker_serves_every_router_and_a_restart_concerns_one_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,7 +154,7 @@ def test_a_worker_serves_every_router_and_a_restart_concerns_one_link(
         arrived: list[tuple[int, bytes]] = []
 
         def has_arrived(*expected: tuple[int, bytes]) -> bool:
-            worker.look()
+            worker.wait(0)
             for index, router in enumerate(routers):
                 arrived.extend((index, parts[2]) for parts in router.receive(dict(poll.poll(0))))
             return sorted(arrived) == list(expected)
@@ -150,12 +164,12 @@ def test_a_worker_serves_every_router_and_a_restart_concerns_one_link(
 
         for number in (b"1", b"2"):
             assert routers[0].named[b"w0"].send([b"a" + number]) and routers[1].named[b"w0"].send([b"b" + number])
-        assert sorted(worker.receive(2)) == [[b"a1"], [b"b1"]] and worker.behind
-        assert sorted(worker.receive(2)) == [[b"a2"], [b"b2"]] and not worker.behind
+        assert sorted(receive(worker, 2)) == [[b"a1"], [b"b1"]] and worker.fd in worker.wait(60_000)
+        assert sorted(receive(worker, 2)) == [[b"a2"], [b"b2"]] and not worker.wait(0)
 
         arrived.clear()
         routers.pop().close()
-        assert worker.receive(2) == []
+        assert receive(worker, 2) == []
         assert worker.send([b"R", b"c"])
         wait_until(lambda: has_arrived((0, b"c")), "the remaining router is served")
         routers.append(start_router(1))
@@ -172,12 +186,12 @@ def test_workers_reach_the_oracle_without_a_router_and_after_its_restart(
             assert worker.send([address, b"request"])
             with closing(ProcessLinks(config, None)) as manifest:
                 assert not manifest.send([address, b"grant for a worker that is down"])
-                worker.look()
-                other.look()
-                assert manifest.receive(9) + manifest.receive(9) == [[address, b"request"]]
+                worker.wait(0)
+                other.wait(0)
+                assert receive(manifest, 9) + receive(manifest, 9) == [[address, b"request"]]
                 assert manifest.send([address, b"grant"])
-                assert (worker.receive(9), other.receive(9)) == ([[address, b"grant"]], [])
-            assert worker.receive(9) == other.receive(9) == []
+                assert (receive(worker, 9), receive(other, 9)) == ([[address, b"grant"]], [])
+            assert receive(worker, 9) == receive(other, 9) == []
 
 
 # ---- limits ---------------------------------------------------------------------------------------------------------

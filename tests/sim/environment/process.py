@@ -103,8 +103,6 @@ class SimLink:
     """The connection of a process to its node's router."""
 
     fd: Final = LINK_FD
-    behind: Final = False
-    """Always False: the descriptor stays readable until all messages are taken."""
 
     def __init__(self, send: Callable[[list[bytes]], bool], arrived: Callable[[], None], *, receive_max: int) -> None:
         """`send` returns False if the pipe is full. Up to `receive_max` messages wait in the process, and further
@@ -125,9 +123,12 @@ class SimLink:
         self.inbox.append(parts)
         self._arrived()
 
-    def look(self) -> int:
-        """See ProcessLinks. The node restores the connection when the router restarts."""
-        return NEVER_US
+    def watch(self, fd: int, *, wakes: bool = True) -> None:
+        """Do nothing, because the simulated process knows its readable descriptors."""
+
+    def wait(self, timeout_ms: int) -> dict[int, int]:
+        """See ProcessLinks. Virtual time does not pass in a call."""
+        return {self.fd: 1} if self.inbox else {}
 
     def send(self, parts: Sequence[bytes]) -> bool:
         """See ProcessLinks."""

@@ -10,6 +10,7 @@ from nokv.proto.control import PeerTsoGrant, PeerTsoRequest, PeerTxnStatusReply,
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term, Ts
 from nokv.proto.replication import region_changes
+from nokv.proto.replication.link import oracle_address
 from nokv.workers.effects import Effects
 from nokv.workers.write_timestamps import NO_TERM
 from tests.server.manifest.cores import Cores
@@ -22,6 +23,7 @@ class RecordingCores(Cores):
 
     def __init__(self) -> None:
         self.seen: list[tuple[int, int, Frame]] = []
+        self.local: list[tuple[bytes, bytes]] = []
         super().__init__(3)
         self.control = self.leader()
         self.asker, self.relay = (at for at in self.nodes if at != self.control)
@@ -30,6 +32,7 @@ class RecordingCores(Cores):
 
     def _send(self, at: int, effects: Effects) -> None:
         self.seen += [(at, target, one) for target, sent in effects.peers.items() for one in split(b"".join(sent))]
+        self.local += effects.local
         super()._send(at, effects)
 
     def ask_relay(self, kind: Kind, body: msgspec.Struct, *, request_id: int = 0) -> list[Frame]:
@@ -47,6 +50,19 @@ def test_a_region_leader_gets_its_timestamp_through_another_store() -> None:
     grant = msgspec.msgpack.decode(frame.body, type=PeerTsoGrant)
     assert (grant.term, grant.version, grant.count, grant.store_id) == (3, 2, 5, cores.control)
     assert grant.ts > 0
+
+
+def test_a_worker_gets_its_grants_over_its_own_link_with_and_without_a_lease() -> None:
+    cores, address = RecordingCores(), oracle_address(0)
+    cores.run(3000)  # the oracle starts, and the lease ends
+    for number in (1, 2):
+        request = PeerTsoRequest(StoreId(cores.control), REGION, NO_TERM, number)
+        cores.nodes[cores.control].inbox.append((address, encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(request))))
+        cores.run(50)
+
+    bodies = [next(split(frame)).body for to, frame in cores.local if to == address]
+    first, second = (msgspec.msgpack.decode(body, type=PeerTsoGrant) for body in bodies)
+    assert (first.version, second.version) == (1, 2) and first.ts < second.ts
 
 
 def test_a_leader_that_may_have_been_replaced_grants_no_timestamp() -> None:

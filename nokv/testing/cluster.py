@@ -114,7 +114,7 @@ class LocalCluster:
         self._relay_lease: PortLease | None = None
         self._store_of: dict[int, int] = {}  # by process id
         self.nodes = [self._node(store, self._settings) for store in self.topology.stores]
-        self.admin = AdminClient(self.keys.client if self.keys is not None else None)
+        self.admin = self.asker = AdminClient(self.keys.client if self.keys is not None else None)  # both are public
         self.network = self._relays() if relayed else None
         self.clocks = self._node_clocks() if clocks else {}
 

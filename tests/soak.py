@@ -5,6 +5,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 - Each lane alternates between kinds of tests, so that a short run does some of each.
 - A rolling upgrade from the last release, each other Python and the oldest dependencies are tested once. Each of these
   runs is skipped if its version is not available. So is the backup to S3, without the program `weed` of SeaweedFS.
+- The tests of released commits run once, in a lane of their own, so that even a short run includes all of them.
 - The programs for Redis run once. They install their libraries into ~/.cache/nokv, and some need npm.
 - No command starts after the time of the run is over.
 - A failure prints the command that repeats it.
@@ -42,12 +43,13 @@ STEP_S_MAX = 1200.0
 """Limit for one command. Most commands take less than a minute, so one that exceeds the limit hangs."""
 LOAD_S_MAX = 2400.0
 """Limit for a simulation with `--load`, which needs up to 17 minutes of CPU time and shares its core with the other
-lane. The simulation has its own limits in virtual time."""
+lane. The simulation has its own limits in virtual time. The tests of all releases get this limit too."""
 NO_TESTS = 5
 """Exit code of pytest if a file has no test of the chosen kind."""
 SHOWN_LINES = 60
 """Number of lines that are printed of the output of a failed command."""
 CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
+RELEASED_TESTS = (".venv/bin/python", "-m", "tests.released")
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
 SMALL_GROWTH = ("--megabytes=24", "--split-mib=2", "--rate=50", "--quiet-s=10", "--watch-s=0")
@@ -182,6 +184,11 @@ def upgrade(_rng: Random) -> Iterator[Command]:
     yield *CLUSTER_TESTS, "upgrade"
 
 
+def released(_rng: Random) -> Iterator[Command]:
+    """Run the public tests and the examples of all released commits against the current package."""
+    yield RELEASED_TESTS
+
+
 def object_storage(rng: Random) -> Iterator[Command]:
     """Restore 20 random moments from an S3 server, after the follower and the server were killed."""
     yield *CLUSTER_TESTS, "point-in-time", "--s3", "--seconds=60", "--kills=1", f"--seed={rng.randrange(SEED_MAX)}"
@@ -283,7 +290,7 @@ def run(kind: str, command: Command) -> bool | None:
     """Run a command and print one line about it. If the command fails, print its output and how to repeat it. Returns
     whether it passed, or None if it was skipped."""
     began = time.monotonic()
-    code, output = run_limited(command, LOAD_S_MAX if "--load" in command else STEP_S_MAX)
+    code, output = run_limited(command, LOAD_S_MAX if "--load" in command or command == RELEASED_TESTS else STEP_S_MAX)
     if code == SKIPPED:
         reason = output.strip().rpartition("\n")[2]
         print(f"skip   {kind}: {shlex.join(command)}: {reason}", flush=True)
@@ -349,7 +356,7 @@ def main() -> int:
     seed = Random().randrange(SEED_MAX) if options.seed is None else options.seed
     print(f"seed {seed}", flush=True)
     computing = max(1, (os.cpu_count() or 1) - 1)
-    return soak([WITH_PROCESSES, *[COMPUTING] * computing], options.minutes, seed)
+    return soak([WITH_PROCESSES, *[COMPUTING] * computing, {"released": released}], options.minutes, seed)
 
 
 if __name__ == "__main__":

@@ -129,14 +129,14 @@ class ClientProcess(Struct, frozen=True):
         return sum(not operation.error for operation in self.operations())
 
 
-def extract(commit: str, directory: Path) -> None:
-    """Write the package of a commit into a directory.
+def extract(commit: str, directory: Path, path: str = "nokv") -> None:
+    """Write a path of a commit, by default the package, into a directory.
 
     Raises:
         Skipped: git is not installed, or the history does not have the commit.
     """
     try:
-        archive = subprocess.run(["git", "archive", commit, "nokv"], cwd=ROOT, capture_output=True, check=False)
+        archive = subprocess.run(["git", "archive", commit, path], cwd=ROOT, capture_output=True, check=False)
     except FileNotFoundError:
         raise Skipped("git is not installed, so the last release is not available") from None
     if archive.returncode:

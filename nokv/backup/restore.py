@@ -6,9 +6,9 @@ so that several regions are written at once. Batches follow the regions as they 
 divides is written as a transaction. A few keys are also written before all batches (restore_order.py). The sweeps of
 Redis gateways follow after everything else, because an earlier sweep would miss garbage that is restored later.
 
-Keys with equal expiry times must stay equal, such as a record of a table and its index entries. A store counts a ttl
-from the commit, which is at the timestamp of the request unless the region has seen a later timestamp. So while a batch
-with expiry times is written, no other batch of its region begins, and it is written again if its commit was late.
+Keys with equal expiry times must stay equal, such as a record of a table and its index entries. Below data format 5,
+`put_until` is exact only in a region that nobody else uses. There, a batch with expiry times keeps other batches of its
+region from beginning, and is written again if its commit was late.
 
 The oracle is moved above the backup before the first write, because a later jump would expire the restored values.
 """
@@ -43,6 +43,7 @@ from nokv.backup.setup_restore import change_policy, change_settings
 from nokv.client.limits import Limits
 from nokv.client.lookup import Query
 from nokv.client.routing.key_range import prefix_end
+from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.gateway_keys import SWEEPS
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import KEY_BYTES_MAX
@@ -133,13 +134,13 @@ async def carry_out(
     async def work(source: Iterator[list[Pair]], *, counts: bool) -> None:
         nonlocal keys, value_bytes, expired_meanwhile, delayed
         for batch in source:
-            expires = any(expire_ms for _key, _value, expire_ms in batch)
+            may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(expire_ms for _key, _value, expire_ms in batch)
             async with turns[bisect_right(borders, batch[0][0])]:  # other batches only wait here
-                written, late = (
-                    await _write_expiring(db, batch, shift_ms, compares=compares) if expires else (len(batch), 0)
-                )
-            if not expires:  # a longer wait would move expiry times
-                await _write_lasting(db, batch, compares=compares)
+                if may_be_late:
+                    written, late = await _write_batch(db, batch, shift_ms, compares=compares)
+            if not may_be_late:
+                with nokv.low_priority():
+                    written, late = await _write_batch(db, batch, shift_ms, compares=compares)
             if not counts:
                 continue
             delayed += late
@@ -176,10 +177,6 @@ async def carry_out(
     )
 
 
-def _fences(batch: Sequence[Pair]) -> dict[bytes, None]:
-    return {fence: None for key, _value, _expire_ms in batch if (fence := fence_of(key))}
-
-
 async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) -> list[Pair]:
     """The pairs that differ from the cluster's. The fences of the other pairs must still be written."""
     found = await tx.lookup(Query([pair[0] for pair in batch]), isolation="snapshot")
@@ -188,26 +185,15 @@ async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) ->
     ]
 
 
-async def _write_lasting(db: "nokv.AsyncClient", batch: Sequence[Pair], *, compares: bool) -> None:
-    """Write a batch without expiry times in one commit. `compares`: leave out unchanged keys."""
-    fences = _fences(batch)
-
-    async def put_all(tx: "nokv.AsyncTxn") -> None:
-        pairs = await _changed(tx, batch, 0) if compares else batch
-        await tx.write_many({key: value for key, value, _expire_ms in pairs} | fences)
-
-    with nokv.low_priority():
-        if fences or compares:
-            await db.attempts(timeout=db.config.timeout).run(put_all)
-        else:
-            await db.put_many({key: value for key, value, _expire_ms in batch})
-
-
-async def _write_expiring(
+async def _write_batch(
     db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int, *, compares: bool
 ) -> tuple[int, int]:
     """Write a batch in one commit, with its expiry times moved by `shift_ms`. Returns the number of values that had
-    not expired, and the number of those that expire too late."""
+    not expired, and the number of those that expire too late. `compares`: leave out unchanged keys."""
+    fences = [fence for key, _value, _expire_ms in batch if (fence := fence_of(key))]
+    if not (fences or compares or any(expire_ms for _key, _value, expire_ms in batch)):
+        await db.put_many({key: value for key, value, _expire_ms in batch})
+        return len(batch), 0
 
     async def put_all(tx: "nokv.AsyncTxn") -> tuple["nokv.AsyncTxn", int, int]:
         pairs = await _changed(tx, batch, shift_ms) if compares else batch
@@ -222,11 +208,11 @@ async def _write_expiring(
                 await tx.delete(key)  # as if the value had been written in time
                 continue
             written += 1
-        await tx.delete_many(_fences(batch))
+        await tx.delete_many(fences)
         return tx, written, expiring
 
     for _ in range(EXACT_ATTEMPTS):
-        committed, written, expiring = await db.run(put_all)
+        committed, written, expiring = await db.attempts(timeout=db.config.timeout).run(put_all)
         if not committed.expiry_delay_ms:
             return written, 0
     return written, expiring

@@ -37,6 +37,8 @@ class Limits(Struct, frozen=True):
     gc_hold_ttl_ms_max: int = 3_600_000
     message_frames_max: int = 8192
     tso_window_ms: int = 3000
+    data_format: int = 1
+    """The cluster has at least this data format. Nodes of version 0.4 and older do not send it."""
 
     @classmethod
     def from_hello(cls, limits: Mapping[str, int]) -> "Limits":

@@ -110,7 +110,7 @@ class Processes:
             self._catalog.placement(),
             self.blocked,
             peer_keys=tuple(info.server_key for info in self.stores if info.server_key),
-            limits=advertised_limits(self._config),
+            limits=advertised_limits(self._config) | {"data_format": self._data_format},
             removed_store_keys=self.removed_store_keys,
             nonces=self.nonces,
             runs=self.runs,
@@ -135,10 +135,11 @@ class Processes:
             self._send_stores(effects)
 
     def set_data_format(self, data_format: int, effects: Effects) -> None:
-        """Tell the workers the data format of the cluster."""
+        """Tell workers and routers the data format of the cluster."""
         if data_format != self._data_format:
             self._data_format = data_format
             self._send_stores(effects)
+            self.push_routing(effects)
 
     def set_records(self, records: ClusterRecords, effects: Effects) -> None:
         """Tell workers and routers the cluster records."""

@@ -35,7 +35,7 @@ from nokv.mvcc.validate import format_of, validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import ServerIsBusy
-from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
+from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT, NEWEST_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
@@ -108,6 +108,13 @@ def mvcc_limits(config: NodeConfig) -> Limits:
         scan_pairs_max=limits.scan_page_keys_max,
         scan_bytes_max=limits.scan_page_bytes,
     )
+
+
+def _format_refusal(needed: int) -> errors.ErrorDetail:
+    """Clients find the formats up to 4 by trying. They use a later format only after a node has announced it."""
+    if needed < EXPIRY_FORMAT:
+        return errors.FormatTooLow(needed)
+    return errors.ServerIsBusy(f"the region's leader waits for data format {needed}")
 
 
 class Admission:
@@ -211,7 +218,7 @@ class Admission:
         elif not footprint.is_within(region.start, region.end):
             detail = errors.EpochNotMatch(region_id, (region,))
         elif self._format < NEWEST_FORMAT and (needed := format_of(kind, request)) > self._format:
-            detail = errors.FormatTooLow(needed) if replica.leads else replica.not_leader()
+            detail = _format_refusal(needed) if replica.leads else replica.not_leader()
         elif is_unconfirmed and replica.leads and self._awaits_oracle(address, kind, request):
             meter.requests -= 1  # it is counted when it returns
             self._issued.wait(address, self._users.at(address), frame, region, footprint.read_ts, effects, now_ms)

@@ -506,7 +506,7 @@ def _print_restored(done: Restored, took_s: float) -> None:
     if done.delayed:
         click.echo(
             f"the expiry of {_keys(done.delayed)} is slightly late, because other programs used the cluster; "
-            "if they belong to tables, stop these programs and repeat the restore with --overwrite"
+            "if they belong to tables, raise the data format and repeat the restore with --overwrite"
         )
     if done.jump_ms:
         click.echo(f"moved the cluster's time {duration(done.jump_ms)} forward, past the timestamps of the backup")

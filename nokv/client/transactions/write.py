@@ -14,8 +14,8 @@ from msgspec import Struct, field
 
 from nokv.client.errors import NokvError
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
-from nokv.proto.ids import Ts
-from nokv.proto.kv import SPANS_MAX, Condition, Mutation, MutationOp, are_within
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import SPANS_MAX, Condition, Mutation, MutationOp, Until, WithExpiry, are_within
 from nokv.proto.region import Region, printable
 
 ONE_PHASE_KEYS_MAX: Final = 4096
@@ -51,6 +51,8 @@ class Progress(Struct, gc=False):
     """Identifies the last attempt, together with the primary. Earlier attempts with another start_ts had no effect."""
     outcome: Outcome = Outcome.NOT_APPLIED
     commit_ts: Ts = Ts(0)
+    ttl_ts: Ts = Ts(0)
+    """The timestamp at which expiry times were converted to TTLs for an older data format. 0: they were not."""
 
     @property
     def state(self) -> Literal["committed", "rolled_back", "unknown"]:
@@ -115,6 +117,18 @@ class Write(Struct, frozen=True):
     def has_ttl(self) -> bool:
         """Whether a value expires. Its lifetime counts from the commit timestamp, which must therefore be recent."""
         return any(mutation.ttl_ms for mutation in self.mutations)
+
+    @property
+    def names_expiry(self) -> bool:
+        """Whether a mutation or a condition has an expiry time, which needs data format 5."""
+        checks = WithExpiry in [type(condition.value) for condition in self.conditions]
+        return checks or Until in [type(mutation.ttl_ms) for mutation in self.mutations]
+
+    @property
+    def expiry_delay_ms(self) -> int | None:
+        """How much later than their expiry times the committed values expire. None: the write names no such time."""
+        commit_ts, ttl_ts = self.progress.commit_ts, self.progress.ttl_ts
+        return physical_ms(commit_ts) - physical_ms(ttl_ts or commit_ts) if self.names_expiry else None
 
     @property
     def fits_entry(self) -> bool:

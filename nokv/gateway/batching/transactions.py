@@ -42,8 +42,6 @@ DISK_WAIT_S: Final = 4.0
 5 s for a reply."""
 FULL_DISK_S: Final = 30.0
 """For this long after a job has failed because of a full disk, other jobs do not wait for another node."""
-EXPIRY_DELAY_MS_MAX: Final = 1000
-"""A longer delay comes from a failure, and says nothing about the next commit."""
 
 
 class _SeparateError(Exception):
@@ -75,8 +73,6 @@ class Transactions:
         self._prefetch: Final = prefetch
         self._committed: Final = committed
         self._cache: Final = MetadataCache()
-        self._expiry_delay_ms = 0
-        """The `expiry_delay_ms` of the last transaction that wrote expiry times, as an estimate for the next one."""
         self._refused_s = -inf
 
     async def execute(self, jobs: list[Job], *, drains: bool = False) -> list[Job]:
@@ -197,7 +193,7 @@ class Transactions:
                 if _may_start(job):
                     results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
             if not jobs[0].only_reads:
-                await store.write(self._expiry_delay_ms, locks_reads=locks_reads)
+                await store.write(locks_reads=locks_reads)
 
         try:
             if _may_reserve(jobs, keys):
@@ -215,8 +211,6 @@ class Transactions:
             return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=locks_reads, assumes=False)
         if not jobs[0].only_reads:
             self._cache.learn(store.metadata_changes())
-        if store.tx.expiry_delay_ms is not None:
-            self._expiry_delay_ms = min(EXPIRY_DELAY_MS_MAX, store.tx.expiry_delay_ms)
         self._committed(store)
         for function in store.after_commit:
             function()

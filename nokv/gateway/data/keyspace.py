@@ -342,11 +342,9 @@ class Keyspace:
         self.count_write(len(value or b""), len(value or b""), 1)
         self._records[key] = value, ttl_s
 
-    async def write(self, delay_ms: int, *, locks_reads: bool = False) -> None:
+    async def write(self, *, locks_reads: bool = False) -> None:
         """Pass the changes to the client's transaction.
 
-        `delay_ms`: the expected `expiry_delay_ms`. It is subtracted from expiry times that are kept, so that the delays
-        of many transactions on one key do not add up.
         `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
         """
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
@@ -363,7 +361,7 @@ class Keyspace:
                 await self._write_collection(value)
             elif slot.is_changed:
                 await self._drop_stored(name, slot)
-                await self._write_string(name, slot, value, delay_ms)
+                await self._write_string(name, slot, value)
             if tx.size_bytes == size_bytes and name not in protected:
                 only_read += (name,) if slot.had_string else stored_keys(name)
         for key, (record, ttl_s) in self._records.items():
@@ -388,7 +386,7 @@ class Keyspace:
             has_expiry = has_expired or self.expire_ms(name) > 0
             yield MetadataChange(name, slot.record, slot.new_record, not is_string and not has_expiry)
 
-    async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None, delay_ms: int) -> None:
+    async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None) -> None:
         if value is None:
             if slot.had_string:
                 await self.tx.delete(name)
@@ -397,7 +395,7 @@ class Keyspace:
         elif slot.change is _Expiry.TTL:
             await self.tx.put(name, value, ttl=(slot.expire_ms - self.now_ms - 0.5) / 1000)  # put rounds up
         else:
-            await self.tx.put_until(name, value, slot.expire_ms - (delay_ms if slot.change is _Expiry.KEPT else 0))
+            await self.tx.put_until(name, value, slot.expire_ms, kept=slot.change is _Expiry.KEPT)
 
     async def _write_collection(self, collection: Collection) -> None:
         stored, expire_ms, sweep_ms = collection.stored, collection.expire_ms, collection.stored.sweep_ms

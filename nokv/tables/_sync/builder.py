@@ -5,8 +5,7 @@
 
 - A batch writes only the entries that are missing. The package documentation explains why it needs no locks.
 - A change of the definition may wait for a lease. So only a batch without other writes makes the index ready.
-- A transaction cannot give a new key exactly the expiry of an existing key. So a record that expires is written again
-  with all its entries, which delays its expiry by at most the duration of the commit.
+- A record that expires is written again with all its entries, so they expire together also below data format 5.
 """
 
 from collections.abc import Iterator, Mapping

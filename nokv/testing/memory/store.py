@@ -242,7 +242,7 @@ class MemoryStore:
             return ProtocolMismatch(VERSION, hello.protocol)
         if hello.cluster_id not in (0, CLUSTER):
             return ClusterMismatch(CLUSTER, hello.cluster_id)
-        return HelloReply(VERSION, CLUSTER, STORE, "memory")
+        return HelloReply(VERSION, CLUSTER, STORE, "memory", {"data_format": NEWEST_FORMAT})
 
     def _routes(self, request: RoutesRequest) -> RoutesReply:
         ordered = sorted((leader.region for leader in self._leaders.values()), key=lambda region: region.start)

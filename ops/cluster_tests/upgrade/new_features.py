@@ -1,11 +1,13 @@
 """Transactions that need data format 2, one for each of its kinds of requests. A cluster must refuse them while a node
-does not know that format or holds a lower one, and commit them otherwise."""
+does not know that format or holds a lower one, and commit them otherwise. Expiry times need format 5 only to be
+exact."""
 
 import time
 from collections.abc import Set
 from typing import Final
 
 import nokv
+from nokv.proto.ids import Ts, physical_ms
 from nokv.testing.cluster import ClusterError
 
 FORMAT: Final = 2
@@ -62,3 +64,20 @@ def expect_commits(db: nokv.Client) -> None:
         db.run(transaction, isolation="serializable")
     if (found := db.get_many(KEYS)) != dict(zip(KEYS, (b"2", b"1", b"2"), strict=True)):
         raise ClusterError(f"the transactions of data format {FORMAT} have written {found}")
+
+
+def expect_expiry_times(db: nokv.Client, *, exact: bool) -> None:
+    """`put_until` must commit in one region and in three, and report its delay. Raises ClusterError and NokvError."""
+
+    def put(tx: nokv.Txn, keys: tuple[bytes, ...]) -> tuple[nokv.Txn, int]:
+        expire_ms = physical_ms(Ts(tx.start_ts)) + 3_600_000
+        for key in keys:
+            tx.put_until(key, b"0", expire_ms)
+        return tx, expire_ms
+
+    for keys in (KEYS[:1], KEYS):
+        tx, expire_ms = db.run(put, keys)
+        delays = {pair.expire_ms - expire_ms for key in keys for pair in db.scan(prefix=key)}
+        if delays != {0 if exact else tx.expiry_delay_ms}:
+            raise ClusterError(f"values expire {delays} ms late, and their commit reports {tx.expiry_delay_ms} ms")
+        db.delete_many(keys)

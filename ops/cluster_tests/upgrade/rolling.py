@@ -224,10 +224,14 @@ def upgrade(
                 new_features.expect_refusal(db, {one.store_id for one in cluster.nodes} - upgraded, upgraded)
             else:
                 new_features.expect_commits(db)
+            new_features.expect_expiry_times(db, exact=False)
             counts = ", ".join(f"{client.version.name} client {client.acknowledged()}" for client in clients)
             log(f"node {node.store_id} runs the {version.name} version; operations: {counts}")
         raised = db.cluster.raise_data_format()
         new_features.expect_commits(db)
+    wait_for_progress(clients, operations)
+    with nokv.Client(cluster.url, timeout=WAIT_S) as db:  # a running client may not have asked for the format yet
+        new_features.expect_expiry_times(db, exact=True)
     log(f"the cluster has data format {raised}, and the old version knows format {old_format}")
     if raised > old_format:
         expect_no_way_back(cluster, old)

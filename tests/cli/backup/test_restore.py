@@ -7,14 +7,16 @@ from random import Random
 import pytest
 from msgspec import structs
 
-from nokv import HistoryChangedError, Hooks, QuotaExceededError
+from nokv import HistoryChangedError, QuotaExceededError
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
 from nokv.backup.restore_space import check_disks
 from nokv.proto.access import AccessPolicy, AccessReply, Role, RoleUsage, User
+from nokv.proto.frame import split
 from nokv.proto.ids import TS_STEP, ts_of
+from nokv.proto.kv import COMMIT_KINDS, STAMPED_KINDS
 from nokv.proto.stats import WorkerStats
 from nokv.testing import AsyncMemoryClient, MemoryClient, MemoryStore
 
@@ -135,30 +137,36 @@ async def test_replace_deletes_a_key_whose_value_in_the_backup_has_expired(tmp_p
         assert not await db.exists(b"short")
 
 
-class LateCommits(Hooks):
+class LateCommits(MemoryStore):
     """Lets another program read just before each of the first `count` commits, which moves the commit 7 ms later."""
 
-    def __init__(self, other: MemoryClient, clock: Clock, count: int) -> None:
-        self._other, self._clock, self._count = other, clock, count
+    def __init__(self, count: int) -> None:
+        self.time, self.count = Clock(NOW_S + 1), count
+        super().__init__(regions=1, clock=self.time)
 
-    def start(self, operation: str) -> None:
-        if operation == "commit" and self._count:
-            self._count -= 1
-            self._clock.now_s += 0.007
-            with self._other.snapshot() as snapshot:
+    def receive(self, message: bytes) -> bytes:
+        if self.count and any(frame.kind in {*COMMIT_KINDS, *STAMPED_KINDS} for frame in split(message)):
+            self.count -= 1
+            self.time.now_s += 0.007
+            with MemoryClient(self) as other, other.snapshot() as snapshot:
                 snapshot.get(b"other")
+        return super().receive(message)
 
 
-@pytest.mark.parametrize(("lead_s", "late", "delayed"), [(0, 3, 0), (YEAR_S, 3, 0), (0, EXACT_ATTEMPTS, BATCH_KEYS)])
+@pytest.mark.parametrize(
+    ("data_format", "lead_s", "late", "delayed"),
+    [(4, 0, 3, 0), (4, YEAR_S, 3, 0), (4, 0, EXACT_ATTEMPTS, BATCH_KEYS), (5, YEAR_S, EXACT_ATTEMPTS, 0)],
+)
 async def test_equal_expiry_times_stay_equal_or_are_reported(
-    tmp_path: Path, lead_s: int, late: int, delayed: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data_format: int, lead_s: int, late: int, delayed: int
 ) -> None:
+    monkeypatch.setattr("nokv.testing.memory.store.NEWEST_FORMAT", data_format)
     async with await cluster(lead_s=lead_s) as db:
         await db.put_many({b"%04d" % number: b"x" for number in range(BATCH_KEYS + 1)}, ttl=100)
         await back_up(db, tmp_path)
-    store = MemoryStore(regions=1, clock=(clock := Clock(NOW_S + 1)))
+    store = LateCommits(late)
     with MemoryClient(store) as other:
-        async with AsyncMemoryClient(store, hooks=[LateCommits(other, clock, late)]) as db:
+        async with AsyncMemoryClient(store) as db:
             done = await restore(db, Directory(tmp_path), reset_clock=True)
         assert (done.delayed, len({pair.expire_ms for pair in other.scan()})) == (delayed, 2 if delayed else 1)
 

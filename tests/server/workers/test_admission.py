@@ -93,4 +93,4 @@ def test_a_write_that_names_keeps_or_checks_an_expiry_is_refused_in_format_4(wri
     cluster.data_format = 4
     kind = next(Kind(kind) for kind, body in kv.REQUEST_OF.items() if body is type(write))
     sent = cluster.send(cluster.leader(), kind, replace(write, start_ts=cluster.timestamp()))
-    assert cluster.answer(sent).detail == errors.FormatTooLow(5)
+    assert cluster.answer(sent).detail == errors.ServerIsBusy("the region's leader waits for data format 5")

@@ -25,6 +25,7 @@ A blind write is repeated after a conflict. Any other conflict is raised, becaus
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -44,9 +45,13 @@ from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import ConditionError, Outcome, Write
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
+from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts
-from nokv.proto.kv import Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest, Until
+
+EXPECTED_DELAY_MS_MAX: Final = 1000
+"""A longer delay of an expiry comes from a failure, and says nothing about the next commit."""
 
 
 class Commits:
@@ -69,6 +74,8 @@ class Commits:
         self._hooks = hooks
         self._unknown = unknown
         self._background = BackgroundCommits(parts.sender, parts.resolver)
+        self.expected_delay_ms = 0
+        """The delay of the last expiry times that were converted to TTLs, as an estimate for the next commit."""
 
     def commit(self, ctx: CallContext, write: Write) -> Ts:
         """Commit a write, and return its commit timestamp. `write.progress` has the outcome, also if this raises.
@@ -78,6 +85,8 @@ class Commits:
             ConflictError, LockedError: the write has a snapshot, and another transaction has won (precedence.py).
             NokvError: `outcome` says whether the write may be applied.
         """
+        if self._sender.session.limits.data_format < EXPIRY_FORMAT and write.names_expiry and not write.progress.ttl_ts:
+            return self._commit_with_ttls(ctx, write)
         try:
             self._send(ctx, self._with_leases(ctx, write) if write.stable else write)
         except LeaseEndedError:
@@ -150,6 +159,22 @@ class Commits:
         return found.ts
 
     # ---- the choice of the protocol ---------------------------------------------------------------------------------
+
+    def _commit_with_ttls(self, ctx: CallContext, write: Write) -> Ts:
+        """Below data format 5, expiry times become the TTLs that are left at a new timestamp. The commit carries this
+        timestamp, so the client checks its conditions. If a region needs a later timestamp, the values expire late."""
+        self._sender.refresh_limits(ctx)  # the format may have been raised
+        if self._sender.session.limits.data_format >= EXPIRY_FORMAT:
+            return self.commit(ctx, write)
+        ts = self._parts.oracle.get_timestamp(ctx)
+        write.progress.ttl_ts, write.progress.start_ts, now_ms = ts, write.snapshot_ts or ts, physical_ms(ts)
+        mutations = [
+            replace(one, ttl_ms=max(1, one.ttl_ms.expire_ms - now_ms)) if isinstance(one.ttl_ms, Until) else one
+            for one in write.mutations
+        ]
+        commit_ts = self.commit(ctx, replace(write, mutations=mutations, stamp_ts=ts))
+        self.expected_delay_ms = min(EXPECTED_DELAY_MS_MAX, physical_ms(commit_ts) - now_ms)
+        return commit_ts
 
     def _with_leases(self, ctx: CallContext, write: Write) -> Write:
         """Replace the stable keys of a write in several regions by leases, as far as the client has them."""

@@ -43,8 +43,9 @@ from nokv.client.transactions.read_set import (
 )
 from nokv.client.transactions.write import Progress, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
-from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp
+from nokv.proto.formats import EXPIRY_FORMAT
+from nokv.proto.ids import physical_ms
+from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
 D = TypeVar("D")
@@ -102,10 +103,6 @@ class Txn:
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._is_committing = False
-        self._expiry_times: dict[bytes, tuple[Mutation, int]] = {}
-        """Key -> its last `put_until`, and the expiry time."""
-        self._expiry_ts = Ts(0)
-        """The timestamp from which the TTLs of these puts were computed."""
         self._before_commit: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
@@ -152,9 +149,7 @@ class Txn:
     @property
     def expiry_delay_ms(self) -> int | None:
         """How much later than requested the values of `put_until` expire. None unless it has committed such values."""
-        if not self._expiry_ts or not self._commit_ts:
-            return None
-        return physical_ms(Ts(self._commit_ts)) - physical_ms(self._expiry_ts)
+        return self._write.expiry_delay_ms if self._write and self._commit_ts else None
 
     @property
     def was_entered(self) -> bool:
@@ -379,22 +374,27 @@ class Txn:
         self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
-    def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
+    def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int, *, kept: bool = False) -> None:
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
-        Stores count a TTL from the commit, so the time is converted when the commit begins. It is exact if the
-        transaction writes to one region that nobody else uses at that moment. Otherwise the value expires later, by at
-        most the duration of the commit (`expiry_delay_ms`). If the time has passed, the value expires after 1 ms.
+        If the time has passed, the value expires after 1 ms. Below data format 5, the time is exact only in one region
+        that nobody else uses. Otherwise the value expires later, by up to the commit's duration (`expiry_delay_ms`).
+
+        Args:
+            kept: the key has this expiry already. Below format 5, the value may then also expire a little earlier, so
+                that the delays of many writes do not add up.
 
         Raises:
             LimitError: as for `put`.
             UsageError: as for `put`.
         """
         self.start()
-        self.put(key, value, ttl=max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
-        mutation = self._buffer.written(checked_key(key))
-        assert mutation is not None
-        self._expiry_times[mutation.key] = mutation, expire_ms
+        limits = self._session.limits
+        key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
+        checked_ttl(max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
+        early_ms = self._parts.commits.expected_delay_ms if kept and limits.data_format < EXPIRY_FORMAT else 0
+        self._prepare_writes((key,))
+        self._buffer.write(Mutation(MutationOp.PUT, key, value, Until(max(1, int(expire_ms) - early_ms))), limits)
 
     def put_many(
         self, pairs: Mapping[bytes, BytesLike] | Iterable[tuple[BytesLike, BytesLike]], *, ttl: float | None = None
@@ -588,12 +588,8 @@ class Txn:
         self._check_usable()
         limits = self._session.limits
         key = checked_key(key, limits.key_bytes_max)
-        old = self._buffer.written(key)
         self._buffer.update(key, step, limits)
         self._has_updates = True
-        until, new = self._expiry_times.get(key), self._buffer.written(key)
-        if until is not None and until[0] is old and new is not None:
-            self._expiry_times[key] = new, until[1]
 
     def _evaluate_read_updates(self) -> None:
         """Turn the updates of keys that were read or locked into puts."""
@@ -650,8 +646,6 @@ class Txn:
             return None
         if view.ts:
             self._check_age()
-        if self._expiry_times:
-            self._convert_expiry_times()
         sets = (
             (self._serializable_reads, self._reads)
             if self._isolation == "serializable"
@@ -659,24 +653,7 @@ class Txn:
         )
         stable = {key: Condition(key, value) for (key, reads), value in view.stable_reads.items() if reads in sets}
         depends = self._conditions, read_spans(sets, buffer.keys()), list(stable.values())
-        return Write(
-            buffer.mutations(),
-            *depends,
-            view.ts,
-            view.begun_s,
-            self._yields(),
-            self._expiry_ts,
-            progress=Progress(view.ts),
-        )
-
-    def _convert_expiry_times(self) -> None:
-        """Give the values of `put_until` the TTL that is left at a new timestamp, which the commit then carries."""
-        with self._view.begin_call("now") as ctx:
-            self._expiry_ts = self._parts.oracle.get_timestamp(ctx)
-        for key, (mutation, expire_ms) in self._expiry_times.items():
-            if self._buffer.written(key) is mutation:  # otherwise a later write has replaced it
-                ttl_ms = max(1, expire_ms - physical_ms(self._expiry_ts))
-                self._buffer.write(Mutation(MutationOp.PUT, key, mutation.value, ttl_ms), self._session.limits)
+        return Write(buffer.mutations(), *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts))
 
     def _check_age(self) -> None:
         """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""

@@ -385,7 +385,8 @@ class Msgpack(_Typed[T]):
 
 def round_trip_of(codec: Codec[T]) -> Callable[[T], tuple[bytes, T]]:
     """A function that returns the bytes of a value, and the value that they are decoded to."""
-    if type(codec) in (Json, Msgpack):  # a subclass may have its own methods
+    kind: type = type(codec)
+    if kind in (Json, Msgpack):  # a subclass may have its own methods
         return cast("_Typed[T]", codec)._round_trip
     return lambda value: (data := codec.encode(value), codec.decode(data))
 

@@ -189,6 +189,8 @@ class Log:
 
     def last_id(self) -> tuple[Term, LogIndex]:
         """Term and index of the last entry."""
+        if entries := self.unstable.entries:
+            return entries[-1].term, entries[-1].index
         last = self.last_index()
         return self.term(last), last
 
@@ -237,7 +239,7 @@ class Log:
         unstable = self.unstable
         if lo >= unstable.offset:
             return limit_entries(unstable.slice(lo, hi), max_bytes)
-        if lo < self.first_index():
+        if unstable.snapshot is not None and lo < self.first_index():  # otherwise the storage checks this
             raise Compacted
         cut = min(hi, unstable.offset)
         stored = self._storage.entries(LogIndex(lo), LogIndex(cut), max_bytes)
@@ -330,18 +332,17 @@ class Log:
 
     def has_next_committed(self, allow_unstable: bool) -> bool:
         """Whether `next_committed` returns any entries."""
-        if self._applying_paused or self.unstable.snapshot is not None:
-            return False
-        return self.applying < self.committed and self.applying < self._appliable(allow_unstable)
+        return not self._applying_paused and self.applying < self._appliable(allow_unstable)
 
     def next_committed(self, allow_unstable: bool) -> list[Entry]:
         """Entries to hand out to be applied, within the limit of bytes. If no entry is being applied, at least one is
         returned."""
-        if not self.has_next_committed(allow_unstable):
+        last = self._appliable(allow_unstable)
+        if self._applying_paused or last <= self.applying:
             return []
         room = self._max_applying_bytes - self._applying_bytes
         assert room > 0 or self._max_applying_bytes == 0
-        return self.slice(self.applying + 1, self._appliable(allow_unstable) + 1, room)
+        return self.slice(self.applying + 1, last + 1, room)
 
     def accept_applying(self, last: LogIndex, size_bytes: int, allow_unstable: bool) -> None:
         """Record that entries up to `last` were handed out. If the byte limit was reached, further entries are handed
@@ -363,7 +364,9 @@ class Log:
 
     def _appliable(self, allow_unstable: bool) -> int:
         """Last index that may be applied. This index can be below the commit index, because the local storage may
-        lag."""
+        lag. No entry is applied while a snapshot waits."""
+        if self.unstable.snapshot is not None:
+            return self.applying
         return self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
 
     def describe(self) -> str:

@@ -10,6 +10,8 @@ contain everything to save or apply, and the other fields are informational.
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec import Struct
+
 from nokv.proto.ids import LogIndex, PeerId, Term
 from nokv.proto.raft import Entry, HardState, Message, Snapshot
 from nokv.raft.peers.progress import Flow
@@ -24,7 +26,7 @@ class SoftState(NamedTuple):
     role: Role
 
 
-class Ready(NamedTuple):
+class Ready(Struct, frozen=True):
     """Work for the owner. A field is None or empty if there is no work of this kind."""
 
     soft_state: SoftState | None

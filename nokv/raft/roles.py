@@ -16,7 +16,7 @@ A leader keeps the linearizable reads that wait for a quorum to confirm its lead
 
 from collections import Counter
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import IntEnum, auto
 from typing import Final
 
 from nokv.proto.ids import LogIndex, PeerId
@@ -81,7 +81,7 @@ class ReadQueue:
         return next(reversed(self._reads), b"")
 
 
-class Role(Enum):
+class Role(IntEnum):
     """The role of a node."""
 
     FOLLOWER = auto()

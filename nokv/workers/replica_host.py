@@ -320,8 +320,8 @@ class ReplicaHost:
         self._sync_ended = self._has_ticked = False
         # A transaction that cannot be committed anyway may grow to the full size, so that deletes continue for longer.
         bytes_max = TRANSACTION_BYTES_MAX // (1 if checkpoint.lacks_space else checkpoint.divisor)
-        if checkpoint.transaction_full != (self._engine.dirty_bytes() >= bytes_max):
-            checkpoint.set_full(full=not checkpoint.transaction_full)
+        if checkpoint.transaction_full or has_ticked or self.jobs.active:  # applied entries are measured below
+            checkpoint.set_full(full=self._engine.dirty_bytes() >= bytes_max)
         late: list[Replica] = []
         logged, reads_until_ms = False, 0
         for replica in touched.values():
@@ -365,7 +365,7 @@ class ReplicaHost:
 
     def _collect(self, replica: Replica, effects: Effects) -> bool:
         logged = replica.collect(effects)
-        if replica.pending_sync:
+        if logged:
             self._awaiting_sync[replica.region_id] = replica
         return logged
 

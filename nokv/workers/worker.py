@@ -378,8 +378,8 @@ class Worker:
             return
         if frame.kind in READ_KINDS and not replica.reads.unasked:
             host.touch_for_reads(replica)
-        else:
-            host.touch(replica)
+        elif frame.kind in READ_KINDS or replica.proposals.has_gathered or replica.hibernating:
+            host.touch(replica)  # otherwise the replica has nothing to do until the timestamp of the write arrives
 
     def _refuse(self, address: bytes, frame: Frame, detail: ErrorDetail) -> None:
         self.admission.refuse(address, frame, detail, self.host.effects)

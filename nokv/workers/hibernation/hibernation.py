@@ -218,8 +218,9 @@ class Hibernation:
 
     def update(self, replica: Replica) -> None:
         """Decide whether a replica that was visited in this pass gets ticks from now on."""
-        if self._peers.get(replica.region_id) is not replica.region.peers:
-            self._peers[replica.region_id], self._stores = replica.region.peers, None
+        peers = replica.machine.region.peers
+        if self._peers.get(replica.region_id) is not peers:
+            self._peers[replica.region_id], self._stores = peers, None
         if replica.region_id in self._hibernating:
             if not self._can_hibernate(replica):
                 self._wake(replica)

@@ -119,6 +119,8 @@ class StoreHeartbeats:
         self._due: set[StoreId] = set()
         self._numbers: Counter[StoreId] = Counter()
         self._wakes: Counter[StoreId] = Counter()
+        self.idle_ticks = min(self._interval_ticks, self._silence_ticks)
+        """How many ticks may pass at once, until heartbeats must be sent or a worker counts as silent."""
         self.stalls: Final = StallDetector(worker_id)
 
     # ---- receiving ---------------------------------------------------------------------------------------------------
@@ -166,15 +168,6 @@ class StoreHeartbeats:
             if heard.worker_id == self._worker_id and heard.incarnation == self._incarnation:
                 remote.echoed_ms = max(remote.echoed_ms, heard.sent_ms)
 
-    @property
-    def idle_ticks(self) -> int:
-        """How many ticks may pass at once, until heartbeats must be sent or a worker counts as silent."""
-        ticks = min(self._interval_ticks, self._silence_ticks)
-        for remote in self._remotes.values():
-            if 0 < self._silence_ticks - remote.silent_ticks < ticks:
-                ticks = self._silence_ticks - remote.silent_ticks
-        return ticks
-
     def tick(self, ticks: int, now_ms: int) -> list[RemoteWorker]:
         """Count ticks. Returns the workers that have now been silent for an election timeout less one tick.
 
@@ -182,12 +175,14 @@ class StoreHeartbeats:
         """
         silent = []
         alive = set()
+        self.idle_ticks = min(self._interval_ticks, self._silence_ticks)
         for address, remote in self._remotes.items():
             before = remote.silent_ticks
             since_ticks = ticks if before else min(ticks, (now_ms - remote.heard_ms) // self._tick_ms)
             remote.silent_ticks += max(1, since_ticks)
             if remote.silent_ticks < self._silence_ticks:
                 alive.add(address[0])
+                self.idle_ticks = min(self.idle_ticks, self._silence_ticks - remote.silent_ticks)
             elif before < self._silence_ticks:
                 silent.append(remote)
         self._alive = frozenset(alive)

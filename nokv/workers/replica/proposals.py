@@ -152,6 +152,11 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._gathered) + len(self._unasked) + len(self._asked)
 
+    @property
+    def has_gathered(self) -> bool:
+        """Whether a write waits for an entry, and not for its timestamp."""
+        return bool(self._gathered)
+
     # ---- writes that arrive ------------------------------------------------------------------------------------------
 
     def apply_settings(self, config: NodeConfig) -> None:

@@ -558,7 +558,7 @@ class Replica:
         A leader needs an acknowledgement of its own disk only if another voter has entries that the leader has not
         synced itself, or if the leader is the only voter.
         """
-        if not self.leads or not self.pending_sync.only_own_ack:
+        if not self.leads or len(self.machine.region.peers) == 1 or not self.pending_sync.only_own_ack:
             return True
         matches = self.node.match_indexes()
         own, is_only_voter = matches.get(self.peer_id, 0), True
@@ -604,13 +604,16 @@ class Replica:
         return self.leads and self.proposals.propose_control(body, waiter)
 
     def collect(self, effects: Effects) -> bool:
-        """Process the output of the Raft node. Returns whether the log has new records that must be synced."""
+        """Process the output of the Raft node. Returns whether records or messages now wait for a sync."""
         logged = False
         node = self.node
         while node.has_ready():
             ready = node.ready()
-            if ready.soft_state is not None or ready.hard_state is not None:
+            hard_state = ready.hard_state
+            if ready.soft_state is not None or (hard_state is not None and hard_state.term != self.term):
                 self._update_status(effects)
+            elif hard_state is not None:
+                self.commit = hard_state.commit
             for state in ready.read_states:
                 self.reads.confirm(state.context, state.index)
             for message in ready.messages:
@@ -622,6 +625,7 @@ class Replica:
                     self._to_apply.append(message)
                 elif message.type is MessageType.VOTE:
                     self.pending_sync.send_after_sync(message)
+                    logged = True
                 else:
                     self._send(message, effects)
         if self.sender.is_urgent:

@@ -30,7 +30,7 @@ from nokv.mvcc.key_state import (
     read_value,
 )
 from nokv.mvcc.limits import ApplyLimits
-from nokv.mvcc.one_phase import ts_above_commits, write_commit
+from nokv.mvcc.one_phase import write_commit
 from nokv.mvcc.records import NO_TS, TxnRecordTag, WriteKind, decode_commit, encode_refused_record
 from nokv.mvcc.two_phase.commit import expiry_ms
 from nokv.mvcc.two_phase.rollback import write_rollback_record
@@ -82,7 +82,7 @@ def atomic(
         return SnapshotTooOld(request.start_ts, safe_point)
     if state.lock is not None:
         return locked_error(state.key, state.lock)
-    effective_ts = ts_above_commits((state,), commit_ts)
+    effective_ts = max(commit_ts, Ts(state.newest_ts + 1))
     seen_ts, current, expire_ms = current_value(engine, state, effective_ts)
     outcome = operate(request, current, value_bytes_max=limits.append_bytes_max)
     if not isinstance(outcome, Swap):

@@ -9,31 +9,36 @@ that can guess this state need not read it first.
 from collections.abc import Sequence
 from typing import Final
 
-from nokv.mvcc.key_state import StoredCommit, locked_error, newest_version, read_value, seek_commit
+from nokv.mvcc.key_state import KeyState, locked_error, seek_commit, value_at
 from nokv.mvcc.reader import blocks
-from nokv.mvcc.records import NO_TS, decode_commit, decode_lock, permanent_short_value
+from nokv.mvcc.records import NO_TS, decode_lock
 from nokv.mvcc.scan import Skips, versions_up
 from nokv.proto.errors import KeyIsLocked, ReadConflict
 from nokv.proto.ids import LATEST, Ts, end_of_step
 from nokv.proto.kv import Condition
 from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.keys import decode_key, decode_ts, encode_bounds, encode_key
+from nokv.storage.keys import decode_key, encode_bounds, encode_key
 
 VISITED_MAX: Final = 128
 """Records that the ranges of one commit may have. Replicas of all versions must agree on this number."""
 
+_LOCK: Final = ColumnFamily.LOCK
+_WRITE: Final = ColumnFamily.WRITE
 _Outcome = Ts | ReadConflict | KeyIsLocked
 
 
-def check_conditions(reader: Reader, conditions: Sequence[Condition], start_ts: Ts, commit_ts: Ts) -> _Outcome:
+def check_conditions(
+    reader: Reader, conditions: Sequence[Condition], states: Sequence[KeyState], start_ts: Ts, commit_ts: Ts
+) -> _Outcome:
     """The newest version that the conditions depend on (0: none), or the first refusal.
 
     A range with more than VISITED_MAX records counts as not empty. The client then reads the range itself.
+    `states`: the keys that the commit has read already. Most conditions concern keys that it writes.
     """
-    newest_ts, visited = NO_TS, 0
+    newest_ts, visited, known = NO_TS, 0, {state.key: state for state in states if state.lock is None}
     for condition in conditions:
         if condition.end is None:
-            found = _check_key(reader, condition, start_ts, commit_ts)
+            found = _check_key(reader, condition, known.get(condition.key), start_ts, commit_ts)
         else:
             found, visited = _check_range(reader, condition.key, condition.end, start_ts, commit_ts, visited)
         if not isinstance(found, int):
@@ -44,18 +49,23 @@ def check_conditions(reader: Reader, conditions: Sequence[Condition], start_ts: 
 
 def has_no_records(reader: Reader, low: bytes, high: bytes) -> bool:
     """Whether no encoded key from `low` up to `high` has a lock or a commit. This takes two seeks."""
-    for family in (ColumnFamily.LOCK, ColumnFamily.WRITE):
+    for family in (_LOCK, _WRITE):
         if (first := reader.seek_key(family, low)) is not None and (not high or first < high):
             return False
     return True
 
 
-def _check_key(reader: Reader, condition: Condition, start_ts: Ts, commit_ts: Ts) -> _Outcome:
-    key, encoded = condition.key, encode_key(condition.key)
-    raw = reader.get(ColumnFamily.LOCK, encoded)
-    if raw is not None and blocks(lock := decode_lock(raw), key, end_of_step(commit_ts)):
-        return locked_error(key, lock)
-    version_ts, value, expire_ms = _newest_value(reader, encoded, seek_commit(reader, encoded, LATEST), commit_ts)
+def _check_key(reader: Reader, condition: Condition, state: KeyState | None, start_ts: Ts, commit_ts: Ts) -> _Outcome:
+    """`state`: that of the key, if it is known and has no lock."""
+    key = condition.key
+    if state is not None:
+        encoded, commit = state.encoded, state.newest
+    else:
+        raw = reader.get(_LOCK, encoded := encode_key(key))
+        if raw is not None and blocks(lock := decode_lock(raw), key, end_of_step(commit_ts)):
+            return locked_error(key, lock)
+        commit = seek_commit(reader, encoded, LATEST)
+    version_ts, value, expire_ms = value_at(reader, encoded, commit, commit_ts)
     return version_ts if condition.holds_for(value, expire_ms) else ReadConflict(key, start_ts, version_ts)
 
 
@@ -66,28 +76,15 @@ def _check_range(
     newest_ts, (low, high) = NO_TS, encode_bounds(start, end)
     if has_no_records(reader, low, high):
         return newest_ts, visited
-    for encoded, raw in reader.scan(ColumnFamily.LOCK, low, high):
+    for encoded, raw in reader.scan(_LOCK, low, high):
         key, lock = decode_key(encoded), decode_lock(raw)
         if blocks(lock, key, end_of_step(commit_ts)):
             return locked_error(key, lock), visited
         if (visited := visited + 1) > VISITED_MAX:
             return ReadConflict(start, start_ts), visited
     for encoded, commit, cost in versions_up(reader, low, high, Skips(None, LATEST, empty_since=LATEST)):
-        version_ts, value, _ = _newest_value(reader, encoded, commit, commit_ts)
+        version_ts, value, _ = value_at(reader, encoded, commit, commit_ts)
         newest_ts, visited = max(newest_ts, version_ts), visited + cost
         if value is not None or visited > VISITED_MAX:
             return ReadConflict(start, start_ts, version_ts), visited
     return newest_ts, visited
-
-
-def _newest_value(reader: Reader, encoded: bytes, commit: StoredCommit | None, ts: Ts) -> tuple[Ts, bytes | None, int]:
-    """The timestamp of the newest version (0: none), its value unless that has expired at `ts`, and its expiry."""
-    if commit is None:
-        return NO_TS, None, 0
-    if (value := permanent_short_value(commit[1])) is not None:
-        return decode_ts(commit[0]), value, 0
-    version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))
-    if version is None:
-        return NO_TS, None, 0
-    version_ts, record = version
-    return version_ts, read_value(reader, encoded, record) if record.has_value_at(ts) else None, record.expire_ms

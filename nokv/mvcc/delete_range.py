@@ -18,9 +18,7 @@ from nokv.mvcc.key_state import (
     ROLLED_BACK,
     locked_error,
     newest_version,
-    outcome_in_record,
     outcome_of,
-    read_txn_record,
 )
 from nokv.mvcc.limits import ApplyLimits
 from nokv.mvcc.reader import blocks
@@ -159,6 +157,6 @@ def _first_lock(
 def _first_rollback(reader: Reader, request: DeleteRangeRequest, targets: _Targets) -> WriteConflict | None:
     """The refusal if this start_ts was rolled back on a key to be deleted: a rolled back transaction never commits."""
     for encoded, deleted_ts in targets.keys.items():
-        if not deleted_ts and outcome_in_record(read_txn_record(reader, encoded, request.start_ts)) == ROLLED_BACK:
+        if not deleted_ts and outcome_of(reader, encoded, request.start_ts, NO_TS) == ROLLED_BACK:
             return WriteConflict(decode_key(encoded), b"", request.start_ts, request.start_ts, ROLLED_BACK)
     return None

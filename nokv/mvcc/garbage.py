@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from nokv.mvcc.records import decode_commit, is_lock, is_permanent_put, is_rollback
+from nokv.mvcc.records import decode_commit, expiry_of, is_lock, is_permanent_put, is_rollback
 from nokv.proto.ids import LATEST, Ts, ts_of
 from nokv.storage.engine import SCAN_COST_BYTES, ColumnFamily, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
@@ -123,7 +123,7 @@ def _due_alone(stored: bytes, raw: bytes) -> Ts:
     """When a commit record is removed although no newer version replaces it."""
     if is_permanent_put(raw):
         return NEVER
-    return Ts(min(max(decode_ts(stored) + 1, ts_of(decode_commit(raw).expire_ms)), NEVER))
+    return Ts(min(max(decode_ts(stored) + 1, ts_of(expiry_of(raw))), NEVER))
 
 
 def _due_of_commits(oldest: list[_Record]) -> Ts:

@@ -27,6 +27,9 @@ from nokv.mvcc.records import (
     decode_commit,
     decode_lock,
     decode_txn_record,
+    is_deletion,
+    is_lock,
+    permanent_short_value,
 )
 from nokv.proto.errors import KeyIsLocked, WriteConflict
 from nokv.proto.ids import LATEST, Ts
@@ -37,6 +40,7 @@ from nokv.storage.keys import TS_BYTES, decode_ts, encode_key, encode_ts
 _LOCK: Final = ColumnFamily.LOCK
 _WRITE: Final = ColumnFamily.WRITE
 _DEFAULT: Final = ColumnFamily.DEFAULT
+_NO_VERSION: Final = (NO_TS, None, 0)
 ROLLED_BACK: Final = Ts(0)
 """The outcome of a transaction that was rolled back on a key."""
 
@@ -48,21 +52,17 @@ StoredCommit = tuple[bytes, bytes]
 class KeyState:
     """The state of one key for the transaction `start_ts`.
 
-    `newest`: the newest commit of any kind. `outcome`: the outcome of the transaction on this key (see `outcome_of`).
-    The outcome is None while the key has a lock of the transaction.
+    `newest`: the newest commit of any kind, at `newest_ts` (0: none). `outcome`: the outcome of the transaction on this
+    key (see `outcome_of`). The outcome is None while the key has a lock of the transaction.
     """
 
     key: bytes
     encoded: bytes
     start_ts: Ts
     lock: LockRecord | None
-    newest: tuple[Ts, CommitRecord] | None
+    newest: StoredCommit | None
+    newest_ts: Ts
     outcome: Ts | None
-
-    @property
-    def newest_ts(self) -> Ts:
-        """The timestamp of the newest commit, or 0 if the key was never committed."""
-        return NO_TS if self.newest is None else self.newest[0]
 
     @property
     def locked_by_self(self) -> bool:
@@ -74,19 +74,20 @@ class KeyState:
         """The `last_change` of a LOCK that is committed next: the newest PUT or DELETE, 0 for none."""
         if self.newest is None:
             return NO_TS
-        return self.newest[1].last_change if self.newest[1].kind is WriteKind.LOCK else self.newest[0]
+        return decode_commit(self.newest[1]).last_change if is_lock(self.newest[1]) else self.newest_ts
 
     def has_value(self, reader: Reader, ts: Ts) -> bool:
         """Whether the newest version is a value that has not expired at `ts`."""
-        version = newest_version(reader, self.encoded, self.newest)
-        return version is not None and version[1].has_value_at(ts)
+        return self.newest is not None and visible_version(reader, self.encoded, self.newest, ts) is not None
 
     def conflict(self, primary: bytes = b"") -> WriteConflict | None:
         """The refusal if the transaction was rolled back on this key, or if there is a commit above start_ts."""
         if self.outcome == ROLLED_BACK:
             return WriteConflict(self.key, primary, self.start_ts, self.start_ts, NO_TS)
-        if self.newest is not None and self.newest[0] > self.start_ts:
-            return WriteConflict(self.key, primary, self.start_ts, self.newest[1].start_ts, self.newest[0])
+        if self.newest is not None and self.newest_ts > self.start_ts:
+            return WriteConflict(
+                self.key, primary, self.start_ts, decode_commit(self.newest[1]).start_ts, self.newest_ts
+            )
         return None
 
 
@@ -95,15 +96,11 @@ def read_key_state(reader: Reader, key: bytes, start_ts: Ts) -> KeyState:
     encoded = encode_key(key)
     raw_lock = reader.get(_LOCK, encoded)
     lock = None if raw_lock is None else decode_lock(raw_lock)
-    newest = newest_commit(reader, encoded, LATEST)
-    if lock is not None and lock.start_ts == start_ts:
-        outcome = None
-    elif newest is not None and newest[0] > start_ts:
-        outcome = outcome_of(reader, encoded, start_ts)
-    else:
-        raw_record = reader.get(_DEFAULT, encoded + encode_ts(start_ts))
-        outcome = None if raw_record is None else outcome_in_record(decode_txn_record(raw_record))
-    return KeyState(key, encoded, start_ts, lock, newest, outcome)
+    newest = seek_commit(reader, encoded, LATEST)
+    newest_ts = NO_TS if newest is None else decode_ts(newest[0])
+    is_undecided = lock is not None and lock.start_ts == start_ts
+    outcome = None if is_undecided else outcome_of(reader, encoded, start_ts, newest_ts)
+    return KeyState(key, encoded, start_ts, lock, newest, newest_ts, outcome)
 
 
 def are_uncontended(reader: Reader, keys: Sequence[bytes], start_ts: Ts) -> bool:
@@ -150,21 +147,16 @@ def locked_error(key: bytes, lock: LockRecord) -> KeyIsLocked:
 # ---- outcome of a transaction ---------------------------------------------------------------------------------------
 
 
-def outcome_of(reader: Reader, encoded: bytes, start_ts: Ts) -> Ts | None:
+def outcome_of(reader: Reader, encoded: bytes, start_ts: Ts, newest_ts: Ts = LATEST) -> Ts | None:
     """The outcome of the transaction on this key: its commit_ts, ROLLED_BACK, or None if it is undecided or unknown.
 
     REQUIRES: the key has no lock of the transaction. While a key has the transaction's lock, the outcome of the
-    transaction is undecided.
+    transaction is undecided. Commit records are read only if `newest_ts` is above start_ts.
     """
-    outcome = outcome_in_record(read_txn_record(reader, encoded, start_ts))
-    return outcome if outcome is not None else _first_commit_above(reader, encoded, start_ts)
-
-
-def outcome_in_record(txn_record: TxnRecord | None) -> Ts | None:
-    """Like `outcome_of`, but uses only the transaction record."""
-    if txn_record is None or txn_record.tag is TxnRecordTag.VALUE:
-        return None
-    return txn_record.ts if txn_record.tag is TxnRecordTag.RAISED else ROLLED_BACK
+    raw = reader.get(_DEFAULT, encoded + encode_ts(start_ts))
+    if raw is not None and (record := decode_txn_record(raw)).tag is not TxnRecordTag.VALUE:
+        return record.ts if record.tag is TxnRecordTag.RAISED else ROLLED_BACK
+    return _first_commit_above(reader, encoded, start_ts) if newest_ts > start_ts else None
 
 
 def read_txn_record(reader: Reader, encoded: bytes, start_ts: Ts) -> TxnRecord | None:
@@ -199,6 +191,8 @@ def newest_commit(reader: Reader, encoded: bytes, ts: Ts) -> tuple[Ts, CommitRec
 
 def visible_version(reader: Reader, encoded: bytes, commit: StoredCommit, ts: Ts) -> tuple[Ts, CommitRecord] | None:
     """The PUT that a read at `ts` sees, given the newest commit at or below `ts`. None if the key has no value."""
+    if is_deletion(commit[1]):
+        return None
     version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))
     return version if version is not None and version[1].has_value_at(ts) else None
 
@@ -218,10 +212,22 @@ def newest_version(
 def current_value(reader: Reader, state: KeyState, ts: Ts) -> tuple[Ts, bytes | None, int]:
     """Commit timestamp, value and expiry of the newest version. Returns (0, None, 0) if the key has no value, or if
     the value has expired at `ts`."""
-    version = newest_version(reader, state.encoded, state.newest)
-    if version is None or not version[1].has_value_at(ts):
-        return NO_TS, None, 0
-    return version[0], read_value(reader, state.encoded, version[1]), version[1].expire_ms
+    found = value_at(reader, state.encoded, state.newest, ts)
+    return _NO_VERSION if found[1] is None else found
+
+
+def value_at(reader: Reader, encoded: bytes, commit: StoredCommit | None, ts: Ts) -> tuple[Ts, bytes | None, int]:
+    """The newest version at or below `commit`: its timestamp (0: none), its value unless that has expired at `ts`, and
+    its expiry."""
+    if commit is None:
+        return _NO_VERSION
+    if (value := permanent_short_value(commit[1])) is not None:  # saves decoding: case `get-many` of the benchmarks
+        return decode_ts(commit[0]), value, 0
+    version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))
+    if version is None:
+        return _NO_VERSION
+    version_ts, record = version
+    return version_ts, read_value(reader, encoded, record) if record.has_value_at(ts) else None, record.expire_ms
 
 
 def read_value(reader: Reader, encoded: bytes, record: CommitRecord) -> bytes | None:
@@ -230,11 +236,9 @@ def read_value(reader: Reader, encoded: bytes, record: CommitRecord) -> bytes | 
     Raises:
         CorruptionError: a long value is missing.
     """
-    assert record.kind is not WriteKind.LOCK
-    if record.kind is WriteKind.DELETE:
-        return None
-    if record.value is not None:
+    if record.value is not None or record.kind is WriteKind.DELETE:
         return record.value
+    assert record.kind is not WriteKind.LOCK
     txn_record = read_txn_record(reader, encoded, record.start_ts)
     if txn_record is None or txn_record.value is None:
         raise CorruptionError(f"value of {encoded.hex()} written by {record.start_ts} is missing")

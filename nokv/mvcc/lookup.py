@@ -14,7 +14,7 @@ from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
-from nokv.proto.kv import LookupReply, LookupRequest, ScanReply
+from nokv.proto.kv import GetReply, LookupReply, LookupRequest, ScanReply
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import encode_bounds
@@ -67,7 +67,7 @@ def lookup(
         if key < region_start or (region_end and key >= region_end) or len(key) > KEY_BYTES_MAX:
             continue
         found = get(reader, key, ts)
-        if isinstance(found, KeyIsLocked):
+        if not isinstance(found, GetReply):
             return found
         if found.passed_ts:
             continue

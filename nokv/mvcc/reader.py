@@ -16,42 +16,29 @@ expiry, the client reads again at the timestamp (nokv.client). Only reads of key
 from collections.abc import Sequence
 from typing import Final
 
-from nokv.mvcc.key_state import locked_error, read_value, seek_commit, visible_version
-from nokv.mvcc.records import LockRecord, WriteKind, decode_lock, permanent_short_value
+from nokv.mvcc.key_state import locked_error, seek_commit, value_at
+from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock
 from nokv.proto.errors import KeyIsLocked, LimitExceeded
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import BatchGetReply, GetReply
 from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.keys import decode_ts, encode_key
+from nokv.storage.keys import encode_key
 
 _LOCK: Final = ColumnFamily.LOCK
 
 
 def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
     """The value of `key` at `ts`. LATEST means the newest committed value."""
-    encoded = encode_key(key)
+    encoded, passed_ts = encode_key(key), NO_TS
     raw_lock = reader.get(_LOCK, encoded)
     if raw_lock is not None:
         lock = decode_lock(raw_lock)
         if blocks(lock, key, ts):
             return locked_error(key, lock)
         if ts == LATEST and lock.kind is not WriteKind.LOCK:
-            found = _committed(reader, encoded, ts)
-            return GetReply(found.value, found.commit_ts, found.expire_ms, lock.start_ts)
-    return _committed(reader, encoded, ts)
-
-
-def _committed(reader: Reader, encoded: bytes, ts: Ts) -> GetReply:
-    commit = seek_commit(reader, encoded, ts)
-    if commit is None:
-        return GetReply(None)
-    value = permanent_short_value(commit[1])
-    if value is not None:  # saves decoding the record: case `get-many` of the benchmarks
-        return GetReply(value, decode_ts(commit[0]))
-    version = visible_version(reader, encoded, commit, ts)
-    if version is None:
-        return GetReply(None)
-    return GetReply(read_value(reader, encoded, version[1]), version[0], version[1].expire_ms)
+            passed_ts = lock.start_ts
+    commit_ts, value, expire_ms = value_at(reader, encoded, seek_commit(reader, encoded, ts), ts)
+    return GetReply(None, NO_TS, 0, passed_ts) if value is None else GetReply(value, commit_ts, expire_ms, passed_ts)
 
 
 def batch_get(
@@ -67,7 +54,7 @@ def batch_get(
     size = 0
     for key in keys:
         answer = get(reader, key, ts)
-        if isinstance(answer, KeyIsLocked):
+        if not isinstance(answer, GetReply):
             return answer
         values.append(answer.value)
         expires.append(answer.expire_ms)

@@ -11,7 +11,7 @@ The scan is complete only when `more` is False. An empty page does not mean the 
 evaluate.py clips the range to the region.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from nokv.mvcc.key_state import StoredCommit, locked_error, read_value, seek_commit, visible_version
@@ -153,12 +153,13 @@ class Locks:
 class Skips:
     """Finds the runs of dead keys that one scan can skip."""
 
-    __slots__ = ("_empty_since", "_index", "dead", "explored", "ts")
+    __slots__ = ("_empty_since", "_index", "_may_separate", "dead", "explored", "ts")
 
     def __init__(self, index: RangeIndex | None, ts: Ts, *, empty_since: Ts) -> None:
         """The scan reads at `ts`, and skips keys that have had no value from `empty_since` on."""
         self._index: Final = index
         self._empty_since: Final = empty_since
+        self._may_separate = True
         self.dead = 0
         """Number of keys without a value that were read one by one since the last key with a value."""
         self.explored = 0
@@ -171,60 +172,59 @@ class Skips:
             self.dead = 0
             return b""
         if not self.dead:
-            self._index.process_pending()
+            self._index.before_scan()
         self.dead += 1
         skip = self._index.ranges.skip_down if reverse else self._index.ranges.skip_up
         found = skip(encoded, self._empty_since)
-        if found or self.dead < _DEAD_MAX:
+        if found:
             return found
-        self.explored += self._index.explore(encoded)
+        if self._may_separate and not reverse:
+            self._may_separate = False  # once in each scan, which bounds the work
+            self.explored += self._index.separate(encoded, self._empty_since)
+        elif self.dead >= _DEAD_MAX:
+            self.explored += self._index.explore(encoded)
+        else:
+            return b""
         return skip(encoded, self._empty_since)
 
 
 def _has_value(raw: bytes, ts: Ts) -> bool:
     """`CommitRecord.has_value_at` for the bytes of a record. Deletions and permanent values need not be decoded."""
-    return is_permanent_put(raw) or (not is_deletion(raw) and decode_commit(raw).has_value_at(ts))
+    return not is_deletion(raw) and (is_permanent_put(raw) or decode_commit(raw).has_value_at(ts))
 
 
 def versions_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterator[Found]:
-    """All keys of the range that have commits, in order, each with its newest commit at or below the timestamp."""
-    position: bytes | None = low
-    while position is not None:
-        position = yield from _step_up(reader, position, high, skips)
-        if high and position is not None and position >= high:
-            return
+    """All keys of the range that have commits, in order, each with its newest commit at or below the timestamp.
 
-
-def _step_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Generator[Found, None, bytes | None]:
-    """Read record by record. If skipping records is cheaper, return the key at which to continue. Skipping is cheaper
-    for a key with many newer versions, and before a run of keys without a value."""
-    current = b""
-    decided = True
-    cost, read_at = 0, encode_ts(skips.ts)
-    for commit in reader.scan(_WRITE, low, high):
-        stored, raw = commit
-        encoded = stored[:-TS_BYTES]
-        if encoded != current:
+    The walk reads record by record. It seeks only past a key with many versions, or a run of keys without a value.
+    """
+    read_at = encode_ts(skips.ts)
+    while not high or low < high:
+        current, decided, cost = b"", True, 0
+        for commit in reader.scan(_WRITE, low, high):
+            stored, raw = commit
+            encoded = stored[:-TS_BYTES]
+            if encoded != current:
+                if not decided:
+                    yield current, None, cost
+                current, decided, cost = encoded, False, 0
+            cost += 1
+            if not decided and stored >= encoded + read_at:  # newer timestamps sort first
+                decided = True
+                yield encoded, commit, cost
+                if is_permanent_put(raw):
+                    skips.dead = 0
+                elif low := skips.beyond(encoded, raw):
+                    break
+            elif cost > _STEPS_MAX:
+                if not decided:
+                    yield current, seek_commit(reader, current, skips.ts), cost + 1
+                low = after_versions(current)
+                break
+        else:
             if not decided:
                 yield current, None, cost
-            current, decided, cost = encoded, False, 0
-        cost += 1
-        if not decided and stored >= encoded + read_at:  # newer timestamps sort first
-            decided = True
-            yield encoded, commit, cost
-            if is_permanent_put(raw):
-                skips.dead = 0
-                continue
-            beyond = skips.beyond(encoded, raw)
-            if beyond:
-                return beyond
-        elif cost > _STEPS_MAX:
-            if not decided:
-                yield current, seek_commit(reader, current, skips.ts), cost + 1
-            return after_versions(current)
-    if not decided:
-        yield current, None, cost
-    return None
+            return
 
 
 def _versions_down(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterator[Found]:

@@ -9,19 +9,17 @@ concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
   whose outcome it does not know, by a transaction that locks the key.
 """
 
-from collections.abc import Iterator
 from typing import Final
 
 from nokv.mvcc.conditions import has_no_records
-from nokv.mvcc.key_state import read_key_state
-from nokv.mvcc.limits import APPLY_LIMITS
+from nokv.mvcc.key_state import seek_commit, value_at
 from nokv.mvcc.one_phase import one_phase
 from nokv.mvcc.reader import get
 from nokv.mvcc.records import NO_TS
 from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import ErrorDetail, KeyIsLocked
-from nokv.proto.ids import Ts, end_of_step
+from nokv.proto.ids import LATEST, Ts, end_of_step
 from nokv.proto.kv import (
     Claim,
     ClaimedItem,
@@ -36,7 +34,7 @@ from nokv.proto.kv import (
 )
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
 from nokv.storage.engine import ColumnFamily, Engine, Reader
-from nokv.storage.keys import encode_bounds
+from nokv.storage.keys import decode_ts, encode_bounds, encode_key
 
 SEARCHED_ITEMS_MAX: Final = 4096
 """Items that a leader passes in the search for free ones, at about 10 µs each."""
@@ -82,7 +80,7 @@ def free_names(
                     return tuple(names)
         if not page.more or page.resume >= end:
             break
-        start, searched, size = page.resume, searched + size, max(_PAGE, size)
+        start, searched, size = page.resume, searched + size, 2 * size if size < _PAGE else size
     return tuple(names)
 
 
@@ -93,17 +91,18 @@ def write_sequence(
 
     REQUIRES: as for a one-phase commit with conditions.
     """
-    if applied_ts := read_key_state(engine, request.receipt, request.start_ts).newest_ts:
-        return SequenceReply(applied_ts, None)
-    claim, stamp = request.claim, request.prefix + name_at(commit_ts)
+    if (receipt := seek_commit(engine, encode_key(request.receipt), LATEST)) is not None:
+        return SequenceReply(decode_ts(receipt[0]), None)
+    claim, ts_limit = request.claim, end_of_step(commit_ts)
     mutations = {request.receipt: Mutation(MutationOp.LOCK, request.receipt)}
     for suffix, value in request.appended:
-        mutations[stamp + suffix] = Mutation(MutationOp.PUT, stamp + suffix, value)
-    claimed = [] if claim is None else list(_claimable(engine, request, claim, commit_ts, region_end))
-    mutations.update((mark.key, mark) for _name, _value, marks in claimed for mark in marks)
+        key = request.prefix + name_at(commit_ts) + suffix
+        mutations[key] = Mutation(MutationOp.PUT, key, value)
+    claimed = [] if claim is None else _claimable(engine, request, claim, ts_limit, region_end)
+    for _name, _value, marks in claimed:
+        mutations |= {mark.key: mark for mark in marks}
     write = ConditionalWriteRequest(request.epoch, tuple(mutations.values()), request.start_ts, blind=True)
-    ts_limit = end_of_step(commit_ts)
-    reply = one_phase(engine, write, commit_ts=commit_ts, ts_limit=ts_limit, limits=APPLY_LIMITS, safe_point=safe_point)
+    reply = one_phase(engine, write, commit_ts=commit_ts, ts_limit=ts_limit, safe_point=safe_point)
     if not isinstance(reply, OnePhaseReply):
         return reply
     items = [ClaimedItem(name, value, _updated(engine, marks, ts_limit)) for name, value, marks in claimed]
@@ -111,22 +110,20 @@ def write_sequence(
 
 
 def _claimable(
-    reader: Reader, request: SequenceRequest, claim: Claim, commit_ts: Ts, region_end: bytes
-) -> Iterator[tuple[bytes, bytes, list[Mutation]]]:
+    reader: Reader, request: SequenceRequest, claim: Claim, ts: Ts, region_end: bytes
+) -> list[tuple[bytes, bytes, list[Mutation]]]:
     """The names, values and marks of the proposed items that still exist and are free."""
-    size_bytes, ts = 0, end_of_step(commit_ts)
+    size_bytes, found = 0, []
     for name in request.names:
-        state = read_key_state(reader, request.prefix + name, request.start_ts)
-        if state.lock is not None or state.newest_ts > ts or size_bytes >= CLAIMED_BYTES_MAX:
+        commit = seek_commit(reader, encoded := encode_key(request.prefix + name), LATEST)
+        if commit is None or decode_ts(commit[0]) > ts or reader.get(ColumnFamily.LOCK, encoded) is not None:
             continue
-        item = get(reader, state.key, ts)
-        if (
-            not isinstance(item, KeyIsLocked)
-            and item.value is not None
-            and _is_free(reader, claim, name, ts, region_end)
-        ):
-            size_bytes += len(item.value)
-            yield name, item.value, claim.marks_of(name)
+        _, value, _ = value_at(reader, encoded, commit, ts)
+        if value is not None and _is_free(reader, claim, name, ts, region_end):
+            found.append((name, value, claim.marks_of(name)))
+            if (size_bytes := size_bytes + len(value)) >= CLAIMED_BYTES_MAX:
+                break
+    return found
 
 
 def _is_free(reader: Reader, claim: Claim, name: bytes, ts: Ts, region_end: bytes) -> bool:
@@ -153,5 +150,5 @@ def is_empty(reader: Reader, start: bytes, end: bytes, ts: Ts) -> bool:
 
 
 def _updated(reader: Reader, marks: list[Mutation], ts: Ts) -> tuple[bytes, ...]:
-    found = (get(reader, mark.key, ts) for mark in marks if mark.op is MutationOp.UPDATE)
+    found = [get(reader, mark.key, ts) for mark in marks if mark.op is MutationOp.UPDATE]
     return tuple([one.value or b"" for one in found if not isinstance(one, KeyIsLocked)])

@@ -65,6 +65,8 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
     match request:
         case GetRequest():
             return _key("key", request.key) or _read_ts(request.ts)
+        case OnePhaseRequest():
+            return _one_phase(request, limits)
         case BatchGetRequest():
             return _read_keys(request.keys, limits) or _read_ts(request.ts)
         case ScanRequest():
@@ -96,23 +98,6 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
                 _spans(request.reads)
                 or _ts("start_ts", request.start_ts)
                 or _ts("ts", request.ts, least=request.start_ts)
-            )
-        case ExtendedOnePhaseRequest():
-            return (
-                _at_least("mutations", len(request.mutations), 1)
-                or _mutations(request.mutations, limits, updates=True)
-                or _ts("start_ts", request.start_ts)
-                or _ts("min_commit_ts", request.min_commit_ts, least=0)
-                or _spans(request.reads)
-                or _conditions(request, limits)
-            )
-        case OnePhaseRequest():
-            # A request without mutations leaves no record, so a repeated request could not be recognised.
-            return (
-                _at_least("mutations", len(request.mutations), 1)
-                or _mutations(request.mutations, limits)
-                or _ts("start_ts", request.start_ts)
-                or _ts("min_commit_ts", request.min_commit_ts, least=0)
             )
         case PrewriteRequest():
             return _prewrite(request, limits)
@@ -182,19 +167,34 @@ def _names_expiry(request: KvRequest) -> bool:
 # ---- requests -------------------------------------------------------------------------------------------------------
 
 
-def _conditions(request: ExtendedOnePhaseRequest, limits: Limits) -> Refusal | None:
-    is_general = isinstance(request, ConditionalWriteRequest)
-    if request.blind and (request.reads or not is_general):
+def _one_phase(request: OnePhaseRequest, limits: Limits) -> Refusal | None:
+    # A request without mutations leaves no record, so a repeated request could not be recognised.
+    refusal = (
+        _at_least("mutations", len(request.mutations), 1)
+        or _mutations(request.mutations, limits, updates=type(request) is not OnePhaseRequest)
+        or _ts("start_ts", request.start_ts)
+        or _ts("min_commit_ts", request.min_commit_ts, least=0)
+    )
+    if refusal is not None or not isinstance(request, ExtendedOnePhaseRequest):
+        return refusal
+    if request.blind and (request.reads or not isinstance(request, ConditionalWriteRequest)):
         return InvalidArgument("blind", "an extended commit cannot be blind")
     if not isinstance(request, ConditionalWriteRequest):
-        return None
+        return _spans(request.reads)
+    return _spans(request.reads) or _conditions(request, limits) or _ts("commit_before", request.commit_before, least=0)
+
+
+def _conditions(request: ConditionalWriteRequest, limits: Limits) -> Refusal | None:
+    size_bytes, spans = 0, []
     for at, condition in enumerate(request.conditions):
-        if condition.end is not None and condition.value is not None:
-            return InvalidArgument(f"conditions[{at}].value", "a value was given for a range")
-    size_bytes = sum(condition.value_bytes for condition in request.conditions)
+        spans.append((condition.key, condition.end))
+        if condition.value is not None:
+            if condition.end is not None:
+                return InvalidArgument(f"conditions[{at}].value", "a value was given for a range")
+            size_bytes += condition.value_bytes
     if size_bytes > limits.txn_bytes_max:
         return LimitExceeded("txn_bytes_max", limits.txn_bytes_max, size_bytes)
-    return _spans([one.span for one in request.conditions]) or _ts("commit_before", request.commit_before, least=0)
+    return _spans(spans)
 
 
 def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
@@ -205,9 +205,9 @@ def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
     mutations = [Mutation(MutationOp.PUT, request.prefix + name + suffix, value) for suffix, value in request.appended]
     mutations += [] if claim is None else claim.marks_of(name)
     prefixes = (request.prefix, *(() if claim is None else claim.prefixes))
-    if any(not prefix_end(prefix) or request.receipt.startswith(prefix) for prefix in prefixes):
+    if not all(map(prefix_end, prefixes)) or request.receipt.startswith(prefixes):
         return InvalidArgument("prefix", "a prefix has no end, or the receipt begins with it")
-    size_bytes = 0 if claim is None else claim.limit * sum(len(mark.value) for mark in claim.marks)
+    size_bytes = 0 if claim is None else claim.limit * sum([len(mark.value) for mark in mutations])
     if size_bytes > limits.txn_bytes_max:
         return LimitExceeded("txn_bytes_max", limits.txn_bytes_max, size_bytes)
     return (
@@ -375,7 +375,7 @@ def bounds_fault(start: bytes, end: bytes) -> Refusal | None:
     return None
 
 
-def _ts(field: str, ts: Ts, *, least: int = 1, most: int = LATEST - 1) -> Refusal | None:
+def _ts(field: str, ts: Ts, least: int = 1, most: int = LATEST - 1) -> Refusal | None:
     if not least <= ts <= most:
         return InvalidArgument(field, f"timestamp {ts} is outside {least} to {most}")
     return None

@@ -61,15 +61,21 @@ TS_BYTES: Final = 8
 
 _GROUP: Final = 8
 _GROUPS_MAX: Final = KEY_BYTES_MAX // _GROUP + 1
+_ENCODED_LENGTHS: Final = _GROUPS_MAX * _GROUP
 _MORE: Final = b"\xff"
-_PADDING: Final = tuple(bytes(_GROUP - used) for used in range(_GROUP))
-_LAST_MARKER: Final = tuple(bytes([0xFF - (_GROUP - used)]) for used in range(_GROUP))
-_ENDINGS: Final = {marker: padding + marker for padding, marker in zip(_PADDING, _LAST_MARKER, strict=True)}
-"""Last marker -> the padding and the marker."""
-_SPLIT: Final = tuple(Layout("8s" * groups).unpack for groups in range(_GROUPS_MAX + 1))
+_ENDINGS: Final = tuple(bytes(_GROUP - used) + bytes([0xFF - _GROUP + used]) for used in range(_GROUP))
+"""For each length of the last group: the padding and the marker."""
+_SHAPES: Final = tuple(divmod(length, _GROUP) for length in range(_ENCODED_LENGTHS))
+_ENCODINGS: Final = tuple((Layout("8s" * full + f"{used}s").unpack, _ENDINGS[used]) for full, used in _SHAPES)
+"""For each length of a user key: the function that returns its groups, and its ending."""
+_DECODINGS: Final = {
+    ((full + 1) * (_GROUP + 1), _ENDINGS[used][-1:]): (Layout("8sx" * full + f"{used}s").unpack_from, _ENDINGS[used])
+    for full, used in _SHAPES
+}
+"""The same for each length and last marker of an encoded key."""
 _PACK_U32: Final = Layout(">I").pack
 _PACK_U64: Final = Layout(">Q").pack
-_UNPACK_U64: Final = Layout(">Q").unpack
+_UNPACK_U64: Final = Layout(">Q").unpack_from
 
 assert _GROUPS_MAX * (_GROUP + 1) + TS_BYTES <= ENGINE_KEY_BYTES_MAX
 
@@ -79,13 +85,9 @@ assert _GROUPS_MAX * (_GROUP + 1) + TS_BYTES <= ENGINE_KEY_BYTES_MAX
 
 def encode_key(user_key: bytes) -> bytes:
     """enc(user_key). REQUIRES: at most KEY_BYTES_MAX bytes."""
-    used = len(user_key) % _GROUP
-    groups = len(user_key) // _GROUP + 1
-    assert groups <= _GROUPS_MAX
-    padded = user_key + _PADDING[used]
-    if groups == 1:
-        return padded + _LAST_MARKER[used]
-    return _MORE.join(_SPLIT[groups](padded)) + _LAST_MARKER[used]
+    assert len(user_key) < _ENCODED_LENGTHS
+    split, ending = _ENCODINGS[len(user_key)]
+    return _MORE.join(split(user_key)) + ending
 
 
 def decode_key(encoded: bytes) -> bytes:
@@ -94,14 +96,10 @@ def decode_key(encoded: bytes) -> bytes:
     Raises:
         CorruptionError: no encoder wrote these bytes.
     """
-    if not encoded or len(encoded) % (_GROUP + 1):
-        raise CorruptionError(f"stored key {encoded.hex()} has an invalid length, {len(encoded)} bytes")
-    ending = _ENDINGS.get(encoded[-1:])
-    if ending is None or encoded[_GROUP : -1 : _GROUP + 1].strip(_MORE):
-        raise CorruptionError(f"stored key {encoded.hex()} has a wrong marker")
-    if not encoded.endswith(ending):
-        raise CorruptionError(f"stored key {encoded.hex()} has bytes in its padding")
-    return decode_own_key(encoded)
+    decoding = _DECODINGS.get((len(encoded), encoded[-1:]))
+    if decoding is not None and _MORE.join(groups := decoding[0](encoded)) + decoding[1] == encoded:
+        return b"".join(groups)
+    raise CorruptionError(f"stored key {encoded.hex()} has an invalid length, a wrong marker or bytes in its padding")
 
 
 def decode_own_key(encoded: bytes) -> bytes:
@@ -125,7 +123,7 @@ def _encode_bound(bound: bytes) -> bytes:
     """enc(bound), but b"" stays b"", and the bound may be the successor of the longest key."""
     if not bound:
         return b""
-    if len(bound) // _GROUP + 1 <= _GROUPS_MAX:
+    if len(bound) < _ENCODED_LENGTHS:
         return encode_key(bound)
     # No stored key is this long, so the first groups of the bound are enough to compare stored keys with it.
     cut = (_GROUPS_MAX - 1) * _GROUP
@@ -159,8 +157,8 @@ def decode_versioned_key(stored: bytes) -> tuple[bytes, Ts]:
 def decode_ts(stored: bytes) -> Ts:
     """The timestamp at the end of a key in WRITE or DEFAULT."""
     assert len(stored) > TS_BYTES
-    (inverted,) = _UNPACK_U64(stored[-TS_BYTES:])
-    return Ts(U64_MAX - inverted)
+    ts: Ts = U64_MAX - _UNPACK_U64(stored, -TS_BYTES)[0]
+    return ts
 
 
 def has_timestamp(key: bytes) -> bool:

@@ -46,7 +46,9 @@ _LOCK: Final = struct.Struct(">BBQIQIH")
 _COMMIT: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _KINDS: Final = tuple(WriteKind)
-_PUT: Final = WriteKind.PUT
+_PUT: Final = int(WriteKind.PUT)
+_DELETE: Final = int(WriteKind.DELETE)
+_LOCKED: Final = int(WriteKind.LOCK)
 """Python 3.11 needs over ten times as long to look up a member of an enum as a global name."""
 _COMMIT_BYTES: Final = _COMMIT.size
 _VALUE: Final = bytes([TxnRecordTag.VALUE])
@@ -126,10 +128,10 @@ def encode_put(start_ts: Ts, value: bytes | None, *, raised: bool = False, expir
 def encode_commit(record: CommitRecord) -> bytes:
     """The bytes of a commit record."""
     record.check()
-    if record.kind is WriteKind.PUT:
+    if record.kind == _PUT:
         return encode_put(record.start_ts, record.value, raised=record.raised, expire_ms=record.expire_ms)
     head = _COMMIT.pack(record.kind | (_RAISED if record.raised else 0), record.start_ts)
-    return head + _U64.pack(record.last_change) if record.kind is WriteKind.LOCK else head
+    return head + _U64.pack(record.last_change) if record.kind == _LOCKED else head
 
 
 def decode_commit(raw: bytes) -> CommitRecord:
@@ -138,25 +140,25 @@ def decode_commit(raw: bytes) -> CommitRecord:
     Raises:
         CorruptionError: no encoder wrote these bytes.
     """
-    if len(raw) < _COMMIT.size:
+    if len(raw) < _COMMIT_BYTES:
         raise CorruptionError(f"commit record {raw[:64].hex()} is cut short")
     head, start_ts = _COMMIT.unpack_from(raw)
     kind, inline, raised = head & _KIND_MASK, head & _INLINE, bool(head & _RAISED)
     expires = head & _EXPIRES
-    tail = raw[_COMMIT.size :]
-    if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != WriteKind.PUT):
+    tail = raw[_COMMIT_BYTES:]
+    if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != _PUT):
         raise CorruptionError(f"commit record {raw[:64].hex()} has an unknown header")
     expire_ms = 0
     if expires:
         expire_ms, tail = int.from_bytes(tail[: _U64.size]), tail[_U64.size :]
-        if not expire_ms or len(raw) < _COMMIT.size + _U64.size:
+        if not expire_ms or len(raw) < _COMMIT_BYTES + _U64.size:
             raise CorruptionError(f"commit record {raw[:64].hex()} lacks its expiry")
     if inline:
-        return CommitRecord(WriteKind.PUT, Ts(start_ts), tail, raised=raised, expire_ms=expire_ms)
-    if len(tail) != (_U64.size if kind == WriteKind.LOCK else 0):
+        return CommitRecord(_KINDS[kind], start_ts, tail, NO_TS, raised, expire_ms)
+    if len(tail) != (_U64.size if kind == _LOCKED else 0):
         raise CorruptionError(f"commit record {raw[:64].hex()} has a wrong length")
-    last_change = _U64.unpack(tail)[0] if tail else 0
-    return CommitRecord(_KINDS[kind], Ts(start_ts), None, Ts(last_change), raised, expire_ms)
+    last_change = _U64.unpack(tail)[0] if tail else NO_TS
+    return CommitRecord(_KINDS[kind], start_ts, None, last_change, raised, expire_ms)
 
 
 def is_permanent_put(raw: bytes) -> bool:
@@ -169,14 +171,19 @@ def permanent_short_value(raw: bytes) -> bytes | None:
     return raw[_COMMIT_BYTES:] if len(raw) >= _COMMIT_BYTES and raw[0] & ~_RAISED == _INLINE else None
 
 
+def expiry_of(raw: bytes) -> int:
+    """The `expire_ms` of a commit record."""
+    return int.from_bytes(raw[_COMMIT_BYTES : _COMMIT_BYTES + _U64.size]) if raw[0] & _EXPIRES else 0
+
+
 def is_deletion(raw: bytes) -> bool:
     """Whether a commit record is a DELETE."""
-    return raw[0] & _KIND_MASK == WriteKind.DELETE
+    return raw[0] & _KIND_MASK == _DELETE
 
 
 def is_lock(raw: bytes) -> bool:
     """Whether a commit record is a LOCK."""
-    return raw[0] & _KIND_MASK == WriteKind.LOCK
+    return raw[0] & _KIND_MASK == _LOCKED
 
 
 # ---- transaction records --------------------------------------------------------------------------------------------

@@ -8,10 +8,11 @@ change of a commit record to the range index:
 
 - A put of a value that does not expire removes its key from the range that contains it.
 - A deletion next to an empty range extends the range. For one in `explore_every` of the other deletions, the index
-  reads the neighbouring keys. If `run_keys_min` keys in a row are dead, they become a range. Both ends of a range are
-  keys with a value, so later deletions next to the range are always found.
+  reads the neighbouring keys. If `run_keys_min` keys in a row are dead, they become a range. Both ends of a new range
+  are keys with a value, so later deletions next to it are found.
 - A value that expires counts as deleted from its expiry on. So a range is empty only for reads at or above its
-  timestamp `since`, which may be in the future.
+  timestamp `since`, which may be in the future. A scan that finds dead keys in such a range separates them.
+  Otherwise the claims of a queue would keep its searches from skipping the finished jobs.
 - If a scan still reads many dead keys one by one, the index explores them. This happens, for example, if old ranges
   were removed or the data comes from a version without an index.
 
@@ -52,7 +53,7 @@ class IndexLimits(NamedTuple):
     """Minimum number of adjacent dead keys that form a range. For one or two keys, skipping is no cheaper than
     reading."""
     pending_max: int = 16
-    """Number of deletions that are processed together, unless a scan comes first."""
+    """Number of deletions that are processed together. A scan starts this at half the number."""
     explore_every: int = 8
     """The index explores the neighbours of one in this many deletions that are not next to an empty range."""
     explore_keys_max: int = 512
@@ -63,6 +64,8 @@ class IndexLimits(NamedTuple):
 
 
 INDEX_LIMITS: Final = IndexLimits()
+_MUCH_LATER: Final = ts_of(500)
+"""A `since` that is this far ahead is taken for an expiry, not for a concurrent deletion. Only speed depends on it."""
 
 BEGIN: Final = b"\0"
 """A bound that is lower than every encoded key."""
@@ -154,6 +157,11 @@ class RangeIndex:
             if len(self._pending) >= self._limits.pending_max:
                 self.process_pending()
 
+    def before_scan(self) -> None:
+        """Process the pending keys, unless they are so few that reading them one by one costs less."""
+        if 2 * len(self._pending) >= self._limits.pending_max:
+            self.process_pending()
+
     def process_pending(self) -> None:
         """Process the keys that were deleted or got a value that expires since the last call."""
         died, self._pending = sorted(set(self._pending)), []
@@ -183,8 +191,7 @@ class RangeIndex:
         found = self.ranges.covering(key)
         if found is None or self._update_range(found, key):
             return
-        first = self._engine.seek_key(_WRITE, found.start)
-        if first is None or first >= found.end:
+        if not self._has_records(found):
             self.ranges.replace(found)
 
     def _update_range(self, found: EmptyRange, key: bytes, *, new: bool = False) -> bool:
@@ -220,17 +227,13 @@ class RangeIndex:
 
     def _remove_key(self, found: EmptyRange, key: bytes) -> None:
         """Remove a key that has a value from its range. The range is split at this key, and a part without keys is
-        dropped."""
-        above, keys = after_versions(key), found.keys
-        first, upper = self._engine.seek_key(_WRITE, found.start), self._engine.seek_key(_WRITE, above)
-        has_lower, has_upper = first is not None and first < key, upper is not None and upper < found.end
-        if has_lower and has_upper:
-            keys //= 2
-        parts = []
-        if has_lower:
-            parts.append(EmptyRange(found.start, key, found.since, keys))
-        if has_upper:
-            parts.append(EmptyRange(above, found.end, found.since, keys))
+        dropped. The upper part begins at its first key, so that further ascending keys do not split it again."""
+        bounds = []
+        if (first := self._engine.seek_key(_WRITE, found.start)) is not None and first < key:
+            bounds.append((found.start, key))
+        if (upper := self._engine.seek_key(_WRITE, after_versions(key))) is not None and upper < found.end:
+            bounds.append((upper[:-TS_BYTES], found.end))
+        parts = [EmptyRange(start, end, found.since, found.keys // len(bounds)) for start, end in bounds]
         self.ranges.replace(found, *parts)
 
     # ---- exploration -----------------------------------------------------------------------------------------------
@@ -262,9 +265,33 @@ class RangeIndex:
             self._add_or_extend(start, end, since, 1, preceding, following)
         return 2
 
-    def _explore_up(self, key: bytes, limit: bytes) -> tuple[bytes, list[_DeadKey]]:
-        """The dead keys above `key`, and the end of this run. The run ends at a key with a value, or at `limit`, which
-        is the start of a range."""
+    def separate(self, key: bytes, ts: Ts) -> int:
+        """If `key` lies in a range that becomes empty only much later, give the run from `key` on that is already dead
+        at `ts` its own range. Returns the number of keys that were read."""
+        self.ranges.thin_out()
+        found = self.ranges.covering(key)
+        if found is None or found.since <= ts + _MUCH_LATER:
+            return 0
+        newest = self._engine.seek(_WRITE, key)
+        since = self._dead_since(newest) if newest is not None and newest[0].startswith(key) else None
+        if since is None or since > ts:
+            return 1
+        end, above = self._explore_up(key, found.end, ts)
+        count = len(above) + 1
+        if end == found.end or count >= self._limits.run_keys_min:
+            rest = max(1, (found.keys - count) // 2)
+            run = EmptyRange(key, end, max([since, *[later for _key, later in above]]), count)
+            parts = EmptyRange(found.start, key, found.since, rest), run, EmptyRange(end, found.end, found.since, rest)
+            self.ranges.replace(found, *[part for part in parts if self._has_records(part)])
+        return count + 1
+
+    def _has_records(self, part: EmptyRange) -> bool:
+        first = self._engine.seek_key(_WRITE, part.start)
+        return first is not None and first < part.end
+
+    def _explore_up(self, key: bytes, limit: bytes, ts: Ts = LATEST) -> tuple[bytes, list[_DeadKey]]:
+        """The keys above `key` that are dead from `ts` on, and the end of this run. The run ends at another key, or at
+        `limit`, which is a bound of a range."""
         dead: list[_DeadKey] = []
         while len(dead) < self._limits.explore_keys_max:
             above = after_versions(key)
@@ -273,7 +300,7 @@ class RangeIndex:
                 return limit, dead
             key = found[0][:-TS_BYTES]
             since = self._dead_since(found)
-            if since is None:
+            if since is None or since > ts:
                 return key, dead
             dead.append((key, since))
         return after_versions(key), dead
@@ -331,12 +358,14 @@ class RangeIndex:
     def _add_or_extend(
         self, start: bytes, end: bytes, since: Ts, keys: int, preceding: EmptyRange | None, following: EmptyRange | None
     ) -> EmptyRange:
-        """Add a part of a run. The part is merged with a neighbouring range if both together are small enough.
+        """Add a part of a run. The part is merged with a neighbouring range if both together are small enough,
+        but not with a following range that becomes empty only much later.
 
         Returns the range that contains the part.
         """
         ranges, most = self.ranges, self._limits.range_keys_max
-        if following is not None and following.keys + keys <= most:
+        latest = max(since, NO_TS if preceding is None else preceding.since) + _MUCH_LATER
+        if following is not None and following.keys + keys <= most and following.since <= latest:
             end, since, keys = following.end, max(since, following.since), keys + following.keys
             ranges.replace(following)
         if preceding is not None and preceding.keys + keys <= most:

@@ -42,13 +42,23 @@ class TreeShape(NamedTuple):
 class PageBound:
     """Counts the changes of a transaction and bounds the pages that they need."""
 
-    __slots__ = ("_bytes", "_changes", "_estimate", "_file_pages", "_page_bytes", "_shapes", "_whole_pages")
+    __slots__ = (
+        "_bytes",
+        "_changes",
+        "_estimate",
+        "_file_pages",
+        "_node_max",
+        "_page_bytes",
+        "_shapes",
+        "_whole_pages",
+    )
 
     def __init__(self, shapes: Sequence[TreeShape], *, page_bytes: int, file_pages: int) -> None:
         # Constant.
         self._shapes = tuple(shapes)
         self._file_pages = file_pages
         self._page_bytes = page_bytes
+        self._node_max = page_bytes // 2 - PAGE_HEADER_BYTES - NODE_OVERHEAD_BYTES
         # Counted, for each tree.
         self._changes = [0] * len(self._shapes)
         self._bytes = [0] * len(self._shapes)
@@ -61,7 +71,7 @@ class PageBound:
         """Count one change that puts `pair_bytes` of key and value (0: a deletion)."""
         self._changes[tree] += 1
         self._estimate = None
-        if pair_bytes > self._page_bytes // 2 - PAGE_HEADER_BYTES - NODE_OVERHEAD_BYTES:
+        if pair_bytes > self._node_max:
             # A large value gets its own pages, and its node keeps only the key. Count an upper bound for both.
             self._whole_pages += (pair_bytes + PAGE_HEADER_BYTES) // self._page_bytes + 1
             pair_bytes = self._page_bytes // 4

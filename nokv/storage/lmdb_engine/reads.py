@@ -30,8 +30,7 @@ _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidE
 
 def seal(cf: ColumnFamily, key: bytes, value: bytes) -> bytes:
     """The stored form of a value."""
-    checksum: int = extend(extend(_SEEDS[cf][len(key)], key), value)
-    return value + checksum.to_bytes(CHECKSUM_BYTES, "little")
+    return value + _PACK_CHECKSUM(extend(extend(_SEEDS[cf][len(key)], key), value))
 
 
 def seal_all(cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
@@ -151,30 +150,18 @@ class LmdbReads:
         self, cf: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Pairs with start <= key < end (b"" as end: no bound), in key order or its reverse."""
+        if self._empty[cf]:
+            return
         try:
             cursor = self._txn.cursor(self._dbs[cf])
-            if reverse:
-                yield from self._scan_down(cf, cursor, start, end)
-            else:
-                yield from self._scan_up(cf, cursor, start, end)
+            if not (_place_before(cursor, end) if reverse else cursor.set_range(start)):
+                return
+            for key, stored in cursor.iterprev() if reverse else cursor.iternext():
+                if key < start if reverse else end and key >= end:
+                    return
+                yield key, unseal(cf, key, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
-
-    def _scan_up(self, cf: ColumnFamily, cursor: Any, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        if not cursor.set_range(start):
-            return
-        for key, stored in cursor.iternext():
-            if end and key >= end:
-                return
-            yield key, unseal(cf, key, stored)
-
-    def _scan_down(self, cf: ColumnFamily, cursor: Any, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        if not _place_before(cursor, end):
-            return
-        for key, stored in cursor.iterprev():
-            if key < start:
-                return
-            yield key, unseal(cf, key, stored)
 
 
 def _place_before(cursor: Any, key: bytes) -> bool:

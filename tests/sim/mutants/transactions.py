@@ -91,7 +91,6 @@ def retry_not_recognised() -> Patches:
 
     return [
         patch.object(key_state, "outcome_of", patched),
-        patch.object(key_state, "outcome_in_record", patched),
         patch.object(one_phase, "commit_short_puts", lambda *_given: False),
     ]
 

@@ -110,7 +110,7 @@ def test_scans_with_and_without_the_index_find_the_same(seed: int) -> None:
             if draw < liveliness * 0.6:
                 store.put(number, at)
             elif draw < liveliness * 0.7 + 0.1:
-                store.put(number, at, lives=rng.choice((1, 5, 50, 500)))
+                store.put(number, at, lives=rng.choice((1, 5, 50, 500, 5000)))
             elif draw < 0.95:
                 store.commit(number, at, WriteKind.DELETE)
             number = (number + 1) % keys
@@ -201,6 +201,24 @@ def test_a_scan_that_began_before_the_latest_deletions_skips_the_older_ones() ->
     seen = KEYS - 10
     calls = calls_of_one_row(store, engine, 20 + seen, reverse=False, expected=seen + 1)
     assert calls <= CALLS_MAX + 2 * store.limits.range_keys_max
+
+
+def test_values_that_expire_later_do_not_keep_a_scan_from_skipping_their_deleted_neighbours() -> None:
+    """The keys are two queues. Each has claims that expire and counters of attempts, followed by its jobs."""
+    engine, jobs = CountingEngine(), 600
+    store = Store(IndexLimits(), engine)
+    for number in range(jobs):
+        at, claims = 10 + 4 * number, 4000 * (number % 2)
+        claim, job, bounds = claims + number, claims + 2000 + number, (key_of(claims + 2000), key_of(claims + 3000))
+        store.put(job, at)
+        page = scan(engine, *bounds, ms(at), 1, bytes_max=99, visited_max=9999, index=store.index)
+        assert page == ScanReply(((key_of(job), b"v%d" % at),))
+        store.put(claim, at + 1, lives=15_000)
+        store.put(claim + 1, at + 1)
+        for finished in (job, claim, claim + 1):
+            store.commit(finished, at + 2, WriteKind.DELETE)
+    assert engine.calls["step"] <= 5 * jobs
+    assert len(store.index.ranges) <= jobs // 10
 
 
 def test_the_range_index_is_complete_after_a_crash() -> None:

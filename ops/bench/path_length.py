@@ -1,7 +1,7 @@
 """`python -m ops.bench.path_length [--top N]`: counts the calls of Python functions that an operation of one client
 causes in each process of a node. They take most of the CPU time, and unlike times they do not depend on the machine.
 
-Each repetition of an operation is counted separately. Timers add calls to some repetitions, and to more of them on a
+Each repetition of each request is counted separately. Timers add calls to some repetitions, and to more of them on a
 busy machine. So the result is the repetition at the lower quartile. Compiled modules are not counted.
 """
 
@@ -26,12 +26,14 @@ from nokv.testing.cluster import LocalCluster
 from ops.bench.call_recorder import sitecustomize as recorder
 
 WARM_UPS: Final = 20
-REPETITIONS: Final = 60
+REPETITIONS: Final = 40
+SETTINGS: Final = {"raft.tick_ms": 200}
+"""Most requests run between two ticks, even on a busy machine."""
 TIMEOUT_S: Final = 60
 POLL_S: Final = 0.0002
 
-Operation = Callable[[int], object]
-"""The argument is the number of the repetition."""
+Operation = Callable[[int], Iterator[None]]
+"""Gets the number of the repetition, and yields after each request."""
 
 
 @dataclass
@@ -52,18 +54,22 @@ def operations(db: nokv.Client) -> dict[str, Operation]:
     books.create()
     jobs = Queue(db, b"jobs:", value=nokv.Json(dict))
 
-    def insert(number: int) -> None:
+    def insert(number: int) -> Iterator[None]:
         books.insert(Book(number, f"isbn {number}", f"author {number % 7}", 1900 + number, "title " * 16))
+        yield
 
-    def get(number: int) -> None:
+    def get(number: int) -> Iterator[None]:
         assert books.get(number) is not None
+        yield
 
-    def job(number: int) -> None:
+    def job(number: int) -> Iterator[None]:
         jobs.put({"book": number})
+        yield
         taken = jobs.get(timeout=TIMEOUT_S)
         assert taken is not None
         with taken:
-            pass
+            yield
+        yield
 
     return {"insert": insert, "get": get, "job": job}
 
@@ -71,7 +77,7 @@ def operations(db: nokv.Client) -> dict[str, Operation]:
 def measure() -> dict[str, dict[str, Counter[str]]]:
     """Run all operations on a new node. Returns operation -> process -> function -> calls."""
     with tempfile.TemporaryDirectory(prefix="nokv-calls-") as directory:
-        cluster = LocalCluster(nodes=1, workers=1)
+        cluster = LocalCluster(nodes=1, workers=1, settings=SETTINGS)
         (node,) = cluster.nodes
         paths = filter(None, (str(Path(recorder.__file__).parent), os.environ.get("PYTHONPATH")))
         node.environ |= {"PYTHONPATH": os.pathsep.join(paths), recorder.DIRECTORY_VARIABLE: directory}
@@ -82,25 +88,27 @@ def measure() -> dict[str, dict[str, Counter[str]]]:
 
 def _count(operation: Operation, processes: Mapping[str, psutil.Process], directory: Path) -> dict[str, Counter[str]]:
     for number in range(WARM_UPS):
-        operation(number)
-    bounds_ns = []
+        requests = len(list(operation(number)))
     with _recording(processes, directory) as recorded:
+        bounds_ns = [time.monotonic_ns()]
         for number in range(WARM_UPS, WARM_UPS + REPETITIONS):
-            bounds_ns.append(time.monotonic_ns())
-            operation(number)
-            # A pass continues after its reply, and the rest belongs to this repetition.
-            _wait_until(lambda: all(one.status() == psutil.STATUS_SLEEPING for one in processes.values()), "is idle")
-        bounds_ns.append(time.monotonic_ns())
-    return {name: typical_repetition(calls, bounds_ns) for name, calls in recorded.items()}
+            for _ in operation(number):
+                # A pass continues after its reply, and the rest belongs to this request.
+                _wait_until(lambda: all(one.status() == psutil.STATUS_SLEEPING for one in processes.values()), "sleeps")
+                bounds_ns.append(time.monotonic_ns())
+    return {name: typical_calls(calls, bounds_ns, requests) for name, calls in recorded.items()}
 
 
-def typical_repetition(calls: recorder.Calls, bounds_ns: Sequence[int]) -> Counter[str]:
-    """The calls of the repetition at the lower quartile. Each repetition lies between two adjacent bounds."""
+def typical_calls(calls: recorder.Calls, bounds_ns: Sequence[int], requests: int) -> Counter[str]:
+    """The calls of an operation with this number of requests. Each request lies between two adjacent bounds."""
     periods = [Counter[str]() for _ in range(len(bounds_ns) + 1)]
     for at_ns, function in calls:
         periods[bisect(bounds_ns, at_ns)][function] += 1
-    repetitions = sorted(periods[1:-1], key=Counter.total)
-    return repetitions[len(repetitions) // 4]
+    typical = Counter[str]()
+    for request in range(requests):
+        repetitions = sorted(periods[1 + request : -1 : requests], key=Counter.total)
+        typical += repetitions[len(repetitions) // 4]
+    return typical
 
 
 @contextmanager

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from ops.bench.path_length import measure, typical_repetition
+from ops.bench.path_length import measure, typical_calls
 
 CALLS_MAX = {
     "get": {"client": 60, "router": 30, "manifest": 0, "worker": 190},
@@ -31,6 +31,6 @@ def test_no_process_exceeds_its_calls_for_an_operation() -> None:
 
 def test_timers_do_not_count_even_if_they_run_in_half_of_the_repetitions() -> None:
     requests = [(at_ns, "request") for at_ns in range(15, 90, 10)]
-    timers = [(at_ns, "timer") for at_ns in range(1, 100, 20)]
+    timers = [(at_ns, "timer") for at_ns in range(1, 50, 10)]
 
-    assert typical_repetition(requests + timers, range(10, 100, 10)) == Counter(request=1)
+    assert typical_calls(requests + timers, range(10, 100, 10), requests=2) == Counter(request=2)

@@ -21,10 +21,10 @@ Modules
 values       the encoding of primary keys and index values, which keeps their order
 definition   the keys of a table, and the definition that is stored in the cluster
 schema       what a program declares, and how it reads and writes records under the stored definition
-indexes      a declared index, and the entries of a record
+indexes      a declared index, the types of its keys, and the entries of a record
 records/     the stored form of records: types of fields, versions, and fields that a program does not know
 bounds       the ranges of keys that a lookup selects
-changes      the entries that a write adds and removes
+changes      the plan of a write: the records and entries that it adds and removes
 comparison   the comparison of indexes with records
 results      pages, progress and reports
 errors       the exceptions

@@ -6,7 +6,7 @@ without an error.
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from types import CodeType, FunctionType
 from typing import Final
 
@@ -46,14 +46,23 @@ def take_isolation(function: Callable[..., object], kwargs: dict[str, object]) -
         UsageError: the value is no isolation level, and the function cannot take it.
     """
     try:
-        parameters = inspect.signature(function).parameters
+        names, takes_any = _parameters(function)
     except ValueError:  # a built-in function without a signature
         return None
-    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
-    if "isolation" in parameters or (takes_any and kwargs["isolation"] not in ISOLATIONS):
+    if "isolation" in names or (takes_any and kwargs["isolation"] not in ISOLATIONS):
         return None
     isolation = kwargs.pop("isolation")
     return None if isolation is None else checked_isolation(isolation)
+
+
+def _parameters(function: Callable[..., object]) -> tuple[Container[str | None], bool]:
+    """The names of the parameters, and whether there is `**kwargs`. Raises ValueError if they are not known."""
+    # `signature` is slow, and the code has the answer unless an attribute such as `__wrapped__` overrides it.
+    if type(function) is FunctionType and not vars(function):
+        arguments = inspect.getargs(function.__code__)
+        return (*arguments.args, arguments.varargs, arguments.varkw), arguments.varkw is not None
+    parameters = inspect.signature(function).parameters
+    return parameters, any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
 
 
 def _flags(function: Callable[..., object]) -> int:

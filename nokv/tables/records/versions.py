@@ -19,7 +19,8 @@ from nokv.tables.errors import call_program
 
 Convert = Callable[[Any], Any]
 
-_HEADER: Final = re.compile(rb"\xc1v([0-9]{1,9}):")
+_MARK: Final = b"\xc1"
+_HEADER: Final = re.compile(_MARK + rb"v([0-9]{1,9}):")
 
 
 class Migration:
@@ -98,12 +99,12 @@ class Versions:
 
     def of(self, raw: bytes) -> tuple[int, bytes]:
         """The version of a stored record, and its bytes without the header."""
-        header = _HEADER.match(raw) if raw[:1] == b"\xc1" and self._format is not None else None
+        header = _HEADER.match(raw) if self._format is not None else None
         return (1, raw) if header is None else (int(header[1]), raw[header.end() :])
 
     def upgraded(self, raw: bytes) -> bytes:
         """The bytes that the codec of the program decodes. Raises CodecError."""
-        version, body = self.of(raw)
+        version, body = self.of(raw) if raw[:1] == _MARK else (1, raw)
         if version == self.newest:
             return body
         if version > self.newest:
@@ -125,7 +126,7 @@ class Versions:
                 text = "would lose data: correct the migration, or write such records only after migrate()"
                 raise CodecError(f"the downgrade from version {version} {text}")
             version, body = version - 1, older
-        return body if version == 1 else b"\xc1v%d:%s" % (version, body)
+        return body if version == 1 else _MARK + b"v%d:%s" % (version, body)
 
     def only_rename(self, version: int) -> bool:
         """Whether the migrations above a version do nothing but rename fields."""

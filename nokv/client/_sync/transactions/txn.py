@@ -543,12 +543,14 @@ class Txn:
 
     def _lookup(self, name: str, query: Query, reads: ReadSet | None) -> Found:
         """REQUIRES: the transaction has not written to the range."""
+        if not len(self._buffer):
+            return self._view.read(name, query, reads)
         written = self._buffer.written
-        own = {key: None for key in query.keys if written(key) is not None} if len(self._buffer) else {}
+        own = dict.fromkeys(filter(written, query.keys))
         if own:
             query = query.without(own)
         found = self._view.read(name, query, reads)
-        for key in (*own, *found.values) if len(self._buffer) else ():
+        for key in (*own, *found.values):
             if (mutation := written(key)) is not None:
                 found.values[key] = self._own_value(mutation, reads)
                 found.expiries.pop(key, None)

@@ -613,7 +613,7 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     @property
     def prefixes(self) -> tuple[bytes, ...]:
         """The prefixes of all keys that the claim reads or writes, except for the items."""
-        return (*self.unless, *self.unless_prefixed, *[mark.prefix for mark in self.marks])
+        return tuple(dict.fromkeys([*self.unless, *self.unless_prefixed, *[mark.prefix for mark in self.marks]]))
 
     def marks_of(self, name: bytes) -> list[Mutation]:
         """The mutations that claim an item."""

@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from itertools import accumulate, chain, islice
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 from nokv.proto.stats import Skew
 from nokv.region.structures import most_even, structure_cut_by
@@ -35,13 +35,8 @@ this."""
 _key_of: Final = itemgetter(0)
 _weight_of: Final = itemgetter(2)
 
-
-class _Sample(NamedTuple):
-    """A key, and the number of keys of its request for which it stands."""
-
-    key: bytes
-    is_write: bool
-    weight: float
+_Sample = tuple[bytes, bool, float]
+"""A key, whether it was written, and the number of keys of its request for which it stands."""
 
 
 class KeySamples:
@@ -55,7 +50,7 @@ class KeySamples:
 
     def add(self, key: bytes, *, is_write: bool, weight: float = 1.0) -> None:
         """Add a key of a request. `weight`: the keys of the request, divided by the number that are added."""
-        self._current.append(_Sample(key, is_write, weight))
+        self._current.append((key, is_write, weight))
 
     def end_period(self) -> None:
         """Begin a new period, and drop the oldest one. A period without samples does not count."""
@@ -71,12 +66,12 @@ class KeySamples:
             return b"", Skew.NONE
         below = list(accumulate(map(_weight_of, samples), initial=0.0))
         total = below[-1]
-        middle = samples[bisect_right(below, total / 2) - 1].key
+        middle = samples[bisect_right(below, total / 2) - 1][0]
         before, behind = bisect_left(samples, middle, key=_key_of), bisect_right(samples, middle, key=_key_of)
         at = min(before, behind, key=lambda border: abs(2 * below[border] - total))
         if not PART_MIN <= below[at] / total <= 1 - PART_MIN:
             return b"", Skew.HOT_KEY
-        key, third = samples[at].key, len(periods) // 3
+        key, third = samples[at][0], len(periods) // 3
         if (structure := structure_cut_by(key)) is not None:
             shares = {end: _share_below(end, samples) for end in (structure.start, structure.end)}
             key = most_even({end: min(share, 1 - share) for end, share in shares.items()}, PART_MIN) or key
@@ -99,7 +94,7 @@ class KeySamples:
 
 
 def _share_below(key: bytes, samples: Sequence[_Sample]) -> float:
-    return _weight([one for one in samples if one.key < key]) / _weight(samples)
+    return _weight([one for one in samples if one[0] < key]) / _weight(samples)
 
 
 def _weight(samples: Sequence[_Sample]) -> float:

@@ -51,7 +51,6 @@ class Pipeline:
         self._sequence = 0
         self._waiting: dict[int, Sequence[Waiter]] = {}
         self._began_us: dict[int, int] = {}
-        self._earliest_deadline_ms = 0
 
         self.meter: Final = meter
 
@@ -73,9 +72,6 @@ class Pipeline:
         assert sequence not in self._waiting
         self._waiting[sequence] = waiters
         self._began_us[sequence] = self.meter.now_us
-        earliest = min((w.deadline_ms for w in waiters), default=0)
-        if earliest and (not self._earliest_deadline_ms or earliest < self._earliest_deadline_ms):
-            self._earliest_deadline_ms = earliest
 
     def complete(self, incarnation: Incarnation, sequence: int) -> Sequence[Waiter]:
         """Remove and return the waiters of an applied entry. An entry that this replica has not proposed since its
@@ -91,20 +87,12 @@ class Pipeline:
     def expire(self, now_ms: int) -> list[Waiter]:
         """Return the waiters whose deadline has passed. The outcome of expired proposals is unknown, and these
         proposals stay in flight."""
-        if not self._earliest_deadline_ms or now_ms < self._earliest_deadline_ms:
-            return []
         expired: list[Waiter] = []
-        earliest = 0
         for waiters in self._waiting.values():
             for waiter in waiters:
-                if not waiter.deadline_ms:
-                    continue
-                if waiter.deadline_ms <= now_ms:
+                if 0 < waiter.deadline_ms <= now_ms:
                     expired.append(Waiter(waiter.address, waiter.request_id, waiter.deadline_ms))
                     waiter.address, waiter.deadline_ms = b"", 0  # if a result still comes, it is not sent
-                elif not earliest or waiter.deadline_ms < earliest:
-                    earliest = waiter.deadline_ms
-        self._earliest_deadline_ms = earliest
         return expired
 
     def abandon(self) -> list[Waiter]:
@@ -114,7 +102,6 @@ class Pipeline:
         self.meter.abandoned += len(self._waiting)
         self._waiting.clear()
         self._began_us.clear()
-        self._earliest_deadline_ms = 0
         return left
 
 
@@ -200,8 +187,9 @@ class Proposals:
         Clients may read at commit timestamps, which lie between two timestamps of the oracle. If no commit timestamp is
         left between `ts` and the oracle's next timestamp, writes wait for a new timestamp floor.
         """
-        self._max_read_ts = max(self._max_read_ts, ts)
-        self.max_known_ts = max(self.max_known_ts, Ts(ts - ts % TS_STEP))
+        if ts > self._max_read_ts:
+            self._max_read_ts = ts
+            self.max_known_ts = max(self.max_known_ts, Ts(ts - ts % TS_STEP))
         if self._max_read_ts >= self.max_known_ts + TS_STEP - 1:
             self.has_timestamp_floor = False
 
@@ -289,11 +277,12 @@ class Proposals:
             batch.sort(key=_start_ts)
             if any(map(_refreshes, batch)):
                 self.note_read(self.max_known_ts)
-            floor, taken = self._max_read_ts, dict[bytes, bytes]()
+            floor, commands = self._max_read_ts, []
+            taken: dict[bytes, bytes] = {}
             for write in batch:
                 if write.complete is not None:
                     write.frame = write.complete(self.max_known_ts, taken)
-            commands = [(max(write.start_ts, floor) + 1 if write.assign_ts else 0, write.frame) for write in batch]
+                commands.append((max(write.start_ts, floor) + 1 if write.assign_ts else 0, write.frame))
             ts_limit = Ts(self.max_known_ts + TS_STEP - 1)
             sequence = pipeline.next_sequence()
             origin = command.Origin(

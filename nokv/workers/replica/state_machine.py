@@ -62,6 +62,9 @@ TWO_PHASE: Final = frozenset(
 )
 """Requests that can end a two-phase transaction."""
 
+_OK: Final = int(Kind.OK)
+_ERROR: Final = int(Kind.ERROR)
+
 Result = tuple[int, bytes]
 """Kind.OK or Kind.ERROR, and the body of the reply frame."""
 
@@ -156,7 +159,7 @@ class RegionStateMachine:
         stale = self._is_stale(origin)
         if origin.marker == ADMIN:
             outcome = StaleCommand(self.region.id) if stale else self._admin(data)
-            return [(Kind.ERROR if type(outcome) in REMEDY else Kind.OK, encode_body(outcome))] if answer else []
+            return [(_ERROR if type(outcome) in REMEDY else _OK, encode_body(outcome))] if answer else []
         if origin.marker != COMMANDS:
             raise EntryError(f"marker {origin.marker:#x} in the log of region {self.region.id}")
         stale |= self.frozen
@@ -169,7 +172,7 @@ class RegionStateMachine:
             else:
                 outcome = self._evaluate(frame, commit_ts, origin.ts_limit, answer=answer)
             if answer:
-                results.append((Kind.ERROR if type(outcome) in REMEDY else Kind.OK, encode_body(outcome)))
+                results.append((_ERROR if type(outcome) in REMEDY else _OK, encode_body(outcome)))
         return results
 
     def record_changes(self, recent: RecentChanges | None) -> None:
@@ -303,7 +306,7 @@ class RegionStateMachine:
             return newest_lookup(
                 self._engine, request, region.start, region.end, self.limits, self._index, self.issued_ts
             )
-        if isinstance(request, ChangesRequest) and self.recent is not None and request.recorder == self.recent.id:
+        if self.recent is not None and isinstance(request, ChangesRequest) and request.recorder == self.recent.id:
             self.recent.known_at(request.ts)
         return evaluate_read(
             self._engine,

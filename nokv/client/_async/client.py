@@ -768,7 +768,8 @@ class AsyncClient:
     async def write_if(self, write: PendingWrite, *conditions: Condition) -> int | None:
         """Like `commit`, but returns None if a condition does not hold, or if one request cannot check the conditions:
         the keys lie in several regions, or the cluster has an older data format."""
-        whole = Write(write.mutations, conditions, progress=write.progress)
+        whole = Write(write.mutations, conditions)
+        write.progress = whole.progress
         with suppress(ConditionError):
             await self._commits.commit_transaction(self._begin("commit"), whole, one_request=True)
         return write.progress.commit_ts or None
@@ -800,11 +801,14 @@ class AsyncClient:
         check_size(puts, limits)
         is_small = receipt and len(items) < limits.txn_keys_max and Write(puts).fits_entry
         with self._begin("enqueue") as ctx:
-            if not is_small or isinstance(await self._writes.sequence(ctx, receipt, prefix, items, None), Declined):
-                start = prefix + name_at(await self._oracle.get_timestamp(ctx))
-                await self._writes.write(
-                    ctx, *[Mutation(MutationOp.PUT, start + suffix, value) for suffix, value in items]
-                )
+            if is_small and not isinstance(await self._writes.sequence(ctx, receipt, prefix, items, None), Declined):
+                return True
+            start = prefix + name_at(await self._oracle.get_timestamp(ctx))
+            puts = [Mutation(MutationOp.PUT, start + suffix, value) for suffix, value in items]
+            if len(puts) == 1:
+                await self._writes.write(ctx, *puts)
+        if len(puts) > 1:  # with the time and the errors of a transaction
+            await self.commit(Write(puts), timeout=self.config.txn_timeout)
         return True
 
     async def claim(self, prefix: bytes, claim: Claim, *, receipt: bytes) -> SequenceReply | None:

@@ -187,10 +187,10 @@ class RequestSender:
         if delay_s:
             await self.pause(ctx, delay_s)
 
-    def context(self, name: str, timeout_s: float) -> CallContext:
+    def context(self, name: str, timeout_s: float, trace: int = 0) -> CallContext:
         """The context for work in the background, which hooks do not see."""
         now = self.net.now()
-        return CallContext(name, now, now + timeout_s, self.random)
+        return CallContext(name, now, now + timeout_s, self.random, trace=trace)
 
     async def call_control(self, ctx: CallContext, kind: int, body: bytes, decode: Decode[T]) -> T:
         """Send a request to the leader of group 0.

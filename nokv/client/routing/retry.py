@@ -1,23 +1,23 @@
-"""Decides whether a request is sent again, where, and after which delay. These decisions are made only here, and every
-repetition ends at the deadline of its call.
+"""Decides whether a request is sent again, where, and after which delay. Every repetition ends at the deadline of its
+call. For locked and reserved keys, precedence.py decides whether a transaction gives up instead.
 
 **Every request** (`classify`):
 
 | answer                                  | what follows                                                             |
 |-----------------------------------------|--------------------------------------------------------------------------|
-| none in time, or the connection is lost | The next replica is asked at once. A write may be applied from now on.   |
-| the leader has lost its leadership      | The same.                                                                |
+| none in time, or the connection is lost | The next replica is asked at once. The outcome of a write is unknown.    |
+| the leader has lost its leadership      | The next replica is asked at once. The outcome of a write is unknown.    |
 | not the leader, or the region changed   | The route is corrected, and the request follows it at once.              |
 | all replicas have failed                | The routes are loaded again, and the request is sent after a backoff.    |
-| busy, throttled, or the key is reserved | The same request is sent after a backoff, or after the time it was told. |
+| busy, throttled, or the key is reserved | The same request is sent after a backoff, or the delay in the answer.    |
 | the disk is full                        | The next replica is asked, because the leader hands its regions over.    |
 | the key is locked                       | The request is sent again when the lock is resolved.                     |
 | a conflict, or an invalid request       | The request fails.                                                       |
 
 A repeated write keeps its start timestamp, by which the store recognises it. So it is applied at most once.
 
-**A commit in one request** has further refusals, after which it is sent in another form (`after_refused_write`). It
-gets a new start timestamp only if nothing was or will be written at the old one.
+**A commit in one request** may instead continue with other timestamps or in two phases (`WriteStep`). It gets a new
+start timestamp only if nothing was or will be written at the old one.
 
 **A transaction function** runs again only if its attempt has certainly written nothing (`may_run_again`).
 """

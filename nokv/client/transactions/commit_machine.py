@@ -322,13 +322,14 @@ class CommitMachine:
         self._move(Event.FAILED)
 
     def _move(self, event: Event) -> None:
-        if event in TRANSITIONS[self.phase]:
-            self.phase = TRANSITIONS[self.phase][event]
+        if (phase := TRANSITIONS[self.phase].get(event)) is not None:
+            if phase is Phase.ROLLBACK_PRIMARY:
+                self.commit_ts = Ts(0)  # first, so that an interrupt cannot leave a rollback that looks committed
+            self.phase = phase
             self._skip_empty_phase()
 
     def _skip_empty_phase(self) -> None:
         if self.phase is Phase.ROLLBACK_PRIMARY:
-            self.commit_ts = Ts(0)
             if not self._prewrites and self.write.progress.outcome is not Outcome.BLOCKED:
                 self._move(Event.FINISHED)
         elif not self.keys():

@@ -1,13 +1,14 @@
 """Decides who wins when two transactions want the same key. The rules prevent lost updates, deadlocks and starvation.
 
-A transaction takes no lock before its commit, and it is *older* if its start timestamp is lower. Its commit meets
-another transaction in one of three ways:
+A transaction takes no lock before its commit, and it is *older* if its start timestamp is lower. A commit *yields* if
+its caller will queue and try again, as `db.run` does before its last attempt. A *blind* write, such as `db.put`, has no
+snapshot. An *update* is an atomic operation, such as `tx.add`. A commit meets another transaction in three ways:
 
 1. **The other one has committed the key since our snapshot.** The first commit wins, at any age. The region refuses
    ours, which raises ConflictError. Blind writes and updates do not depend on a snapshot, so they commit afterwards.
 2. **The other one has locked the key, and is still committing.** It keeps the lock until it ends or its client dies.
-   A commit that `yields` gives up at once, because its caller will try again. Any other commit waits for an older owner
-   and gives up for a younger one, with LockedError. So no two commits wait for each other.
+   A commit that yields gives up at once. Any other commit waits for an older owner and gives up for a younger one,
+   with LockedError. So two commits without updates never wait for each other.
 3. **The other one has reserved the key.** A transaction that has lost reserves its keys for its next attempt, with the
    age of its first attempt. Leaders grant the oldest reservation first, so a loser wins in the end. A commit that
    yields gives up and joins this queue. Any other commit repeats its request until the leader admits it.
@@ -17,9 +18,9 @@ again. C begins meanwhile and meets the reservation, so it commits after A.
 
 A blind write within one region holds no locks, so it always waits and never gives up.
 
-Updates (atomic operations) must not conflict with each other, so they wait for locks of any age. They are locked first
-and in key order, which excludes cycles among them. A cycle with other locks ends after DEADLOCK_S. A commit that yields
-avoids such cycles: while it holds locks, its updates give up for other writes.
+Updates must not conflict with each other, so they wait for locks of any age. They are locked first and in key order,
+which excludes deadlocks among them. A deadlock with a put or delete remains possible. So a commit that holds locks
+waits at most DEADLOCK_S for a younger owner. If the commit yields, it then waits only for the locks of other updates.
 """
 
 from collections.abc import Set

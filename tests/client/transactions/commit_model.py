@@ -326,7 +326,7 @@ class ModelClient:
             self.model.now_ms += 1
             self.model.apply(kv.BatchRollbackRequest(EPOCH, (lock.key,), lock.start_ts))
 
-    def clean_up(self, machine) -> bool:
+    def clean_up(self, machine, trace) -> bool:
         self.decided.append(machine)
         return True
 

@@ -1,8 +1,10 @@
 """The commit state machine: with every fault at every step of a model, and each transition by itself."""
 
 import random
+import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import count
 
 import pytest
 from msgspec.structs import replace
@@ -462,3 +464,25 @@ def test_the_lock_ttl_counts_from_the_start_timestamp() -> None:
     assert lock_ttl_ms(7.5, 100) == 7500 + LOCK_TTL_MS
     assert LOCK_TTL_MS < lock_ttl_ms(0.0, 4 << 20) < lock_ttl_ms(0.0, 9 << 20) < lock_ttl_ms(0.0, 1 << 30)
     assert lock_ttl_ms(0.0, 1 << 40) == LOCK_TTL_MS_MAX
+
+
+def test_an_interrupt_in_a_failing_commit_does_not_commit_it() -> None:
+    """Python runs signal handlers at the beginning of any function."""
+    for calls in count():
+        machine, (request,) = in_phase(Phase.COMMIT)
+        left = count(calls, -1)
+
+        def interrupt(_frame: object, event: str, _arg: object, left: Iterator[int] = left) -> None:
+            if event == "call" and not next(left):
+                raise KeyboardInterrupt
+
+        try:
+            sys.setprofile(interrupt)
+            machine.answered(request, RolledBack(b"a", START))
+            break
+        except KeyboardInterrupt:
+            machine.give_up()
+        finally:
+            sys.setprofile(None)
+        assert machine.phase is Phase.UNKNOWN or not machine.commit_ts
+    assert calls

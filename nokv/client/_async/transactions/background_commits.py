@@ -21,7 +21,7 @@ from nokv.client.routing.retry import Exchange, RegionRequest, is_temporary, txn
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine
 from nokv.client.transactions.write import BATCH_KEYS_MAX
 from nokv.proto.errors import ErrorDetail
-from nokv.proto.frame import Kind
+from nokv.proto.frame import TRACE_MASK, Kind
 from nokv.proto.kv import CommitRequest, ResolveLockRequest, TxnHeartbeatRequest, TxnOutcome
 
 QUEUE_MAX: Final = 4096
@@ -57,13 +57,13 @@ class BackgroundCommits(Forkable):
 
     # ---- cleanup ----------------------------------------------------------------------------------------------------
 
-    def clean_up(self, machine: CommitMachine) -> bool:
+    def clean_up(self, machine: CommitMachine, trace: int) -> bool:
         """End the heartbeats of a decided commit, and queue its cleanup. Returns False if the queue is full."""
         self._heartbeats.pop(machine, None)
         has_space = len(self._queue) < QUEUE_MAX
         if has_space and machine.has_cleanup:
             self._finishing.add(machine.write.snapshot_ts)
-            self._queue.append((self._sender.context("rest", CLEANUP_S), machine))
+            self._queue.append((self._sender.context("rest", CLEANUP_S, trace), machine))
             self._cleanup_task.wake()
         return has_space
 
@@ -78,6 +78,8 @@ class BackgroundCommits(Forkable):
             taken = [self._queue.popleft() for _ in range(min(ROUND_MAX, len(self._queue)))]
             if due := [(ctx, machine) for ctx, machine in taken if self._now() < ctx.deadline]:
                 ctx = due[0][0]  # the oldest commit knows which stores have failed
+                for other, _ in due:  # the round has only the flags that all its commits have
+                    ctx.trace &= other.trace | TRACE_MASK
                 try:
                     batches = await self._batches_of(ctx, [machine for _, machine in due])
                     await self._sender.recover(ctx, await self._send(ctx, batches))

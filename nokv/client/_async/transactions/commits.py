@@ -1,6 +1,8 @@
 """Brings a `Write` to its regions. Puts, tables, recipes, the loader and transactions all end in `Commits.commit`.
 
 The region cache tells which region has each key, and the sender delivers each request to the leader of that region.
+The first key of a write is its *primary*. A *blind* write has no snapshot, because its caller has read nothing. A write
+may depend on *stable* keys, which seldom change, such as the definition of a table.
 
 1. If all keys of the write lie in one region, **one request** checks and commits it (one_phase.py). Stable keys in
    other regions do not count while the client has leases on their values (value_leases.py).
@@ -12,12 +14,12 @@ The region cache tells which region has each key, and the sender delivers each r
    c. The primary's region commits its own keys in one request. This decides the write, and the caller returns.
    d. In the background, the locks become commit records (background_commits.py).
 
-   If c cannot check all updates and reads, or if b has to wait, all keys are locked and the write commits in two
-   phases. `CommitMachine` has these steps, and this module sends its requests.
+   The write instead locks all keys and commits in two phases if it is too large, if step b has to wait, or if it has
+   atomic updates or serializable reads outside the primary's region. `CommitMachine` chooses the requests.
 
 For example, `put_many({b"a": 1, b"z": 2})` with a border at "m" takes a timestamp, locks "z", commits "a", and returns.
 
-A blind write is repeated after a conflict. Any other conflict is raised, because the caller has to read again.
+After a conflict, a write that depends on its snapshot fails, so that the caller reads again. Others are repeated.
 """
 
 from collections.abc import Callable, Sequence
@@ -96,13 +98,17 @@ class Commits:
             await self._send(ctx, replace(write, snapshot_ts=Ts(0)))
         return write.progress.commit_ts
 
-    async def commit_transaction(self, ctx: CallContext, write: Write, *, one_request: bool = False) -> Ts:
+    async def commit_transaction(
+        self, ctx: CallContext, write: Write, check: Callable[[], None] | None = None, *, one_request: bool = False
+    ) -> Ts:
         """Run `commit` as a whole call: hooks see a transaction, and each unknown outcome raises CommitUnknownError.
 
-        With `one_request`, a write that needs the general protocol has no effect and returns 0.
+        `check` runs first. With `one_request`, a write that needs the general protocol has no effect and returns 0.
         """
         try:
             with ctx:
+                if check is not None:
+                    check()
                 try:
                     await (OnePhaseCommit(self._parts, ctx, write).run() if one_request else self.commit(ctx, write))
                     return write.progress.commit_ts
@@ -197,7 +203,7 @@ class Commits:
         finally:
             if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
                 (machine := CommitMachine(write, None)).give_up()  # its rollback stops duplicates of the request
-                self._background.clean_up(machine)
+                self._background.clean_up(machine, ctx.trace)
         if isinstance(result, Declined):
             general = self._commit_generally if write.snapshot_ts else self._commit_blindly
             await general(ctx, write, two_phases=result is Declined.TOO_LARGE)
@@ -242,6 +248,8 @@ class Commits:
         """Step a: the same write with a snapshot and without conditions."""
         if not write.snapshot_ts:
             begun_s, ts = self._now(), await self.check(ctx, (*write.conditions, *write.stable), Ts(0))
+            if write.leased and ts >= write.commit_before:  # a refresh would miss the changes before the snapshot
+                raise LeaseEndedError("a lease has ended before the snapshot")
             write = replace(write, snapshot_ts=ts, begun_s=begun_s, stamp_ts=0 if write.has_ttl or write.leased else ts)
         elif write.conditions:
             await self.check(ctx, write.conditions, write.snapshot_ts)
@@ -270,7 +278,7 @@ class Commits:
                 write.progress.outcome = Outcome.UNKNOWN
             else:
                 write.progress.decide(machine.commit_ts)
-            is_queued = self._background.clean_up(machine)
+            is_queued = self._background.clean_up(machine, ctx.trace)
         if not is_queued:  # the caller must not commit faster than the cluster cleans up
             await self._background.clean_up_now(ctx, machine)
         if not write.progress.commit_ts:
@@ -297,6 +305,8 @@ class Commits:
                     machine.delayed()
                 if machine.phase is Phase.PREWRITE:
                     self._background.keep_alive(machine)
+                elif machine.phase is Phase.COMMIT:  # an interrupt may come before the outcome is recorded
+                    machine.write.progress.outcome = Outcome.UNKNOWN
                 await self._run_round(ctx, machine, precedence)
 
     async def _run_round(self, ctx: CallContext, machine: CommitMachine, precedence: Precedence) -> None:

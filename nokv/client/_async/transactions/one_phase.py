@@ -22,7 +22,7 @@ from nokv.client._async.transactions.reservations import Reservations
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext, Decode
-from nokv.client.errors import LockedError, NokvError, UnreachableError, UpgradeRequiredError, error_of
+from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, UpgradeRequiredError, error_of
 from nokv.client.routing.key_range import ManyRegionsError
 from nokv.client.routing.retry import WriteStep, after_refused_write
 from nokv.client.transactions.precedence import Precedence
@@ -109,6 +109,7 @@ class OnePhaseCommit:
                 progress.outcome = Outcome.NOT_APPLIED
             return result
         except NokvError as error:
+            ctx.maybe_applied |= isinstance(error, ProtocolError) and progress.outcome is Outcome.UNKNOWN  # unreadable
             progress.outcome = Outcome.UNKNOWN if ctx.maybe_applied else self._refused_outcome
             if isinstance(error, UnreachableError):
                 self._parts.oracle.write_ids.drop()  # if the oracle is down, later calls fail before they send a write

@@ -621,7 +621,7 @@ class AsyncTxn:
         self._is_committing = True
         try:
             self._prepare_commit(ctx)
-            await self._parts.commits.commit_transaction(ctx, write)
+            await self._parts.commits.commit_transaction(ctx, write, self._check_age if write.snapshot_ts else None)
         except ConflictError as error:
             if scanned := range_with(write.reads.ranges(), error.key):
                 error.in_range(*scanned)
@@ -643,8 +643,6 @@ class AsyncTxn:
                 with view.begin_call("get_many") as ctx:
                     view.adopt(await self._parts.commits.check(ctx, self._conditions, view.ts))
             return None
-        if view.ts:
-            self._check_age()
         sets = (
             (self._serializable_reads, self._reads)
             if self._isolation == "serializable"

@@ -624,7 +624,7 @@ class Txn:
         self._is_committing = True
         try:
             self._prepare_commit(ctx)
-            self._parts.commits.commit_transaction(ctx, write)
+            self._parts.commits.commit_transaction(ctx, write, self._check_age if write.snapshot_ts else None)
         except ConflictError as error:
             if scanned := range_with(write.reads.ranges(), error.key):
                 error.in_range(*scanned)
@@ -646,8 +646,6 @@ class Txn:
                 with view.begin_call("get_many") as ctx:
                     view.adopt(self._parts.commits.check(ctx, self._conditions, view.ts))
             return None
-        if view.ts:
-            self._check_age()
         sets = (
             (self._serializable_reads, self._reads)
             if self._isolation == "serializable"

@@ -13,6 +13,7 @@ from enum import Enum
 from itertools import count, repeat
 from operator import and_
 from random import Random
+from threading import get_ident
 from types import TracebackType
 from typing import Final, Protocol, TypeVar
 
@@ -73,9 +74,12 @@ def _trace_ids(random: Random) -> Iterator[int]:
 class CallCounter(Protocol):
     """Counts the calls in flight, so that closing the client can wait for them."""
 
-    def call_started(self, call: object) -> None: ...
+    calls: dict[object, int]
+    """The calls of the program that have begun and not ended, each with the id of its thread."""
+    is_closing: bool
 
-    def call_ended(self, call: object) -> None: ...
+    def call_ended(self) -> None:
+        """A call has ended while the client is closing."""
 
     def now(self) -> float:
         """The clock of the calls, in seconds."""
@@ -219,7 +223,7 @@ class CallContext:
 
     def __enter__(self) -> "CallContext":
         if self._counter is not None:
-            self._counter.call_started(self)
+            self._counter.calls[self] = get_ident()
         for hook in self._hooks:
             hook.start(self.name)
         return self
@@ -228,7 +232,9 @@ class CallContext:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._counter is not None:
-            self._counter.call_ended(self)
+            self._counter.calls.pop(self, None)  # unknown in the child if a signal handler has forked
+            if self._counter.is_closing:
+                self._counter.call_ended()
             if self._hooks or error is not None:
                 self._last_now = self._counter.now()
         if isinstance(error, NokvError):

@@ -236,14 +236,12 @@ class TimeoutError(UnreachableError, builtins.TimeoutError):
     """The deadline of the call has passed. `__cause__` is the last failure, if there was one."""
 
     default_code = "timeout"
-    default_retryable = True
 
 
 class UnavailableError(UnreachableError):
     """No leader of the region was found before the deadline. `nodes_seen` has the ids of the stores that were asked."""
 
     default_code = "unavailable"
-    default_retryable = True
 
     def __init__(self, message: str, *, region: int = 0, nodes_seen: tuple[int, ...] = ()) -> None:
         super().__init__(message, region=region)
@@ -323,7 +321,6 @@ class ConnectError(UnreachableError, builtins.ConnectionError):
     """There is no connection to a node, or it was lost. `address` is "host:port"."""
 
     default_code = "connect"
-    default_retryable = True
 
     def __init__(self, message: str, *, address: str = "", outcome: Outcome = "not_applied") -> None:
         super().__init__(message, outcome=outcome)
@@ -505,8 +502,18 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
             return TransientError(_routing_text(detail), code="routing", region=detail.region_id)
         case wire.ServerIsBusy() if reserved_key(detail):
             return ConflictError(f"{_key_text(detail.key)} is reserved by an older transaction", key=detail.key)
-        case wire.ServerIsBusy() | wire.DiskFull() | wire.ShuttingDown():
-            return _busy_error(detail)
+        case wire.ServerIsBusy() if is_throttling(detail):
+            return BusyError(detail.reason, code="throttled", retry_after=detail.retry_after_ms / 1000)
+        case wire.ServerIsBusy():
+            return BusyError(f"the node is busy: {detail.reason}", retry_after=detail.retry_after_ms / 1000)
+        case wire.DiskFull():
+            text = f"store {detail.store_id} has {detail.free_bytes} bytes free and needs {detail.needed_bytes}"
+            text = f"the disk is full: {text}"
+            return BusyError(
+                f"{text}; deleted data frees space after garbage collection", code="disk_full", retry_after=1.0
+            )
+        case wire.ShuttingDown():
+            return BusyError(f"store {detail.store_id} is shutting down", code="shutting_down")
         case wire.DeadlineExceeded():
             when = _DEADLINE_TEXTS.get(detail.where, f"while the request waited: {detail.where}")
             return TimeoutError(f"the deadline passed at the node {when}")
@@ -517,8 +524,17 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
             return QuotaExceededError(f"{QUOTA}: {detail.reason}")
         case wire.InvalidArgument():
             return (PermissionDeniedError if is_denial(detail) else UsageError)(f"{detail.field}: {detail.reason}")
-        case wire.MalformedFrame() | wire.ProtocolMismatch() | wire.UnknownKind() | wire.ClusterMismatch():
-            return _protocol_error(detail)
+        case wire.MalformedFrame():
+            return ProtocolError(f"the node cannot read the frame: {detail.reason}", code="malformed")
+        case wire.UnknownKind():
+            return ProtocolError(f"the node does not serve requests of kind {detail.kind}", code="unknown_kind")
+        case wire.ProtocolMismatch():
+            # The node has written the detail, so its "ours" is our "theirs".
+            text = f"the node speaks protocol {detail.ours}, we speak {detail.theirs}"
+            return ProtocolError(text, ours=detail.theirs, theirs=detail.ours)
+        case wire.ClusterMismatch():
+            text = f"the node belongs to cluster {detail.ours}, not to {detail.theirs}"
+            return ProtocolError(text, code="cluster_mismatch", ours=detail.theirs, theirs=detail.ours)
         case wire.DuplicateRequest():
             return ProtocolError(f"request id {detail.request_id} is still pending", code="duplicate_request")
         case wire.LimitExceeded():
@@ -537,27 +553,6 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
         case wire.SnapshotTooOld():
             text = f"timestamp {detail.ts} is below the safe point {detail.safe_point}"
             return SnapshotTooOldError(text, ts=detail.ts, safepoint=detail.safe_point)
-        case _:
-            return _transaction_error(detail)
-
-
-TransactionDetail = (
-    wire.KeyIsLocked
-    | wire.WriteConflict
-    | wire.AlreadyExists
-    | wire.LockNotFound
-    | wire.RolledBack
-    | wire.AlreadyCommitted
-    | wire.CommitTsTooLow
-    | wire.TxnNotFound
-    | wire.TypeMismatch
-    | wire.ReadConflict
-    | wire.OutOfBounds
-)
-
-
-def _transaction_error(detail: TransactionDetail) -> NokvError:
-    match detail:
         case wire.KeyIsLocked():
             text = f"{_key_text(detail.key)} is locked by transaction {detail.start_ts}"
             return LockedError(text, key=detail.key, ttl_left=detail.ttl_ms / 1000)
@@ -591,24 +586,6 @@ def _transaction_error(detail: TransactionDetail) -> NokvError:
             assert_never(detail)
 
 
-def _busy_error(detail: wire.ServerIsBusy | wire.DiskFull | wire.ShuttingDown) -> BusyError:
-    match detail:
-        case wire.ServerIsBusy() if is_throttling(detail):
-            return BusyError(detail.reason, code="throttled", retry_after=detail.retry_after_ms / 1000)
-        case wire.ServerIsBusy():
-            return BusyError(f"the node is busy: {detail.reason}", retry_after=detail.retry_after_ms / 1000)
-        case wire.DiskFull():
-            text = f"store {detail.store_id} has {detail.free_bytes} bytes free and needs {detail.needed_bytes}"
-            text = f"the disk is full: {text}"
-            return BusyError(
-                f"{text}; deleted data frees space after garbage collection", code="disk_full", retry_after=1.0
-            )
-        case wire.ShuttingDown():
-            return BusyError(f"store {detail.store_id} is shutting down", code="shutting_down")
-        case _:
-            assert_never(detail)
-
-
 def _upgrade_error(detail: wire.FormatTooLow) -> UpgradeRequiredError:
     text = f"this call needs data format {detail.needed}"
     if detail.outdated or detail.silent or not detail.holding:
@@ -625,25 +602,6 @@ def _upgrade_error(detail: wire.FormatTooLow) -> UpgradeRequiredError:
     return UpgradeRequiredError(
         text, data_format=detail.needed, outdated=detail.outdated, silent=detail.silent, holding=detail.holding
     )
-
-
-def _protocol_error(
-    detail: wire.MalformedFrame | wire.ProtocolMismatch | wire.UnknownKind | wire.ClusterMismatch,
-) -> ProtocolError:
-    match detail:
-        case wire.MalformedFrame():
-            return ProtocolError(f"the node cannot read the frame: {detail.reason}", code="malformed")
-        case wire.UnknownKind():
-            return ProtocolError(f"the node does not serve requests of kind {detail.kind}", code="unknown_kind")
-        case wire.ProtocolMismatch():
-            # The node has written the detail, so its "ours" is our "theirs".
-            text = f"the node speaks protocol {detail.ours}, we speak {detail.theirs}"
-            return ProtocolError(text, ours=detail.theirs, theirs=detail.ours)
-        case wire.ClusterMismatch():
-            text = f"the node belongs to cluster {detail.ours}, not to {detail.theirs}"
-            return ProtocolError(text, code="cluster_mismatch", ours=detail.theirs, theirs=detail.ours)
-        case _:
-            assert_never(detail)
 
 
 def _routing_text(detail: wire.NotLeader | wire.EpochNotMatch | wire.StaleCommand) -> str:

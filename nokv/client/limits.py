@@ -6,7 +6,7 @@ defaults apply. `nokv.config` explains the limits.
 
 import math
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final, Literal
 
@@ -144,19 +144,6 @@ def checked_integer(number: int) -> int:
     if not -(1 << 63) <= number < 1 << 63:
         raise UsageError(f"{number} does not fit into 64 bits")
     return number
-
-
-def checked_batch(pairs: Iterable[tuple[bytes, bytes]], count: int, limits: Limits) -> None:
-    """Check the size of a write of `count` keys.
-
-    Raises:
-        LimitError: too many keys, or too many bytes of keys and values.
-    """
-    if count > limits.txn_keys_max:
-        raise LimitError("txn_keys_max", limits.txn_keys_max, count)
-    total_bytes = sum(len(key) + len(value) for key, value in pairs)
-    if total_bytes > limits.txn_bytes_max:
-        raise LimitError("txn_bytes_max", limits.txn_bytes_max, total_bytes)
 
 
 def as_bytes(name: str, given: object) -> bytes:

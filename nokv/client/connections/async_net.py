@@ -49,7 +49,7 @@ class AsyncNet(Forkable):
         self._close_callbacks: list[Callable[[float], Awaitable[None]]] = []
 
         # Volatile
-        self._closing = False
+        self.is_closing = False
         self._closed = False
         self._reset()
         restart_after_fork(self)
@@ -65,7 +65,7 @@ class AsyncNet(Forkable):
         self._curve: CurveKey | None = None
 
         # Volatile
-        self._calls = 0
+        self.calls: dict[object, int] = {}
         self._idle: asyncio.Future[None] | None = None
         self._links = Links(self._settings, self._session, self._open, self.now)
         self._deadlines: dict[asyncio.Future[Any], float] = {}
@@ -88,9 +88,9 @@ class AsyncNet(Forkable):
         """
         notice_fork()
         loop = asyncio.get_running_loop()
-        if loop is self._loop and not self._closing:
+        if loop is self._loop and not self.is_closing:
             return loop.time()
-        if self._closing:
+        if self.is_closing:
             raise ClientClosedError("the client is closed")
         if self._loop is not None:
             raise WrongThreadError("this AsyncClient is used by another event loop: create a client for each loop")
@@ -291,15 +291,10 @@ class AsyncNet(Forkable):
         task.add_done_callback(self._kept_tasks.pop)
         return task
 
-    def call_started(self, call: object) -> None:
-        """Count a call of the user."""
-        self._calls += 1
-
-    def call_ended(self, call: object) -> None:
-        """See `call_started`."""
-        self._calls -= 1
-        if not self._calls and self._idle is not None and not self._idle.done():
-            self._idle.set_result(None)
+    def call_ended(self) -> None:
+        """See CallCounter."""
+        if not self.calls and self._idle is not None:
+            settle(self._idle, None)
 
     def on_close(self, finish: Callable[[float], Awaitable[None]]) -> None:
         """Await `finish(seconds)` on closing, after the calls have ended and before the connections close."""
@@ -308,15 +303,15 @@ class AsyncNet(Forkable):
     async def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for calls in flight, then end everything. Closing twice has no effect."""
         notice_fork()
-        if self._closing:
+        if self.is_closing:
             return
-        self._closing = True
+        self.is_closing = True
         if self._loop is None:
             self._closed = True
             return
         until = self._loop.time() + timeout_s
         try:
-            if self._calls:
+            if self.calls:
                 self._idle = self._loop.create_future()
                 await asyncio.wait((self._idle,), timeout=timeout_s)
             for finish in self._close_callbacks:
@@ -338,7 +333,7 @@ class AsyncNet(Forkable):
     @property
     def is_open(self) -> bool:
         """Whether connections were made and not closed."""
-        return not self._closing and bool(self._links.by_address)
+        return not self.is_closing and bool(self._links.by_address)
 
 
 def settle(waiter: "asyncio.Future[T]", result: T) -> None:

@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Final
+from typing import Any, Final
 
 from nokv.client.connections.connection import BlockingDial, Dial, DirectConnection, Endpoint
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
@@ -97,7 +97,7 @@ class BlockingNet(Forkable):
         self._close_callbacks: list[Callable[[float], None]] = []
 
         # Volatile
-        self._closing = False
+        self.is_closing = False
         self._reset()
         restart_after_fork(self)
 
@@ -114,8 +114,7 @@ class BlockingNet(Forkable):
             self._slots.put(_Slot(weakref.ref(self._slots)))
         self._guard = Guard()
         self._idle = self._guard.condition()
-        self._calls: dict[object, int] = {}
-        """The calls of the user that have begun and not ended, each with the id of its thread."""
+        self.calls: dict[object, int] = {}
         self._connected: weakref.WeakSet[_ThreadState] = weakref.WeakSet()
         """The threads that have connections. The set is weak, because connections end with their thread, and a thread
         may end without notice."""
@@ -137,7 +136,7 @@ class BlockingNet(Forkable):
             ClientClosedError: the client is closed.
         """
         notice_fork()
-        if self._closing:
+        if self.is_closing:
             raise ClientClosedError("the client is closed")
         return time.monotonic()
 
@@ -205,26 +204,26 @@ class BlockingNet(Forkable):
             loop, links = thread.free.pop()
         except IndexError:
             loop, links = self._new_connections(thread)
-        answers: dict[int, Answer] = {}
+        answers: list[Any] = [None] * len(requests)
         try:
-            wake_at = math.inf
+            now, wake_at = time.monotonic(), math.inf
             for at, request in enumerate(requests):
-                links.start(request, partial(answers.__setitem__, at), time.monotonic())
+                links.start(request, partial(answers.__setitem__, at), now)
                 wake_at = min(wake_at, request[4])
             links.flush()
-            while len(answers) < len(requests):
-                loop.run_once(wake_at - time.monotonic())
-                if self._closing and self._closed.is_set():
+            while None in answers:
+                loop.run_once(wake_at - now)
+                if self.is_closing and self._closed.is_set():
                     links.close()
-                elif len(answers) < len(requests):
-                    wake_at = links.expire(time.monotonic())
+                elif None in answers:
+                    wake_at = links.expire(now := time.monotonic())
         except BaseException:
             links.close()  # a signal handler may have raised anywhere, so their state is unknown
             raise
         thread.free.append((loop, links))
-        if self._closing and self._closed.is_set():
+        if self.is_closing and self._closed.is_set():
             _close_all(thread.free)
-        return list(map(answers.__getitem__, range(len(requests))))
+        return answers
 
     def refusal(self, endpoint: Endpoint) -> NokvError | None:
         """Why the node cannot be used at all (protocol, cluster or key), or None."""
@@ -269,16 +268,10 @@ class BlockingNet(Forkable):
         else:
             work(due)
 
-    def call_started(self, call: object) -> None:
-        """Count a call of the user."""
-        self._calls[call] = threading.get_ident()
-
-    def call_ended(self, call: object) -> None:
-        """See `call_started`."""
-        self._calls.pop(call, None)  # unknown in the child if a signal handler has forked
-        if self._closing:
-            with self._guard:
-                self._idle.notify_all()
+    def call_ended(self) -> None:
+        """See CallCounter."""
+        with self._guard:
+            self._idle.notify_all()
 
     def on_close(self, finish: Callable[[float], None]) -> None:
         """Call `finish(seconds)` on closing, after the calls have ended and before the connections close."""
@@ -294,12 +287,12 @@ class BlockingNet(Forkable):
         until = time.monotonic() + timeout_s
         own = {threading.get_ident()}
         with self._guard:
-            if self._closing:
+            if self.is_closing:
                 return
-            self._closing = True
+            self.is_closing = True
         try:
             with self._guard:
-                self._idle.wait_for(lambda: own.issuperset(self._calls.copy().values()), timeout_s)
+                self._idle.wait_for(lambda: own.issuperset(self.calls.copy().values()), timeout_s)
             for finish in self._close_callbacks:
                 finish(max(0.0, until - time.monotonic()))
         finally:  # also if an exception interrupts this thread
@@ -312,7 +305,7 @@ class BlockingNet(Forkable):
     @property
     def is_open(self) -> bool:
         """Whether connections were made and not closed."""
-        return not self._closing and bool(self._connected)
+        return not self.is_closing and bool(self._connected)
 
 
 _owners: Final = threading.local()

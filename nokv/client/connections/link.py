@@ -17,8 +17,10 @@ States::
 """
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable
 from enum import Enum
+from itertools import accumulate, islice
 from typing import Final
 
 import msgspec
@@ -207,15 +209,9 @@ class Link:
         while self.outbox and self.state is _READY:
             assert self._connection is not None
             # The frames leave the outbox first, so that they count as sent if a signal handler raises.
-            frames: dict[int, bytes] = {}
-            size_bytes, frames_max = 0, self._session.limits.message_frames_max
-            for request_id, frame in self.outbox.items():
-                size_bytes += len(frame)
-                if frames and (size_bytes > MESSAGE_BYTES_MAX or len(frames) == frames_max):
-                    break
-                frames[request_id] = frame
-            for request_id in frames:
-                del self.outbox[request_id]
+            frames, self.outbox = self.outbox, {}
+            if len(frames) > 1:
+                frames, self.outbox = _first_message(frames, self._session.limits.message_frames_max)
             if not self._connection.send(b"".join(frames.values())):
                 self.outbox = frames | self.outbox
                 return
@@ -318,3 +314,10 @@ def request_frame(request_id: int, kind: int, region_id: int, body: bytes, left_
             deadline_ms |= DRAINS
         trace &= TRACE_MASK
     return HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, request_id, region_id) + body
+
+
+def _first_message(frames: dict[int, bytes], frames_max: int) -> tuple[dict[int, bytes], dict[int, bytes]]:
+    """The first frames that fit into one message, and the others."""
+    ends = list(accumulate(map(len, islice(frames.values(), frames_max))))
+    items = iter(frames.items())
+    return dict(islice(items, max(1, bisect_right(ends, MESSAGE_BYTES_MAX)))), dict(items)

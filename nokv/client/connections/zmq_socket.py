@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, cast
 from weakref import finalize
 
 import zmq
-from zmq.backend import Socket
+from zmq.backend import Socket, zmq_poll
 
 from nokv.client.connections.connection import Endpoint, Listener, Loop
 from nokv.client.connections.forks import leave_to_parent
@@ -138,7 +138,7 @@ class ZmqConnection:
             self._wanted_events = POLLIN
         except zmq.Again:
             self._wanted_events = POLLIN | POLLOUT
-        if events_of(self._dealer) & self._wanted_events:
+        if zmq_poll([(self._dealer, self._wanted_events)], 0):
             self._loop.call_soon(self._drain)
         return self._wanted_events == POLLIN
 

@@ -8,8 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.client.errors import ProtocolError, UsageError
-from nokv.client.limits import BytesLike, checked_bound
+from nokv.client.errors import ProtocolError
 from nokv.proto.kv import ScanReply
 from nokv.proto.region import Region
 from nokv.proto.region import prefix_end as prefix_end
@@ -45,27 +44,6 @@ class KeyRange(Struct, frozen=True):
 
 
 EVERYTHING: Final = KeyRange(b"", b"")
-
-
-def range_of(start: BytesLike, end: BytesLike | None, prefix: BytesLike | None) -> KeyRange:
-    """The range for the arguments of a scan.
-
-    Raises:
-        UsageError: there are a prefix and a bound, or `end` is empty (None means "no bound").
-        TypeError: not bytes-like.
-    """
-    if prefix is not None:
-        if start or end is not None:
-            raise UsageError("prefix was given together with start or end: pass either a prefix or bounds")
-        low = checked_bound("prefix", prefix)
-        return KeyRange(low, prefix_end(low))
-    low = checked_bound("start", start)
-    if end is None:
-        return KeyRange(low, b"")
-    high = checked_bound("end", end)
-    if not high:
-        raise UsageError("end is empty, so the range has no keys: pass None for no bound")
-    return KeyRange(low, high)
 
 
 class Cursor:

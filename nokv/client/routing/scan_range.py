@@ -1,8 +1,8 @@
 """The range that the arguments of a scan select together: bounds, a prefix, and the key of the last page."""
 
 from nokv.client.errors import UsageError
-from nokv.client.limits import BytesLike, checked_key
-from nokv.client.routing.key_range import KeyRange, range_of, successor
+from nokv.client.limits import BytesLike, checked_bound, checked_key
+from nokv.client.routing.key_range import KeyRange, prefix_end, successor
 
 
 def scan_range(
@@ -21,14 +21,17 @@ def scan_range(
             a mistake; a space allows it with `start_may_be_prefix`.
         TypeError: not bytes-like.
     """
-    wanted = range_of(start, end, None)
+    wanted = KeyRange(checked_bound("start", start), b"" if end is None else checked_bound("end", end))
+    if end is not None and not wanted.end:
+        raise UsageError("end is empty, so the range has no keys: pass None for no bound")
     if prefix is not None:
         if start and start == prefix and not start_may_be_prefix:
             raise UsageError("`start` is the same as `prefix`, so it has no effect: leave it out")
-        wanted = _common(wanted, range_of(b"", None, prefix))
+        low = checked_bound("prefix", prefix)
+        wanted = wanted.within(low, prefix_end(low))
     if after is not None:
         key = checked_key(after)
-        wanted = _common(wanted, KeyRange(b"", key) if reverse else KeyRange(successor(key), b""))
+        wanted = wanted.within(b"", key) if reverse else wanted.within(successor(key), b"")
     return wanted
 
 
@@ -45,9 +48,3 @@ def watch_range(start: BytesLike | None, end: BytesLike | None, prefix: BytesLik
     if wanted.is_empty:
         raise UsageError("the range is empty: no key satisfies all of start, end and prefix")
     return wanted
-
-
-def _common(one: KeyRange, other: KeyRange) -> KeyRange:
-    """The keys that are in both ranges."""
-    ends = [end for end in (one.end, other.end) if end]
-    return KeyRange(max(one.start, other.start), min(ends, default=b""))

@@ -34,18 +34,11 @@ class ChangeSource:
     """Reads changes for one watch, from a feed that covers the watch's position."""
 
     def __init__(
-        self,
-        feeds: Feeds,
-        parts: ReaderParts,
-        wanted: KeyRange,
-        since: int | datetime | None,
-        *,
-        previous: bool,
-        progress: bool,
+        self, feeds: Feeds, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool
     ) -> None:
         # Constant
         self._feeds = feeds
-        self._parts = parts
+        self._parts = feeds.parts
         self._wanted = wanted
         self._previous = previous
         self._progress = progress
@@ -243,15 +236,11 @@ class AsyncWatches:
     ) -> None:
         """`begin` begins a call that the program has made."""
         self.parts: Final = ReaderParts(begin, sender, oracle, reads, resolver)
-        self._feeds = Feeds(self.parts)
+        self.feeds: Final = Feeds(self.parts)
 
     def watch(
         self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
     ) -> AsyncWatch[Any]:
         """A new watch."""
-        source = self.source(wanted, since, previous=previous, progress=progress)
+        source = ChangeSource(self.feeds, wanted, since, previous=previous, progress=progress)
         return AsyncWatch(source, Delivery(batches=batches))
-
-    def source(self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool) -> ChangeSource:
-        """The part of a watch that reads."""
-        return ChangeSource(self._feeds, self.parts, wanted, since, previous=previous, progress=progress)

@@ -9,7 +9,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -48,12 +48,17 @@ class BackgroundLoop:
             work.close()
             raise ClientClosedError("the client is closed") from None
 
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Call a function in the loop, unless the client was closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(callback)
+
     def source(
         self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool
     ) -> "BackgroundSource":
         """The part of a watch that reads."""
-        source = self._client._watches.source(wanted, since, previous=previous, progress=progress)
-        return BackgroundSource(self, source)
+        feeds = self._client._watches.feeds
+        return BackgroundSource(self, ChangeSource(feeds, wanted, since, previous=previous, progress=progress))
 
     def stop(self) -> None:
         """End the client and the thread."""
@@ -71,25 +76,16 @@ class BackgroundSource:
     """A source of changes in the background. Other threads call its methods and block until they finish."""
 
     def __init__(self, background: BackgroundLoop, source: ChangeSource) -> None:
-        self._background = background
-        self._source = source
+        self.loop = background
+        self.changes = source
         self._taking: concurrent.futures.Future[list[Commit]] | None = None
         """A `take` whose result was not returned yet."""
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether the watch has a position."""
-        return bool(self._source.position)
-
-    def begin(self) -> None:
-        """See ChangeSource."""
-        self._background.submit(self._source.begin()).result()
 
     def take(self, due: float) -> list[Commit]:
         """See ChangeSource. If an exception ends the call, the next one returns the changes."""
         taking = self._taking
         if taking is None:
-            taking = self._taking = self._background.submit(self._source.take())
+            taking = self._taking = self.loop.submit(self.changes.take())
         done, _ = concurrent.futures.wait((taking,), None if due == math.inf else max(0.0, due - time.monotonic()))
         if not done:
             raise TimeoutError(NO_CHANGE)
@@ -101,26 +97,10 @@ class BackgroundSource:
 
     def position(self) -> int:
         """Up to here, all changes were returned by `take`."""
-        return self._background.submit(self._position(self._taking)).result()
+        return self.loop.submit(self._position(self._taking)).result()
 
     async def _position(self, taking: "concurrent.futures.Future[list[Commit]] | None") -> int:
         """Runs in the loop, where a `take` cannot end at the same time."""
         is_done = taking is not None and taking.done() and not taking.cancelled() and taking.exception() is None
         commits = taking.result() if taking is not None and is_done else []
-        return position_before(commits, self._source.position)
-
-    def request_progress(self) -> None:
-        """See ChangeSource."""
-        with suppress(ClientClosedError):
-            self._background.submit(self._request_progress())
-
-    async def _request_progress(self) -> None:
-        self._source.request_progress()
-
-    def close(self) -> None:
-        """See ChangeSource."""
-        with suppress(ClientClosedError):
-            self._background.submit(self._close())
-
-    async def _close(self) -> None:
-        self._source.close()
+        return position_before(commits, self.changes.position)

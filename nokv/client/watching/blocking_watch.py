@@ -48,7 +48,6 @@ class Watch(Iterator[T]):
         self._delivery = delivery
 
         # Set by the first use
-        self._background: BackgroundLoop | None = None
         self._source: BackgroundSource | None = None
 
         self._closed = False
@@ -56,7 +55,7 @@ class Watch(Iterator[T]):
     def decoded(self, decode: Decode) -> "Watch[Any]":
         """The same watch for a space. `decode` returns None for changes to leave out."""
         twin = Watch(self._watches, self._make_source, self._delivery.decoded(decode))
-        twin._background, twin._source = self._background, self._source
+        twin._source = self._source
         return twin
 
     @property
@@ -66,7 +65,7 @@ class Watch(Iterator[T]):
         Raises:
             UsageError: the watch has not begun.
         """
-        if self._source is None or not self._source.has_begun:
+        if self._source is None or not self._source.changes.position:
             raise UsageError("the watch has not begun: enter its with block, or read a change first")
         source = self._begun()
         return self._delivery.position(source.position() if self._delivery.is_empty else 0)  # asks the other thread
@@ -78,7 +77,8 @@ class Watch(Iterator[T]):
             UsageError: `since` is no timestamp. HistoryChangedError: it is not from the history of this cluster.
             NokvError: the cluster cannot be reached.
         """
-        self._begun().begin()
+        source = self._begun()
+        source.loop.submit(source.changes.begin()).result()
         return self
 
     def __exit__(
@@ -109,21 +109,21 @@ class Watch(Iterator[T]):
         To wait for everything that is committed now, call `now()` first, then iterate until `position` reaches that
         timestamp. Any thread may call this.
         """
-        self._begun().request_progress()
+        source = self._begun()
+        source.loop.call_soon(source.changes.request_progress)
 
     def close(self) -> None:
         """End the watch. An iteration that waits in another thread ends, too."""
         notice_fork()
         self._closed = True
-        if self._source is not None and self._background is self._watches.background:
-            self._source.close()
+        if self._source is not None and self._source.loop is self._watches.background:
+            self._source.loop.call_soon(self._source.changes.close)
 
     def _begun(self) -> "BackgroundSource":
         notice_fork()
         if self._source is None:
-            self._background = self._watches.started()
-            self._source = self._make_source(self._background)
-        elif self._background is not self._watches.background:
+            self._source = self._make_source(self._watches.started())
+        elif self._source.loop is not self._watches.background:
             self._watches.check()
             raise WrongThreadError("another process began this watch: begin a new watch")
         return self._source

@@ -96,8 +96,6 @@ class Feed:
         self.failed = False
         """Whether the feed has ended, because of an error or because its last watch has left."""
         self._commits: list[Commit] = []
-        self._times: list[int] = []
-        """The timestamps of `_commits`."""
         self._size_bytes = 0
         self._expiries: Expiries | None = None
         self._window: Window | None = None
@@ -127,7 +125,7 @@ class Feed:
 
     def after(self, position: int) -> tuple[list[Commit], int]:
         """The next commits after a position, and the position after them. REQUIRES: `has(position)`."""
-        first = bisect_right(self._times, position)
+        first = bisect_right(self._commits, position, key=_ts)
         commits = self._commits[first : first + TAKEN_MAX]
         if sum(map(_size_bytes, commits)) > TAKEN_BYTES_MAX:
             del commits[max(1, bisect_right(list(accumulate(map(_size_bytes, commits))), TAKEN_BYTES_MAX)) :]
@@ -312,18 +310,17 @@ class Feed:
     def _add(self, commits: list[Commit], until: Ts) -> None:
         """Add what was read, and drop commits that all watches have taken or that exceed BUFFER_BYTES_MAX."""
         self._commits += commits
-        self._times += map(_ts, commits)
         self._size_bytes += sum(map(_size_bytes, commits))
         self.end = until
         taken = min((watch.position for watch in self.watches), default=self.end)
-        drop = bisect_right(self._times, taken)
+        drop = bisect_right(self._commits, taken, key=_ts)
         size_bytes = self._size_bytes - sum(map(_size_bytes, self._commits[:drop]))
         while size_bytes > BUFFER_BYTES_MAX and drop < len(self._commits) - len(commits):
             size_bytes -= self._commits[drop].size_bytes
             drop += 1
         if drop:
-            self.begin, self._size_bytes = self._times[drop - 1], size_bytes
-            del self._commits[:drop], self._times[:drop]
+            self.begin, self._size_bytes = self._commits[drop - 1].ts, size_bytes
+            del self._commits[:drop]
 
 
 _Siblings = WeakValueDictionary[int, Feed]
@@ -334,7 +331,7 @@ class Feeds(Forkable):
     """The feeds of one client."""
 
     def __init__(self, parts: ReaderParts) -> None:
-        self._parts = parts
+        self.parts = parts
         self.begin_anew()
         restart_after_fork(self)
 
@@ -348,7 +345,7 @@ class Feeds(Forkable):
     def idle_s(self) -> float:
         """How long a feed may wait for a change. It must read well before garbage collection passes its position."""
         wanted_s = min(max(IDLE_S, len(self._ranges) / IDLE_READS_PER_S), IDLE_S_MAX)
-        return min(wanted_s, max(LINGER_S, self._parts.sender.session.limits.gc_lifetime_ms / 4000))
+        return min(wanted_s, max(LINGER_S, self.parts.sender.session.limits.gc_lifetime_ms / 4000))
 
     def find(self, subject: Subject, position: int) -> Feed:
         """The feed of the range that covers `position` and is furthest ahead, or a new feed."""
@@ -359,7 +356,7 @@ class Feeds(Forkable):
         if suitable:
             return max(suitable, key=lambda feed: feed.end)
         self._made += 1
-        feed = siblings[self._made] = Feed(self._parts, subject, position, siblings)
+        feed = siblings[self._made] = Feed(self.parts, subject, position, siblings)
         return feed
 
 

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
-from nokv.client.routing.key_range import Cursor, KeyRange, prefix_end, range_of, successor
+from nokv.client.routing.key_range import Cursor, KeyRange, prefix_end, successor
+from nokv.client.routing.scan_range import scan_range
 from nokv.proto.ids import RegionId
 from nokv.proto.kv import ScanReply
 from nokv.proto.region import FIRST_EPOCH, Region
@@ -85,14 +86,12 @@ def _owner(regions: list[Region], cursor: Cursor) -> Region:
 
 
 def test_scan_arguments_define_a_range() -> None:
-    assert range_of(b"a", b"b", None) == KeyRange(b"a", b"b")
-    assert range_of(b"", None, b"ab") == KeyRange(b"ab", b"ac")
-    assert range_of(bytearray(b"a"), memoryview(b"b"), None) == KeyRange(b"a", b"b")
-    with pytest.raises(nokv.UsageError, match="either a prefix or bounds"):
-        range_of(b"a", None, b"p")
+    assert scan_range(b"a", b"b", None) == KeyRange(b"a", b"b")
+    assert scan_range(b"", None, b"ab") == KeyRange(b"ab", b"ac")
+    assert scan_range(bytearray(b"a"), memoryview(b"b"), None) == KeyRange(b"a", b"b")
     with pytest.raises(nokv.UsageError, match="end is empty"):
-        range_of(b"a", b"", None)
+        scan_range(b"a", b"", None)
     with pytest.raises(TypeError, match="encode"):
-        range_of("a", None, None)  # type: ignore[arg-type]
+        scan_range("a", None, None)  # type: ignore[arg-type]
     with pytest.raises(nokv.LimitError):
-        range_of(b"a" * 402, None, None)
+        scan_range(b"a" * 402, None, None)

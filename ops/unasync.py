@@ -35,6 +35,8 @@ WORDS: Final = (
     (r"Awaitable[T]", "T"),
     (r"Awaitable[Reached]", "Reached"),
     (r"Awaitable[bytes | None]", "bytes | None"),
+    (r"Awaitable[Answer]", "Answer"),
+    (r"Awaitable[float | None]", "float | None"),
     (r"Awaitable[float]", "float"),
     (r"Awaitable[None]", "None"),
     (r"anext", "next"),

@@ -462,6 +462,17 @@ def test_only_the_lmdb_engine_imports_lmdb() -> None:
     assert users <= {f"storage.lmdb_engine.{name}" for name in ("compaction", "engine", "reader", "reads")}
 
 
+def test_only_the_request_sender_sends_for_the_client() -> None:
+    senders = {
+        name
+        for name in MODULES
+        if within(name, "client") and not within(name, "client.connections")
+        for node in nodes_of(name)
+        if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("request", "request_many")
+    }
+    assert senders == {"client._async.request_sender", "client._sync.request_sender"}
+
+
 def test_every_module_has_a_docstring() -> None:
     silent = [
         str(path) for name, path in MODULES.items() if path.read_text().strip() and not ast.get_docstring(tree_of(name))

@@ -319,7 +319,6 @@ class AsyncClient:
         return AsyncScan(
             self._begin,
             self._reads,
-            self._oracle,
             scan_range(start, end, prefix, after, reverse=reverse),
             ts=None,
             limit=limit,
@@ -337,10 +336,7 @@ class AsyncClient:
         Raises:
             UsageError: `at` is not a timestamp.
         """
-        address = self.config.address
-        return AsyncSnapshot(
-            self._begin, self._reads, self._oracle, self._session, self._protected, at, address, self._lookups
-        )
+        return AsyncSnapshot(self._begin, self._reads, self._lookups, self._protected, at)
 
     @overload
     def watch(

@@ -12,17 +12,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
 from functools import partial
 
-from nokv.client._async.protected_timestamps import Holds
+from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.transactions.txn_view import TxnView
-from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
 from nokv.client.routing.key_range import Cursor, KeyRange, successor
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
-from nokv.client.transactions.write_buffer import WriteBuffer, value_of
+from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 
@@ -34,7 +33,6 @@ class AsyncScan(AsyncIterator[KV]):
         self,
         begin: Callable[[str], CallContext],
         reads: Reads,
-        oracle: AsyncOracle,
         wanted: KeyRange,
         *,
         ts: Ts | None,
@@ -42,14 +40,13 @@ class AsyncScan(AsyncIterator[KV]):
         reverse: bool,
         keys_only: bool,
         page: int,
-        holds: Holds | None = None,
+        holds: ProtectedTimestamps | None = None,
         check: Callable[[CallContext], Awaitable[None]] | None = None,
     ) -> None:
         """Without `ts`, the scan takes a new timestamp and protects it with `holds`. `check` runs before each page."""
         # Constant
         self._begin = begin
         self._reads = reads
-        self._oracle = oracle
         self._keys_only = keys_only
         self._page = page
         self._protected = holds
@@ -83,7 +80,7 @@ class AsyncScan(AsyncIterator[KV]):
         try:
             with self._begin("scan") as ctx:
                 if self._ts is None:
-                    self._ts = await self._oracle.get_timestamp(ctx)
+                    self._ts = await self._reads.oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)
                 if self._check is not None:
@@ -102,10 +99,6 @@ class AsyncScan(AsyncIterator[KV]):
             self._protected.release(self)
 
 
-async def _written_value(mutation: Mutation) -> bytes | None:
-    return value_of(mutation)
-
-
 class AsyncTxnScan(AsyncIterator[KV]):
     """The result of a transaction's `scan`, for `async for` in the task of the transaction, while that is open.
 
@@ -114,25 +107,21 @@ class AsyncTxnScan(AsyncIterator[KV]):
 
     def __init__(
         self,
-        begin: Callable[[str], CallContext],
+        view: TxnView,
         reads: Reads,
-        oracle: AsyncOracle,
         buffer: WriteBuffer,
         use: Callable[[], None],
         wanted: KeyRange,
         *,
-        ts: Ts,
         limit: int | None,
         reverse: bool,
         keys_only: bool,
         page: int,
-        own_value: Callable[[Mutation], Awaitable[bytes | None]] = _written_value,
-        reads_of_txn: ReadSet | None = None,
-        view: TxnView | None = None,
+        own_value: Callable[[Mutation], Awaitable[bytes | None]],
+        reads_of_txn: ReadSet | None,
     ) -> None:
         """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
-        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`. If `ts` is 0, `view` takes
-        the snapshot."""
+        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`."""
         # Constant
         self._buffer = buffer
         self._use = use
@@ -144,19 +133,8 @@ class AsyncTxnScan(AsyncIterator[KV]):
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
         page = page if limit is None else min(page, limit + buffer.deletes_in(wanted, reverse=reverse, limit=page))
-        self._ts = ts
         self._view = view
-        self._scan_at = partial(
-            AsyncScan,
-            begin,
-            reads,
-            oracle,
-            wanted,
-            limit=None,
-            reverse=reverse,
-            keys_only=keys_only,
-            page=page,
-        )
+        self._scan = partial(AsyncScan, view.begin_call, reads, wanted, reverse=reverse, keys_only=keys_only, page=page)
 
         # Volatile
         self._stored: AsyncScan | None = None
@@ -187,14 +165,10 @@ class AsyncTxnScan(AsyncIterator[KV]):
         """The next stored pair, or None after the last one."""
         if self._peeked is None and not self._exhausted:
             if self._stored is None:
-                if self._view is not None:
-                    await self._view.start()
-                    self._ts = self._view.ts
-                self._stored = self._scan_at(ts=self._ts)
-            try:
-                self._peeked = await anext(self._stored)
-            except StopAsyncIteration:
-                self._exhausted = True
+                await self._view.start()
+                self._stored = self._scan(ts=self._view.ts, limit=None)
+            self._peeked = await anext(self._stored, None)
+            self._exhausted = self._peeked is None
         return self._peeked
 
     async def _merge(self, stored: KV | None, own: Mutation | None) -> KV | None:

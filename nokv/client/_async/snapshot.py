@@ -11,12 +11,10 @@ from types import TracebackType
 from typing import TypeVar, overload
 
 from nokv.client._async.lookups import Lookups
-from nokv.client._async.protected_timestamps import Holds
+from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.scan import AsyncScan
-from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.link import Session
 from nokv.client.errors import UsageError
 from nokv.client.limits import BytesLike, checked_key, checked_page
 from nokv.client.lookup import Found, Query
@@ -34,30 +32,25 @@ class AsyncSnapshot:
         self,
         begin: Callable[[str], CallContext],
         reads: Reads,
-        oracle: AsyncOracle,
-        session: Session,
-        holds: Holds,
+        lookups: Lookups,
+        holds: ProtectedTimestamps,
         at: int | datetime | None,
-        address: str = "",
-        lookups: Lookups | None = None,
     ) -> None:
         self._begin = begin
         self._reads = reads
-        self._lookups = lookups or Lookups(reads)
-        self._oracle = oracle
-        self._session = session
+        self._lookups = lookups
+        self._oracle = reads.oracle
         self._protected = holds
         self._at = None if at is None else checked_moment(at)
         self._ts: Ts | None = None
         self._is_issued = False
         """Whether the oracle is known to have passed the timestamp."""
-        self._origin = oracle.origin
-        self._address = address
+        self._origin = reads.oracle.origin
 
     def __repr__(self) -> str:
         at = self._ts or self._at
         state = "not entered" if at is None else f"at {at}"
-        return f"<{type(self).__name__} {self._address} {state}>"
+        return f"<{type(self).__name__} {self._reads.sender.config.address} {state}>"
 
     @property
     def ts(self) -> int:
@@ -133,13 +126,12 @@ class AsyncSnapshot:
         return AsyncScan(
             self._begin,
             self._reads,
-            self._oracle,
             scan_range(start, end, prefix, after, reverse=reverse),
             ts=self._entered_ts(),
             limit=limit,
             reverse=reverse,
             keys_only=keys_only,
-            page=checked_page(page, limit, self._session.limits),
+            page=checked_page(page, limit, self._reads.sender.session.limits),
             check=self._refuse_future,
         )
 

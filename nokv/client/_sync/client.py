@@ -322,7 +322,6 @@ class Client:
         return Scan(
             self._begin,
             self._reads,
-            self._oracle,
             scan_range(start, end, prefix, after, reverse=reverse),
             ts=None,
             limit=limit,
@@ -340,10 +339,7 @@ class Client:
         Raises:
             UsageError: `at` is not a timestamp.
         """
-        address = self.config.address
-        return Snapshot(
-            self._begin, self._reads, self._oracle, self._session, self._protected, at, address, self._lookups
-        )
+        return Snapshot(self._begin, self._reads, self._lookups, self._protected, at)
 
     @overload
     def watch(

@@ -15,12 +15,11 @@ point. Most snapshots end earlier and need no hold.
 """
 
 import weakref
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import msgspec
 
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import ACCESS_ERRORS, LimitError, NokvError, SnapshotTooOldError
@@ -52,13 +51,6 @@ class Reader(NamedTuple):
     old: bool
 
 
-class Holds(Protocol):
-    """The interface through which a long read protects its versions from garbage collection."""
-
-    def protect(self, reader: object, ts: Ts, *, old: bool = False) -> None: ...
-    def release(self, reader: object) -> None: ...
-
-
 class ProtectedTimestamps(Forkable):
     """The timestamps that one client reads at."""
 
@@ -72,7 +64,7 @@ class ProtectedTimestamps(Forkable):
         self.begin_anew()
         restart_after_fork(self)
         sender.net.on_close(self._close)
-        self._task = BlockingBackgroundTask(sender.net, self._run)
+        self._task = BlockingBackgroundTask(sender.net, self._update)
 
     def begin_anew(self) -> None:
         """See Forkable. The hold and the snapshots belong to the parent."""
@@ -80,7 +72,6 @@ class ProtectedTimestamps(Forkable):
         self._readers: dict[int, Reader] = {}
         self._held = Ts(0)
         self._renew_at = 0.0
-        self._watched = False
         self._closing = False
         self._refused = False
 
@@ -97,21 +88,12 @@ class ProtectedTimestamps(Forkable):
         key = id(reader)
         ref = weakref.ref(reader, lambda _: self._readers.pop(key, None))
         self._readers[key] = Reader(ref, ts, self._net.now(), old)
-        if (old and ts < (self._held or ts + 1)) or not self._watched:
+        if (old and ts < (self._held or ts + 1)) or not self._task.is_sleeping:
             self._task.wake()
 
     def release(self, reader: object) -> None:
         """`reader` has ended."""
         self._readers.pop(id(reader), None)
-
-    def _run(self) -> None:
-        while True:
-            self._watched = False  # before the update, so that a reader that starts meanwhile wakes the task
-            delay_s = self._update()
-            self._watched = delay_s is not None
-            if not self._task.wait(delay_s):
-                self._watched = False
-                return
 
     def _update(self) -> float | None:
         """Set, renew or release the hold if it is time. Returns when to check again (seconds), None: nothing is
@@ -149,8 +131,7 @@ class ProtectedTimestamps(Forkable):
         limits = self._session.limits
         ttl_ms = min(limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max, HOLD_MS_MAX)
         body = encode_body(HoldSafePointRequest(self._name, ts, ttl_ms))
-        now = self._net.now()
-        ctx = CallContext("hold", now=now, deadline=now + REQUEST_S, random=self._random)
+        ctx = self._sender.context("hold", REQUEST_S)
         try:
             self._sender.call_control(ctx, Kind.HOLD_SAFE_POINT, body, _decode)
         except SnapshotTooOldError:
@@ -165,7 +146,7 @@ class ProtectedTimestamps(Forkable):
             txn_log.debug("cannot hold the safe point of garbage collection: %s", error)
             return False
         self._held = ts
-        self._renew_at = now + ttl_ms / 3000
+        self._renew_at = ctx.started + ttl_ms / 3000
         return True
 
     def _close(self, _timeout_s: float) -> None:

@@ -10,7 +10,7 @@
 - A cluster that was founded again is empty at the timestamps of its predecessor. Such a read raises an error.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import zip_longest
 from typing import Final
@@ -22,17 +22,15 @@ from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.net import Request
 from nokv.client.errors import LimitError, SnapshotTooOldError
 from nokv.client.fences import Fences
 from nokv.client.lookup import Found
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
-from nokv.client.routing.retry import OnRefusal
+from nokv.client.routing.retry import OnRefusal, RegionRequest
 from nokv.client.timestamps import refuse_before_origin
-from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail, InvalidArgument, KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import LATEST, StoreId, Ts, physical_ms
+from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
     BatchGetReply,
     BatchGetRequest,
@@ -65,9 +63,9 @@ class Reads:
         self.sender = sender
         self._cache = sender.cache
         self._session = sender.session
-        self._oracle = oracle
+        self.oracle = oracle
         self._resolver = resolver
-        self._coalescer = BlockingCoalescer(sender.net, sender.cache, self._read_batch, self._read_one, writes=False)
+        self._coalescer = BlockingCoalescer(sender.net, sender.cache, self._read_batch, self.read_version, writes=False)
         self._checked_handshakes = 0
         self.fences = Fences()
 
@@ -83,15 +81,15 @@ class Reads:
         Raises:
             NokvError: see RequestSender.call.
         """
-        if staleness_ms:
+        if mode:
             found = self.read_version(ctx, key, LATEST, mode, staleness_ms)
         else:
-            found = self._read_one(ctx, key, mode) if mode else self._coalescer.submit(ctx, key, key)
-            if 0 < found.passed_ts < self.fences.ts:
-                return self.get(ctx, key, self._oracle.get_timestamp(ctx))
+            found = self._coalescer.submit(ctx, key, key)
+        if 0 < found.passed_ts < self.fences.ts and not staleness_ms:
+            return self.get(ctx, key, self.oracle.get_timestamp(ctx))
         if not found.expire_ms:
             return found.value
-        ts = self._oracle.get_timestamp(ctx)
+        ts = self.oracle.get_timestamp(ctx)
         return found.value if physical_ms(ts) < found.expire_ms else self.get(ctx, key, ts)
 
     def get(self, ctx: CallContext, key: bytes, ts: Ts) -> bytes | None:
@@ -122,6 +120,8 @@ class Reads:
         def build(region: Region) -> bytes:
             return encode_body(GetRequest(region.epoch, key, ctx.read_ts or LATEST, mode, staleness_ms))
 
+        if self.fences.ts and ts == LATEST and not staleness_ms and self.fences.is_needed(self._cache.lookup(key)):
+            self._fence(ctx, key)
         ctx.read_ts = _NO_TS if ts == LATEST else ts
         return self.sender.call(
             ctx,
@@ -137,11 +137,11 @@ class Reads:
     def raise_commit_floor(self, ctx: CallContext, key: bytes) -> None:
         """Read a key at a new timestamp, so that all leaders of its region commit above this timestamp from now on."""
         own = ctx.child(ctx.name, self.sender.net.now())
-        self.read_version(own, key, self._oracle.get_timestamp(own))
+        self.read_version(own, key, self.oracle.get_timestamp(own))
 
     def resolve_lock(self, ctx: CallContext, lock: KeyIsLocked) -> float:
         """Resolve a lock, and continue a read at LATEST at a new timestamp, which later locks do not block."""
-        ctx.read_ts = ctx.read_ts or self._oracle.get_timestamp(ctx)
+        ctx.read_ts = ctx.read_ts or self.oracle.get_timestamp(ctx)
         return self._resolver.resolve_one(ctx, lock)
 
     def read_keys(self, ctx: CallContext, keys: Sequence[bytes], found: Found) -> None:
@@ -164,10 +164,18 @@ class Reads:
         missing = list(keys)
         size = min(BATCH_KEYS, self._session.limits.batch_keys_max)
         while missing:
-            answers = self._ask_regions(ctx, missing, ts, size=size)
-            missing = []
-            delay_s = 0.0
-            for (route, store_id, group), answer in answers:
+            groups = [
+                (route, tuple(group[at : at + size]))
+                for route, group in self.sender.group_by_region(ctx, missing)
+                for at in range(0, len(group), size)
+            ]
+            requests = [
+                RegionRequest(Kind.KV_BATCH_GET, route, BatchGetRequest(route.region.epoch, group, ts))
+                for route, group in groups
+            ]
+            answers = self.sender.ask_leaders(ctx, requests)
+            missing, delay_s = [], 0.0
+            for (route, group), (_, store_id, answer) in zip(groups, answers, strict=True):
                 if answer[0] == Kind.OK:
                     reply = ctx.decode(_decode_batch, answer[1])
                     values.update(zip(group, reply.values, strict=True))
@@ -229,36 +237,14 @@ class Reads:
         """
         if self._session.handshakes != self._checked_handshakes:
             self.new_timestamp(ctx)
-        refuse_before_origin(ts, self._oracle.origin)
+        refuse_before_origin(ts, self.oracle.origin)
 
     def new_timestamp(self, ctx: CallContext) -> Ts:
         """A new timestamp. Its reply also names the origin that holds for all connections so far."""
         handshakes = self._session.handshakes
-        ts = self._oracle.get_timestamp(ctx)
+        ts = self.oracle.get_timestamp(ctx)
         self._checked_handshakes = handshakes
         return ts
-
-    def _ask_regions(
-        self, ctx: CallContext, keys: Sequence[bytes], ts: Ts, *, size: int
-    ) -> "list[tuple[tuple[RegionRoute, StoreId, list[bytes]], tuple[int, bytes]]]":
-        """Request all keys once, at most `size` in each request. Returns the keys and the answer of each request."""
-        groups: list[tuple[RegionRoute, StoreId, list[bytes]]] = []
-        requests: list[Request] = []
-        for route, group in self.sender.group_by_region(ctx, keys):
-            store_id, endpoint = self.sender.leader_for(ctx, route)
-            due = ctx.attempt_due(self._net.now())
-            for chunk in _chunks(group, size):
-                ctx.attempts += 1
-                body = encode_body(BatchGetRequest(route.region.epoch, tuple(chunk), ts))
-                groups.append((route, store_id, chunk))
-                requests.append((endpoint, Kind.KV_BATCH_GET, route.region.id, body, due, ctx.trace))
-        return list(zip(groups, self._net.request_many(requests), strict=True))
-
-    def _read_one(self, ctx: CallContext, key: bytes, mode: ReadMode = ReadMode.LEASE) -> GetReply:
-        """The newest version of a key."""
-        if self.fences.ts and self.fences.is_needed(self._cache.lookup(key)):
-            self._fence(ctx, key)
-        return self.read_version(ctx, key, LATEST, mode)
 
     def _read_batch(
         self, ctx: CallContext, pending_keys: Callable[[], tuple[bytes, ...]], on_refusal: OnRefusal
@@ -308,8 +294,3 @@ def _end_if_not_issued(detail: ErrorDetail) -> None:
     """A timestamp far ahead of the oracle is from a cluster that was replaced, and no watch can begin at it."""
     if isinstance(detail, InvalidArgument):
         raise SnapshotTooOldError(detail.reason)
-
-
-def _chunks(keys: list[bytes], size: int) -> Iterator[list[bytes]]:
-    for at in range(0, len(keys), size):
-        yield keys[at : at + size]

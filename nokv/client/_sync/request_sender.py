@@ -3,8 +3,13 @@
 # ruff: noqa
 """Sends requests to region leaders and retries them until they are answered or the deadline passes.
 
-The sender owns the connections and the routes, and knows none of the parts that use it. `call` sends one request. A
-part that asks several regions at once, or that must not retry, takes the leaders from here and sends with `net`.
+No other module of the client sends. The sender owns the connections and the routes, and knows none of the parts that
+use it.
+
+    call         one request to a region's leader, until it succeeds
+    send_all     one attempt at several regions, decoded; `recover` handles the failures
+    ask_leaders  the same without decoding, also for requests that wait at the leader
+    ask_stores   one attempt at the manifest processes of given stores
 
 - Each attempt carries the region epoch of the route that it was made for.
 - A retry repeats the first request, or a part of that request.
@@ -31,7 +36,7 @@ from nokv.client.older_nodes import OlderNodes
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
-from nokv.proto.control import HelloReply, RegionRoute
+from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo
 from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
@@ -61,8 +66,7 @@ _TSO: Final = int(Kind.TSO)
 
 
 class RequestSender:
-    """Sends the requests of one client. `call` sends one request. A part that sends to several regions at once finds
-    the leaders here, sends with `net`, and passes refusals to `handle_failure`.
+    """Sends the requests of one client.
 
     Raises:
         UsageError: the topology file or the key file cannot be used.
@@ -77,7 +81,9 @@ class RequestSender:
         if config.topology:
             learn_topology(config.topology, self.cache, self.session)
         self.net: Final = BlockingNet(NetSettings.of(config, random), self.session, dial)
-        self.routes: Final = RouteLoader(self.net, self.cache, connect_timeout_s=config.connect_timeout)
+        self.routes: Final = RouteLoader(
+            self.net, self.cache, self._ask_routes, connect_timeout_s=config.connect_timeout
+        )
         self.older_nodes: Final = OlderNodes(self.net.now)
         self._local_reads: Final = LocalReads(self.cache, config.zone)
 
@@ -157,14 +163,8 @@ class RequestSender:
         Raises:
             NokvError: the deadline has passed, or an answer is malformed.
         """
-        leaders = [self.leader_for(ctx, request.route) for request in requests]
-        due, frames, exchanges = ctx.attempt_due(self.net.now()), [], []
-        for request, (_, endpoint) in zip(requests, leaders, strict=True):
-            frames.append((endpoint, request.kind, request.route.region.id, encode_body(request.body), due, ctx.trace))
-            if on_send is not None:
-                on_send(request)
-        ctx.attempts += len(frames)
-        for request, (store_id, _), answer in zip(requests, leaders, self.net.request_many(frames), strict=True):
+        exchanges = []
+        for request, store_id, answer in self.ask_leaders(ctx, requests, on_send=on_send):
             code, ctx.region = answer[0], request.route.region.id
             if code in (_OK, _ERROR):
                 result = ctx.decode(DECODERS[request.kind] if code == _OK else decode_error, answer[1])
@@ -176,6 +176,36 @@ class RequestSender:
             exchanges.append(Exchange(request, result, store_id, answer))
         return exchanges
 
+    def ask_leaders(
+        self,
+        ctx: CallContext,
+        requests: Sequence[RegionRequest],
+        due: float = 0.0,
+        on_send: Callable[[RegionRequest], None] | None = None,
+    ) -> list[tuple[RegionRequest, StoreId, Answer]]:
+        """Send requests once, and wait until `due` (0: for the time of an attempt). Raises as `find_leader`."""
+        leaders = [self._leader_for(ctx, request.route) for request in requests]
+        due, frames, store_ids = due or ctx.attempt_due(self.net.now()), [], []
+        for request, (store_id, endpoint) in zip(requests, leaders, strict=True):
+            kind, route, body, trace = request
+            frames.append((endpoint, kind, route.region.id, encode_body(body), due, trace or ctx.trace))
+            store_ids.append(store_id)
+            if on_send is not None:
+                on_send(request)
+        ctx.attempts += len(frames)
+        return list(zip(requests, store_ids, self.net.request_many(frames), strict=True))
+
+    def ask_stores(
+        self, ctx: CallContext, stores: Sequence[StoreInfo], kind: int, request: msgspec.Struct, due: float
+    ) -> list[tuple[StoreInfo, Answer]]:
+        """Send a request once to each store, and wait until `due` or the deadline."""
+        rest = kind, GROUP_ZERO, encode_body(request), min(due, ctx.deadline), ctx.trace
+        answers = self.net.request_many([(Endpoint(one.client_addr, one.server_key), *rest) for one in stores])
+        return list(zip(stores, answers, strict=True))
+
+    def _ask_routes(self, endpoint: Endpoint, request: RoutesRequest, due: float) -> Answer:
+        return (self.net.request_many([(endpoint, Kind.ROUTES, GROUP_ZERO, encode_body(request), due, 0)]))[0]
+
     def recover(
         self, ctx: CallContext, failed: Iterable[Exchange], resolve_lock: ResolveLock | None = None
     ) -> None:
@@ -185,7 +215,7 @@ class RequestSender:
             NokvError: a retry cannot help, or the deadline has passed.
         """
         delay_s = 0.0
-        for (kind, route, _body), _result, store_id, answer in failed:
+        for (kind, route, _body, _trace), _result, store_id, answer in failed:
             delay_s = max(delay_s, self.handle_failure(ctx, kind, route, store_id, answer, resolve_lock))
         if delay_s:
             self.pause(ctx, delay_s)
@@ -217,8 +247,8 @@ class RequestSender:
         for store in sorted(self.cache.stores(), key=lambda store: store.id != leader):
             if (now := self.net.now()) >= deadline:
                 return
-            endpoint, due = Endpoint(store.client_addr, store.server_key), min(deadline, now + LIMITS_S / 2)
-            ((code, reply),) = self.net.request_many([(endpoint, Kind.HELLO, GROUP_ZERO, body, due, ctx.trace)])
+            due = min(deadline, now + LIMITS_S / 2)
+            ((_, (code, reply)),) = self.ask_stores(ctx, [store], Kind.HELLO, body, due)
             if code == _OK:
                 with suppress(msgspec.MsgspecError):
                     session.limits = Limits.from_hello(_decode_hello(reply).limits)
@@ -255,7 +285,7 @@ class RequestSender:
         """The route of a key, as the cache knows it. Raises as `find_leader`."""
         return self.cache.lookup(key) or (self.find_leader(ctx, self.cache.lookup, key))[0]
 
-    def leader_for(self, ctx: CallContext, route: RegionRoute) -> tuple[StoreId, Endpoint]:
+    def _leader_for(self, ctx: CallContext, route: RegionRoute) -> tuple[StoreId, Endpoint]:
         """The store that receives the request for the keys of this route. If the route is outdated, the store refuses.
 
         Raises:

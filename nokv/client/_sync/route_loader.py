@@ -6,6 +6,7 @@
 A client knows only the hosts of its URL at first. Every node can list the cluster, so one that answers is enough.
 """
 
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -13,15 +14,14 @@ import msgspec
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.link import NOT_YET
+from nokv.client.connections.link import NOT_YET, Answer
 from nokv.client.errors import AuthError, ConnectError, NokvError, PermissionDeniedError, ProtocolError, error_of
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import net_log
 from nokv.proto.access import is_denial
-from nokv.proto.control import RoutesReply, RoutesRequest
+from nokv.proto.control import RegionRoute, RoutesReply, RoutesRequest
 from nokv.proto.errors import decode_error
-from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO
+from nokv.proto.frame import Kind
 from nokv.region.route_table import tiling_fault
 
 PAGED_READS_MAX: Final = 3
@@ -33,6 +33,9 @@ round trips, so a seed may answer only in a later round."""
 SEEDS_PAUSE_S: Final = 0.02
 """Pause between two rounds of asking all seeds."""
 
+AskRoutes = Callable[[Endpoint, RoutesRequest, float], Answer]
+"""Sends a request to a node, and waits until the given time."""
+
 _OK: Final = int(Kind.OK)
 _decode_routes: Final = msgspec.msgpack.Decoder(RoutesReply).decode
 
@@ -40,7 +43,8 @@ _decode_routes: Final = msgspec.msgpack.Decoder(RoutesReply).decode
 class RouteLoader:
     """Fills the region cache of one client."""
 
-    def __init__(self, net: BlockingNet, cache: RegionCache, *, connect_timeout_s: float) -> None:
+    def __init__(self, net: BlockingNet, cache: RegionCache, ask: AskRoutes, *, connect_timeout_s: float) -> None:
+        self._ask = ask
         self._net = net
         self._cache = cache
         self._connect_timeout_s = connect_timeout_s
@@ -156,34 +160,23 @@ class RouteLoader:
         If regions merge between two pages, a region may be on both pages with different ranges. Then all pages are read
         again.
         """
-        reads = 0
+        regions: list[RegionRoute] = []
+        reads = 1
         while True:
-            pages = self._read_pages(endpoint, due=due)
-            if isinstance(pages, NokvError):
-                return pages
-            reads += 1
-            regions = tuple(route for page in pages for route in page.regions)
-            consistent = len(pages) == 1 or tiling_fault([route.region for route in regions]) is None
-            if consistent or reads == PAGED_READS_MAX:
-                return RoutesReply(pages[-1].cluster_id, pages[-1].stores, regions, labels=pages[-1].labels)
-
-    def _read_pages(self, endpoint: Endpoint, *, due: float) -> list[RoutesReply] | NokvError:
-        pages: list[RoutesReply] = []
-        start = b""
-        while True:
-            body = encode_body(RoutesRequest(start))
-            request = endpoint, Kind.ROUTES, GROUP_ZERO, body, due, 0
-            ((code, reply),) = self._net.request_many((request,))
+            start = regions[-1].region.end if regions else b""
+            code, reply = self._ask(endpoint, RoutesRequest(start), due)
             if code != _OK:
                 return self._net.refusal(endpoint) or _failure(endpoint, code, reply)
             try:
                 page = _decode_routes(reply)
             except msgspec.MsgspecError as error:
                 return ProtocolError(f"{endpoint.address}: unreadable routes: {error}")
-            pages.append(page)
-            if not page.more or not page.regions or not page.regions[-1].region.end:
-                return pages
-            start = page.regions[-1].region.end
+            regions += page.regions
+            if page.more and page.regions and regions[-1].region.end:
+                continue
+            if not start or reads == PAGED_READS_MAX or tiling_fault([route.region for route in regions]) is None:
+                return RoutesReply(page.cluster_id, page.stores, tuple(regions), labels=page.labels)
+            regions, reads = [], reads + 1
 
 
 def _failure(endpoint: Endpoint, code: int, body: bytes) -> NokvError:

@@ -15,17 +15,16 @@ from collections.abc import Iterator, Awaitable, Callable
 from copy import copy
 from functools import partial
 
-from nokv.client._sync.protected_timestamps import Holds
+from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.transactions.txn_view import TxnView
-from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
 from nokv.client.routing.key_range import Cursor, KeyRange, successor
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
-from nokv.client.transactions.write_buffer import WriteBuffer, value_of
+from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation
 
@@ -37,7 +36,6 @@ class Scan(Iterator[KV]):
         self,
         begin: Callable[[str], CallContext],
         reads: Reads,
-        oracle: BlockingOracle,
         wanted: KeyRange,
         *,
         ts: Ts | None,
@@ -45,14 +43,13 @@ class Scan(Iterator[KV]):
         reverse: bool,
         keys_only: bool,
         page: int,
-        holds: Holds | None = None,
+        holds: ProtectedTimestamps | None = None,
         check: Callable[[CallContext], None] | None = None,
     ) -> None:
         """Without `ts`, the scan takes a new timestamp and protects it with `holds`. `check` runs before each page."""
         # Constant
         self._begin = begin
         self._reads = reads
-        self._oracle = oracle
         self._keys_only = keys_only
         self._page = page
         self._protected = holds
@@ -86,7 +83,7 @@ class Scan(Iterator[KV]):
         try:
             with self._begin("scan") as ctx:
                 if self._ts is None:
-                    self._ts = self._oracle.get_timestamp(ctx)
+                    self._ts = self._reads.oracle.get_timestamp(ctx)
                     if self._protected is not None:
                         self._protected.protect(self, self._ts)
                 if self._check is not None:
@@ -105,10 +102,6 @@ class Scan(Iterator[KV]):
             self._protected.release(self)
 
 
-def _written_value(mutation: Mutation) -> bytes | None:
-    return value_of(mutation)
-
-
 class TxnScan(Iterator[KV]):
     """The result of a transaction's `scan`, for `for` in the thread of the transaction, while that is open.
 
@@ -117,25 +110,21 @@ class TxnScan(Iterator[KV]):
 
     def __init__(
         self,
-        begin: Callable[[str], CallContext],
+        view: TxnView,
         reads: Reads,
-        oracle: BlockingOracle,
         buffer: WriteBuffer,
         use: Callable[[], None],
         wanted: KeyRange,
         *,
-        ts: Ts,
         limit: int | None,
         reverse: bool,
         keys_only: bool,
         page: int,
-        own_value: Callable[[Mutation], bytes | None] = _written_value,
-        reads_of_txn: ReadSet | None = None,
-        view: TxnView | None = None,
+        own_value: Callable[[Mutation], bytes | None],
+        reads_of_txn: ReadSet | None,
     ) -> None:
         """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
-        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`. If `ts` is 0, `view` takes
-        the snapshot."""
+        after a write of the transaction. The scan adds what it has passed to `reads_of_txn`."""
         # Constant
         self._buffer = buffer
         self._use = use
@@ -147,19 +136,8 @@ class TxnScan(Iterator[KV]):
         self._keys_only = keys_only
         # Each delete of the transaction may hide a stored pair, so request one extra pair per delete.
         page = page if limit is None else min(page, limit + buffer.deletes_in(wanted, reverse=reverse, limit=page))
-        self._ts = ts
         self._view = view
-        self._scan_at = partial(
-            Scan,
-            begin,
-            reads,
-            oracle,
-            wanted,
-            limit=None,
-            reverse=reverse,
-            keys_only=keys_only,
-            page=page,
-        )
+        self._scan = partial(Scan, view.begin_call, reads, wanted, reverse=reverse, keys_only=keys_only, page=page)
 
         # Volatile
         self._stored: Scan | None = None
@@ -190,14 +168,10 @@ class TxnScan(Iterator[KV]):
         """The next stored pair, or None after the last one."""
         if self._peeked is None and not self._exhausted:
             if self._stored is None:
-                if self._view is not None:
-                    self._view.start()
-                    self._ts = self._view.ts
-                self._stored = self._scan_at(ts=self._ts)
-            try:
-                self._peeked = next(self._stored)
-            except StopIteration:
-                self._exhausted = True
+                self._view.start()
+                self._stored = self._scan(ts=self._view.ts, limit=None)
+            self._peeked = next(self._stored, None)
+            self._exhausted = self._peeked is None
         return self._peeked
 
     def _merge(self, stored: KV | None, own: Mutation | None) -> KV | None:

@@ -30,6 +30,7 @@ from typing import Final, Generic, TypeVar
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_net import AsyncNet, fail, settle
 from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.routing.key_range import ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
@@ -60,6 +61,7 @@ class _NoResult(Enum):
     """How a call leaves its batch without a result."""
 
     SEND_SEPARATELY = "nothing was written, and the caller continues by itself"
+    EXPIRED = "its deadline has passed"
 
 
 class _KeyRefusedError(Exception):
@@ -108,16 +110,15 @@ class _Round:
 class _Call(Generic[T, R]):
     """A call that waits for its result."""
 
-    __slots__ = ("batch", "ctx", "item", "key", "round", "tenant", "waiter")
+    __slots__ = ("ctx", "item", "key", "round", "tenant", "waiter")
 
-    def __init__(self, ctx: CallContext, key: bytes, item: T, waiter: "asyncio.Future[R | _NoResult | None]") -> None:
+    def __init__(self, ctx: CallContext, key: bytes, item: T, waiter: "asyncio.Future[R | _NoResult]") -> None:
         self.ctx = ctx
         self.key = key
         self.item = item
         self.waiter = waiter
         self.tenant = tenant.get()
         self.round: _Round | None = None
-        self.batch: _Batch[T, R] | None = None
 
 
 class _Batch(Generic[T, R]):
@@ -127,6 +128,7 @@ class _Batch(Generic[T, R]):
         self.calls = calls
         contexts = [call.ctx for call in calls]
         latest = max(contexts, key=_DEADLINE)
+        self.first_deadline = min(map(_DEADLINE, contexts))
         self.ctx = latest.child(latest.name, now, hooks=(_SharedHooks(contexts),))
         for ctx in contexts:  # the calls share the trace id, and the batch has the flags that all of them have
             ctx.trace = ctx.trace & ~TRACE_MASK | latest.trace & TRACE_MASK
@@ -165,6 +167,11 @@ class _Batch(Generic[T, R]):
         if isinstance(detail, DiskFull):
             raise _SendSeparatelyError  # a store with a nearly full disk accepts deletes, but not together with puts
 
+    def cancel_if_abandoned(self) -> None:
+        """Stop the retries if all calls have ended."""
+        if self.task is not None and all(call.waiter.done() for call in self.calls):
+            self.task.cancel()
+
     def remove_key(self, key: bytes) -> None:
         """Remove the calls of one key from the batch, or all calls if none has this key."""
         removed = [call for call in self.calls if call.key == key] or self.calls
@@ -186,7 +193,7 @@ class _Batch(Generic[T, R]):
 PendingItems = Callable[[], tuple[T, ...]]
 """Returns the items to send. Several may have the same key. A later call may return fewer items, but never new ones."""
 SendBatch = Callable[[CallContext, PendingItems[T], OnRefusal], Awaitable[Mapping[bytes, R]]]
-"""Sends items of one region as one request. Returns a result other than None for each key."""
+"""Sends items of one region as one request. Returns a result for each key."""
 SendOne = Callable[[CallContext, T], Awaitable[R]]
 """Sends one item as a separate request."""
 
@@ -219,6 +226,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         self._last_call_s = 0.0
         self._flush_scheduled = False
         self._wait_timer: asyncio.TimerHandle | None = None
+        self._in_flight: dict[_Batch[T, R], asyncio.TimerHandle] = {}
+        """Each batch with the timer for the next deadline of its calls."""
 
     async def submit(self, ctx: CallContext, key: bytes, item: T) -> R:
         """Send a call, in a batch if possible, and return its result.
@@ -234,19 +243,17 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         if not self._flush_scheduled:
             self._schedule_flush()
         try:
-            result = await self._net.wait(call.waiter, ctx.deadline)
-            if result is None:
-                self._abandon(call)
-                raise ctx.expired()
+            result = await call.waiter
             if not isinstance(result, _NoResult):
                 return result
-            call.batch = None
+            if result is _NoResult.EXPIRED:
+                raise ctx.expired()
             return await self._send_one(ctx, item)
         except asyncio.CancelledError:
-            self._abandon(call)
+            for batch in self._in_flight:
+                batch.cancel_if_abandoned()
             raise
         finally:
-            call.batch = None  # breaks the cycle of references
             self._calls_in_progress -= 1
             if call.round is self._round:
                 self._leave_round((call,))
@@ -302,19 +309,26 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             _send_separately(calls)
             return
         batch = _Batch(calls, self._net.now())
-        for call in calls:
-            call.batch = batch
+        self._in_flight[batch] = self._net.loop.call_at(batch.first_deadline, self._expire, batch)
         batch.task = self._net.spawn(self._run(batch))
-        # A callback, because the task may be cancelled before it starts.
-        batch.task.add_done_callback(lambda _task: _send_separately(batch.calls))
+        batch.task.add_done_callback(lambda _task: self._finish(batch))
 
-    def _abandon(self, call: "_Call[T, R]") -> None:
-        """Give a call that stops waiting the history of its batch, and stop the retries if no other call waits."""
-        if (batch := call.batch) is not None:
-            call.ctx.inherit(batch.ctx)
-            call.ctx.maybe_applied |= self._writes and batch.maybe_applied
-            if batch.task is not None and all(other.waiter.done() for other in batch.calls):
-                batch.task.cancel()
+    def _finish(self, batch: "_Batch[T, R]") -> None:
+        """Handle the end of a batch's task. It may have been cancelled before it started."""
+        self._in_flight.pop(batch).cancel()
+        _send_separately(batch.calls)
+
+    def _expire(self, batch: "_Batch[T, R]") -> None:
+        """End the calls whose deadline has passed."""
+        now = self._net.now() + EXPIRY_SLACK_S
+        for call in batch.calls:
+            if call.ctx.deadline <= now and not call.waiter.done():
+                call.ctx.inherit(batch.ctx)
+                call.ctx.maybe_applied |= self._writes and batch.maybe_applied
+                call.waiter.set_result(_NoResult.EXPIRED)
+        if later := [call.ctx.deadline for call in batch.calls if call.ctx.deadline > now]:
+            self._in_flight[batch] = self._net.loop.call_at(min(later), self._expire, batch)
+        batch.cancel_if_abandoned()
 
     async def _run(self, batch: "_Batch[T, R]") -> None:
         try:

@@ -3,23 +3,23 @@
 The client uses it for work that may happen after a call has returned, such as committing secondary keys and sending
 heartbeats. The twin for threads is `blocking_background`.
 
-- `main` never runs twice at the same time, and no `wake` is lost.
+- `step` never runs twice at the same time, and no `wake` is lost.
 - `AsyncNet.close` waits for the task, up to its timeout.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from nokv.client.connections.async_net import AsyncNet, settle
+from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.forks import Forkable, restart_after_fork
 
 
 class AsyncBackgroundTask(Forkable):
-    """Runs `main` after `wake`. `main` does all work and then calls `wait`, in a loop, until `wait` returns False."""
+    """Runs `step` after `wake`. `step` returns the seconds until it must run again, or None if no work is left."""
 
-    def __init__(self, net: AsyncNet, main: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, net: AsyncNet, step: Callable[[], Awaitable[float | None]]) -> None:
         self._net = net
-        self._main = main
+        self._step = step
         self.begin_anew()
         restart_after_fork(self)
         net.on_close(self._finish)
@@ -27,38 +27,25 @@ class AsyncBackgroundTask(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The parent does the work that it has begun."""
         self._task: asyncio.Task[None] | None = None
-        self._wakeup: asyncio.Future[None] | None = None
-        self._has_work = False
+        self._has_work = asyncio.Event()
+        self.is_sleeping = False
+        """Whether `step` will run again without a `wake`."""
 
     def wake(self) -> None:
-        """Start the task, or end its `wait`, because there is work."""
-        self._has_work = True
-        if self._wakeup is not None:
-            settle(self._wakeup, None)
-        elif self._task is None:
+        """Start the task, or end its sleep, because there is work."""
+        self._has_work.set()
+        if self._task is None:
             self._task = self._net.spawn(self._run())
-
-    async def wait(self, seconds: float | None) -> bool:
-        """Wait for the next `wake`, up to `seconds`. None: no work is left. Returns False if `main` must return."""
-        if not self._has_work:
-            if seconds is None:
-                self._task = None
-                return False
-            loop = self._net.loop
-            self._wakeup = wakeup = loop.create_future()
-            handle = loop.call_later(seconds, settle, wakeup, None)
-            try:
-                await wakeup
-            finally:
-                handle.cancel()
-                self._wakeup = None
-        self._has_work = False
-        return True
 
     async def _run(self) -> None:
         try:
-            self._has_work = False
-            await self._main()
+            while self._has_work.is_set():
+                self._has_work.clear()
+                if (delay_s := await self._step()) is not None:
+                    self.is_sleeping, timer = True, self._net.loop.call_later(delay_s, self._has_work.set)
+                    await self._has_work.wait()
+                    timer.cancel()
+                    self.is_sleeping = False
         finally:
             self._task = None
 

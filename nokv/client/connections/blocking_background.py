@@ -3,7 +3,7 @@
 A commit returns as soon as it is decided, and this thread processes the remaining keys. The twin for event loops is
 `async_background`.
 
-- `main` never runs twice at the same time, and no `wake` is lost.
+- `step` never runs twice at the same time, and no `wake` is lost.
 - `BlockingNet.close` waits for the thread, up to its timeout.
 - The thread is a daemon. It does not keep the process alive, and it keeps a dropped client alive for at most IDLE_S.
 - If nodes are reached by function calls (`BlockingNet.is_direct`), there is no thread. `wake` does the work before it
@@ -23,12 +23,12 @@ IDLE_S: Final = 1.0
 
 
 class BlockingBackgroundTask(Forkable):
-    """Runs `main` after `wake`. `main` does all work and then calls `wait`, in a loop, until `wait` returns False."""
+    """Runs `step` after `wake`. `step` returns the seconds until it must run again, or None if no work is left."""
 
-    def __init__(self, net: BlockingNet, main: Callable[[], None]) -> None:
+    def __init__(self, net: BlockingNet, step: Callable[[], float | None]) -> None:
         # Constant
         self._net = net
-        self._main = main
+        self._step = step
 
         self.begin_anew()
         restart_after_fork(self)
@@ -37,7 +37,7 @@ class BlockingBackgroundTask(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The parent does the work that it has begun."""
         self._running = threading.Lock()
-        """Held while `main` runs. Taken in one step, because a signal handler may interrupt `wake` and call it, too."""
+        """Held while `step` runs. Taken in one step, because a signal handler may interrupt `wake` and call it, too."""
 
         # Protected by the guard
         self._guard = Guard()
@@ -45,9 +45,11 @@ class BlockingBackgroundTask(Forkable):
         self._idle = True
         self._has_work = False
         self._closing = False
+        self.is_sleeping = False
+        """Whether `step` will run again without a `wake`."""
 
     def wake(self) -> None:
-        """Start the thread, or end its `wait`, because there is work."""
+        """Start the thread, or end its sleep, because there is work."""
         with self._guard:
             self._has_work = True
             self._idle = False
@@ -57,15 +59,17 @@ class BlockingBackgroundTask(Forkable):
         if self._net.is_direct:
             self._run()
 
-    def wait(self, seconds: float | None) -> bool:
-        """Wait for the next `wake`, up to `seconds`. None: no work is left. Returns False if `main` must return."""
+    def _wait(self, seconds: float | None) -> bool:
+        """Wait for the next `wake`, up to `seconds`. None: no work is left. Returns False if the thread must end."""
         with self._guard:
             if not self._has_work:
                 self._idle = seconds is None
                 self._changed.notify_all()
                 if not self._closing and not self._net.is_direct:
                     timeout_s = IDLE_S if seconds is None else seconds
+                    self.is_sleeping = seconds is not None
                     self._changed.wait_for(lambda: self._has_work or self._closing, timeout_s)
+                    self.is_sleeping = False
                 if not self._has_work and (seconds is None or self._closing or self._net.is_direct):
                     self._end()
                     return False
@@ -75,9 +79,10 @@ class BlockingBackgroundTask(Forkable):
 
     def _run(self) -> None:
         if not self._running.acquire(blocking=False):
-            return  # the running `main` will see the work
+            return  # the running `step` will see the work
         try:
-            self._main()
+            while self._wait(self._step()):
+                pass
         except BaseException:
             with self._guard:
                 self._end()

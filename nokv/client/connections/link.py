@@ -99,9 +99,9 @@ class Session:
         they may form the old cluster."""
         self._foreign_addresses: set[str] = set()
 
-    def hello(self) -> bytes:
+    def hello(self) -> Hello:
         """The body of the Hello."""
-        return encode_body(Hello(VERSION, ClusterId(self.cluster_id), self.client_name))
+        return Hello(VERSION, ClusterId(self.cluster_id), self.client_name)
 
     def accept(self, reply: HelloReply) -> ProtocolError | None:
         """Check a node's reply and take its limits. Returns the reason if the node does not match."""
@@ -187,7 +187,7 @@ class Link:
     def open(self, connection: Connection) -> None:
         """Begin the handshake on a connection that was dialled with this link as its listener."""
         self._connection = connection
-        connection.send(encode(Kind.HELLO, self._hello_id, 0, self._session.hello()))
+        connection.send(encode(Kind.HELLO, self._hello_id, 0, encode_body(self._session.hello())))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 

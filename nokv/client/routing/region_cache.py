@@ -54,6 +54,8 @@ class RegionCache(Forkable):
 
         # Derived
         self._endpoints: dict[StoreId, Endpoint] = {}
+        self.endpoint: Callable[[StoreId], Endpoint | None] = self._endpoints.get
+        """The address of a store, or None."""
 
         self.begin_anew()
         restart_after_fork(self)
@@ -105,10 +107,6 @@ class RegionCache(Forkable):
         """The latest route of the same region, or None if it was removed."""
         with self._lock:
             return self._control if route.region.id == GROUP_ZERO else self._table.get(route.region.id)
-
-    def endpoint(self, store_id: StoreId) -> Endpoint | None:
-        """The address of a store, or None."""
-        return self._endpoints.get(store_id)
 
     def endpoints(self) -> tuple[Endpoint, ...]:
         """The nodes that can be asked for routes: stores as in `stores`, then seeds with other addresses."""
@@ -172,6 +170,7 @@ class RegionCache(Forkable):
                 for store in self._stores.values()
                 if store.client_addr
             }
+            self.endpoint = self._endpoints.get
             peers = tuple(Peer(PeerId(store_id), store_id) for store_id in self._endpoints if store_id in listed)
             leader = self._control.leader_store if self._control is not None else NO_STORE
             if peers:

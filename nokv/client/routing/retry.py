@@ -91,6 +91,8 @@ class RegionRequest(NamedTuple):
     kind: int
     route: RegionRoute
     body: msgspec.Struct
+    trace: int = 0
+    """The trace id, if it is not that of the call that sends the request."""
 
 
 class Exchange(NamedTuple):

@@ -18,11 +18,10 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
-from nokv.client.connections.connection import Endpoint
 from nokv.client.errors import NokvError
 from nokv.client.lookup import Found
 from nokv.client.routing.key_range import Cursor, KeyRange
-from nokv.client.routing.retry import learn
+from nokv.client.routing.retry import RegionRequest, learn
 from nokv.client.timestamps import check_position
 from nokv.client.watching.window import Window
 from nokv.proto.control import RegionRoute
@@ -80,7 +79,6 @@ class _Part(NamedTuple):
 
     route: RegionRoute
     store_id: StoreId
-    endpoint: Endpoint
     keys: KeyRange
 
 
@@ -114,10 +112,9 @@ class RangeReader:
 
     def context(self) -> CallContext:
         """The state of one request. No hook is told about it, because the program has not made it."""
-        now = self._sender.net.now()
         if self._call is not None:
-            return self._call.child("watch", now)
-        return CallContext("watch", now=now, deadline=now + self._sender.config.timeout, random=self._sender.random)
+            return self._call.child("watch", self._sender.net.now())
+        return self._sender.context("watch", self._sender.config.timeout)
 
     async def _divide(self) -> list[_Part]:
         """Divide the range at the borders of its regions, and distribute the parts over lanes."""
@@ -126,11 +123,11 @@ class RangeReader:
         parts: list[_Part] = []
         by_store: dict[StoreId, list[KeyRange]] = {}
         while True:
-            route, store_id, endpoint = await self._sender.find_leader(ctx, self._cache.lookup, start)
+            route, store_id, _ = await self._sender.find_leader(ctx, self._cache.lookup, start)
             region = route.region
             is_last = not region.end or (bool(end) and end <= region.end)
             keys = KeyRange(start, end if is_last else region.end)
-            parts.append(_Part(route, store_id, endpoint, keys))
+            parts.append(_Part(route, store_id, keys))
             by_store.setdefault(store_id, []).append(keys)
             if is_last:
                 break
@@ -180,17 +177,18 @@ class RangeReader:
 
     async def _wait_in(self, part: _Part, after: Ts, seconds: float) -> bool:
         """Wait in one region. Returns whether there may be a change."""
-        route, store_id, endpoint, keys = part
+        route, _, keys = part
         net, region = self._sender.net, route.region
         began = net.now()
         request = AwaitChangeRequest(region.epoch, keys.start, keys.end, after, round(seconds * 1000))
         due = began + seconds + ANSWER_SLACK_S
-        answers = await net.request_many(((endpoint, Kind.KV_AWAIT_CHANGE, region.id, encode_body(request), due, 0),))
-        if answers[0][0] != Kind.OK:
-            learn(self._cache, route=route, store_id=store_id, answer=answers[0])
+        ctx, asked = self.context(), RegionRequest(Kind.KV_AWAIT_CHANGE, route, request)
+        ((_, store_id, answer),) = await self._sender.ask_leaders(ctx, [asked], due)
+        if answer[0] != Kind.OK:
+            learn(self._cache, route=route, store_id=store_id, answer=answer)
             await net.sleep(FAILED_PAUSE_S)
             return True
-        reply = self.context().decode(decode_await_reply, answers[0][1])
+        reply = ctx.decode(decode_await_reply, answer[1])
         self._recorders[region.id] = reply.recorder
         if not reply.changed and net.now() < began + seconds / 2:
             await net.sleep(min(seconds, ASK_AGAIN_S))

@@ -9,14 +9,12 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
-import msgspec
-
 from nokv.client.errors import NokvError
 from nokv.client.routing.key_range import EVERYTHING
 from nokv.client.watching.feed import WINDOW_BYTES_MAX
 from nokv.client.watching.reader import RangeReader, Subject
 from nokv.client.watching.window import Window
-from nokv.proto.control import HoldSafePointReply, HoldSafePointRequest
+from nokv.proto.control import HoldSafePointRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 
@@ -29,8 +27,6 @@ IDLE_S: Final = 0.5
 """Longest time between two reads."""
 RECORDING_S: Final = 10.0
 """Time between two requests that keep the leaders recording, well below their RECORD_IDLE_MS."""
-
-_decode_hold: Final = msgspec.msgpack.Decoder(HoldSafePointReply).decode
 
 
 async def history_of(db: "AsyncClient") -> tuple[Ts, Ts]:
@@ -76,7 +72,7 @@ class Tail:
     async def hold(self, name: str, ts: Ts, ttl_ms: int) -> None:
         """Keep garbage collection below `ts` for `ttl_ms`, even if this process ends. Replaces the hold of `name`."""
         body = encode_body(HoldSafePointRequest(name, ts, ttl_ms))
-        await self._parts.sender.call_control(self._reader.context(), Kind.HOLD_SAFE_POINT, body, _decode_hold)
+        await self._parts.sender.call_control(self._reader.context(), Kind.HOLD_SAFE_POINT, body, bytes)
 
     async def keep_recording(self) -> NoReturn:
         """Keep the leaders recording their changes. Otherwise each long read would be followed by a long search."""

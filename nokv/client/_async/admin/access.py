@@ -12,9 +12,7 @@ from msgspec.structs import replace
 from nokv.client._async.admin.data_format import call_with_format, raise_format
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
-from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UsageError, error_of
+from nokv.client.errors import ProtocolError, UsageError
 from nokv.client.limits import BytesLike, as_bytes
 from nokv.proto.access import (
     LIMIT_MAX,
@@ -37,9 +35,7 @@ from nokv.proto.access import (
     User,
     format_of,
 )
-from nokv.proto.errors import FormatTooLow
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 
@@ -225,9 +221,7 @@ class AsyncAccess:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
             if (needed := format_of(change)) > RECORDS_FORMAT:  # an older leader would ignore the limits
-                outcome = await raise_format(self._sender, ctx, needed)
-                if isinstance(outcome, FormatTooLow):
-                    raise ctx.failed(error_of(outcome))
+                await raise_format(self._sender, ctx, needed)
             kind = Kind.CHANGE_ACCESS
             changed = await call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
             await self._wait_until_applied(ctx, changed.revision)
@@ -235,16 +229,12 @@ class AsyncAccess:
     async def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
         """Wait for the nodes that answer with an older revision. The change is made, so this raises no timeout."""
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
-        body = encode_body(AccessRequest(any_store=True))
-        behind: list[Request] = [
-            (Endpoint(store.client_addr, store.server_key), Kind.ACCESS, GROUP_ZERO, body, until, ctx.trace)
-            for store in self._sender.cache.stores()
-        ]
+        behind = list(self._sender.cache.stores())
         while behind and self._net.now() < until:
-            answers = await self._net.request_many(behind)
+            answers = await self._sender.ask_stores(ctx, behind, Kind.ACCESS, AccessRequest(any_store=True), until)
             behind = [
-                request
-                for request, (code, reply) in zip(behind, answers, strict=True)
+                store
+                for store, (code, reply) in answers
                 if code == Kind.OK and ctx.decode(_decode_access, reply).policy.revision < revision
             ]
             if behind:

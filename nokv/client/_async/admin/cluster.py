@@ -4,18 +4,14 @@ Requests for the status go to the manifest processes, not to the workers, so eve
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from nokv.client._async.admin.data_format import call_with_format, raise_format
-from nokv.client._async.admin.region_changes import RegionChanges, Tell
-from nokv.client._async.request_sender import RequestSender
-from nokv.client.call_context import CallContext
-from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, TimeoutError, UsageError, error_of
+from nokv.client._async.admin.region_changes import RegionChanges
+from nokv.client.errors import ProtocolError, UsageError, error_of
 from nokv.client.limits import as_bytes
 from nokv.client.results import ClusterStatus, NodeView
 from nokv.proto.access import is_denial
@@ -28,10 +24,10 @@ from nokv.proto.control import (
     TsoReply,
     TsoRequest,
 )
-from nokv.proto.errors import FormatTooLow, decode_error
+from nokv.proto.errors import decode_error
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO, StoreId, Ts
+from nokv.proto.ids import StoreId, Ts
 from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
@@ -62,27 +58,13 @@ POLL_S: Final = 0.05
 """Interval for polling the list of regions, or the progress of a load's regions."""
 
 _decode_prepare: Final = msgspec.msgpack.Decoder(PrepareLoadReply).decode
-_decode_operations: Final = msgspec.msgpack.Decoder(OperationsReply).decode
-_decode_schedulers: Final = msgspec.msgpack.Decoder(SchedulersReply).decode
 _decode_timestamps: Final = msgspec.msgpack.Decoder(TsoReply).decode
-_decode_settings: Final = msgspec.msgpack.Decoder(SettingsReply).decode
 _decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
-_decode_stores: Final = msgspec.msgpack.Decoder(StoresReply).decode
-_decode_decommission: Final = msgspec.msgpack.Decoder(DecommissionReply).decode
 _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
 
 
-class AsyncCluster:
-    """`client.cluster`."""
-
-    def __init__(self, begin: Callable[[str], CallContext], sender: RequestSender) -> None:
-        self._begin = begin
-        self._net = sender.net
-        self._sender = sender
-        self._routes = sender.routes
-        self._changes = RegionChanges(sender)
-        self._changed: tuple[Region, ...] = ()
-        """The results of the last split or merge, until `regions` has waited for them."""
+class AsyncCluster(RegionChanges):
+    """`client.cluster`. Its base class has the changes of regions."""
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -132,14 +114,9 @@ class AsyncCluster:
         with self._begin("status") as ctx:
             routes = await self._routes.load(ctx)
             stores = sorted(routes.stores, key=lambda store: store.id)
-            due = min(ctx.deadline, self._net.now() + STATUS_S)
-            body = encode_body(StatusRequest())
-            requests: list[Request] = [
-                (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
-                for store in stores
-            ]
-            answers = await self._net.request_many(requests)
-        nodes = tuple(_node_view(store, code, reply) for store, (code, reply) in zip(stores, answers, strict=True))
+            due = self._net.now() + STATUS_S
+            answers = await self._sender.ask_stores(ctx, stores, Kind.STATUS, StatusRequest(), due)
+        nodes = tuple(_node_view(store, code, reply) for store, (code, reply) in answers)
         leaderless = sum(not route.leader_store for route in routes.regions)
         answering = sum(node.status is not None for node in nodes)
         led = has_control_leader({node.store.id: node.status.control_leader if node.status else 0 for node in nodes})
@@ -179,10 +156,7 @@ class AsyncCluster:
             NokvError: as for a write.
         """
         with self._begin("raise_data_format") as ctx:
-            outcome = await raise_format(self._sender, ctx, NEWEST_FORMAT, by_operator=True)
-            if isinstance(outcome, FormatTooLow):
-                raise error_of(outcome)
-            return outcome.data_format
+            return (await raise_format(self._sender, ctx, NEWEST_FORMAT, by_operator=True)).data_format
 
     # ---- settings ---------------------------------------------------------------------------------------------------
 
@@ -192,9 +166,7 @@ class AsyncCluster:
         Raises:
             NokvError: as for a read.
         """
-        with self._begin("settings") as ctx:
-            body = encode_body(SettingsRequest())
-            return (await self._sender.call_control(ctx, Kind.SETTINGS, body, _decode_settings)).cluster
+        return (await self._control("settings", Kind.SETTINGS, SettingsRequest(), SettingsReply)).cluster
 
     async def change_settings(self, changes: Mapping[str, bool | int | float | str | None]) -> int:
         """Store settings of `gc.*`, `limits.*` and `schedule.*` for all nodes, all or none. Returns their revision.
@@ -227,9 +199,7 @@ class AsyncCluster:
         Raises:
             NokvError: as for a write.
         """
-        with self._begin("stores") as ctx:
-            body = encode_body(StoresRequest(gone))
-            return (await self._sender.call_control(ctx, Kind.STORE_LIST, body, _decode_stores)).stores
+        return (await self._control("stores", Kind.STORE_LIST, StoresRequest(gone), StoresReply)).stores
 
     async def decommission(self, store_id: int, *, force: bool = False) -> StoreState:
         """Move all replicas away from a store and remove it from the cluster. Returns its current state.
@@ -242,9 +212,8 @@ class AsyncCluster:
             StoreRefusedError: the store should not leave now; see `code`.
             NokvError: as for a write.
         """
-        with self._begin("decommission") as ctx:
-            body = encode_body(DecommissionRequest(StoreId(store_id), forced=force))
-            return (await self._sender.call_control(ctx, Kind.DECOMMISSION, body, _decode_decommission)).state
+        request = DecommissionRequest(StoreId(store_id), forced=force)
+        return (await self._control("decommission", Kind.DECOMMISSION, request, DecommissionReply)).state
 
     async def cancel_decommission(self, store_id: int) -> StoreState:
         """Keep a store that is being decommissioned. Returns its current state.
@@ -253,9 +222,8 @@ class AsyncCluster:
             StoreRefusedError: the store has no replicas left, or does not exist.
             NokvError: as for a write.
         """
-        with self._begin("cancel_decommission") as ctx:
-            body = encode_body(DecommissionRequest(StoreId(store_id), cancel=True))
-            return (await self._sender.call_control(ctx, Kind.DECOMMISSION, body, _decode_decommission)).state
+        request = DecommissionRequest(StoreId(store_id), cancel=True)
+        return (await self._control("cancel_decommission", Kind.DECOMMISSION, request, DecommissionReply)).state
 
     # ---- schedulers -------------------------------------------------------------------------------------------------
 
@@ -265,9 +233,8 @@ class AsyncCluster:
         Raises:
             NokvError: as for a write.
         """
-        with self._begin("operations") as ctx:
-            body = encode_body(OperationsRequest(history))
-            return await self._sender.call_control(ctx, Kind.OPERATIONS, body, _decode_operations)
+        request = OperationsRequest(history)
+        return await self._control("operations", Kind.OPERATIONS, request, OperationsReply)
 
     async def schedulers(self) -> tuple[SchedulerStatus, ...]:
         """The schedulers of group 0's leader by name, and whether they are on.
@@ -275,9 +242,7 @@ class AsyncCluster:
         Raises:
             NokvError: as for a write.
         """
-        with self._begin("schedulers") as ctx:
-            body = encode_body(SchedulersRequest())
-            return (await self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
+        return (await self._control("schedulers", Kind.SCHEDULERS, SchedulersRequest(), SchedulersReply)).schedulers
 
     async def switch_scheduler(self, name: str, *, on: bool) -> tuple[SchedulerStatus, ...]:
         """Switch a scheduler on or off. Returns all schedulers.
@@ -289,9 +254,8 @@ class AsyncCluster:
             UsageError: there is no scheduler with this name.
             NokvError: as for a write.
         """
-        with self._begin("switch_scheduler") as ctx:
-            body = encode_body(SchedulersRequest(name, on))
-            return (await self._sender.call_control(ctx, Kind.SCHEDULERS, body, _decode_schedulers)).schedulers
+        request = SchedulersRequest(name, on)
+        return (await self._control("switch_scheduler", Kind.SCHEDULERS, request, SchedulersReply)).schedulers
 
     async def holds(self) -> list[Hold]:
         """The 32 oldest holds with which snapshots and backups keep old versions from garbage collection.
@@ -309,9 +273,8 @@ class AsyncCluster:
         Raises:
             NokvError: as for a write.
         """
-        with self._begin("release_hold") as ctx:
-            body = encode_body(HoldSafePointRequest(name, Ts(0), 0))
-            await self._sender.call_control(ctx, Kind.HOLD_SAFE_POINT, body, bytes)
+        request = HoldSafePointRequest(name, Ts(0), 0)
+        await self._control("release_hold", Kind.HOLD_SAFE_POINT, request, object)
 
     async def prepare_load(self, *starts: bytes, patience: float = 0.0) -> PrepareLoadReply:
         """Announce that regions beginning at `starts` will soon be filled. Loaders, imports and restores do this.
@@ -346,118 +309,6 @@ class AsyncCluster:
                 if error.code != "unknown_kind":
                     raise
                 return PrepareLoadReply()
-
-    # ---- regions ----------------------------------------------------------------------------------------------------
-
-    async def split(self, *keys: bytes) -> tuple[Region, ...]:
-        """Split regions so that one begins at each of `keys`. Returns the resulting regions in key order.
-
-        The borders are fixed: they stay until `merge` removes them. If a region begins at a key already, it is returned
-        too, and its border becomes fixed. After an error, some splits may have been made; calling it again makes the
-        others.
-
-        Raises:
-            LimitError: a key is too long.
-            UsageError: a key is empty, or there are no keys.
-            NokvError: as for a write.
-        """
-        with self._begin("split") as ctx:
-            if not keys:
-                raise ctx.failed(UsageError("split was given no key: pass at least one key"))
-            self._changed = await self._changes.split(ctx, {as_bytes("key", key) for key in keys})
-            return self._changed
-
-    async def merge(self, source: int, target: int) -> Region:
-        """Merge region `source` into its neighbour `target`. Returns the target, which then has the keys of both.
-
-        Both regions need replicas on the same stores. If a store has the two replicas on different workers, the
-        source's replica moves to the target's worker first. During the merge, calls for the source's keys wait for some
-        milliseconds. After an error, the merge may still happen; calling it again returns the result.
-
-        Raises:
-            UsageError: there is no such region, or the two cannot be merged; the text says why.
-            NokvError: as for a write.
-        """
-        with self._begin("merge") as ctx:
-            try:
-                merged = await self._changes.merge(ctx, source, target)
-            except TimeoutError as error:
-                error.args = (f"{error}; a merge waits until all nodes with its replicas are up", *error.args[1:])
-                raise
-            self._changed = (merged,)
-            return merged
-
-    async def transfer_leader(self, region: int, store: int) -> None:
-        """Transfer the leadership of a region to the replica on `store`. Returns when that replica is the leader.
-
-        Raises:
-            UsageError: there is no such region, or it has no replica on this store.
-            NokvError: as for a write.
-        """
-        with self._begin("transfer_leader") as ctx:
-            await self._changes.transfer_leader(ctx, region, store)
-
-    async def move_worker(self, region: int, store: int, worker: int) -> None:
-        """Move the replica of a region on `store` to another worker of that node. Returns when it is done.
-
-        The replica is copied in the background. A leader remains the leader, and its region pauses for a few round
-        trips and syncs. After an error, the move may still happen; calling it again returns when it is done.
-
-        Raises:
-            UsageError: there is no such store, replica or worker.
-            TransientError: the move was cancelled; the text says why.
-            NokvError: as for a write.
-        """
-        with self._begin("move_worker") as ctx:
-            await self._changes.move_worker(ctx, region, store, worker)
-
-    async def add_peer(
-        self, region: int, store: int, *, learner: bool = False, tell: Tell = lambda _text: None
-    ) -> Region:
-        """Add a replica of a region on `store`. Returns the changed region.
-
-        The new replica starts as a learner and becomes a voter once it has caught up, unless `learner` is set. If the
-        region has fewer voters than the setting `schedule.replicas`, the scheduler promotes the learner in any case.
-
-        `tell` receives a line of text for each step. After an error, a repeated call resumes the change.
-
-        Raises:
-            MembershipError: the region's leader refuses; see `code`.
-            UsageError: there is no such region or store.
-            NokvError: as for a write. All steps together must end before the deadline.
-        """
-        await self._need_store(store)
-        with self._begin("add_peer") as ctx:
-            return await self._changes.add_peer(ctx, region, store, tell, learner=learner)
-
-    async def remove_peer(self, region: int, store: int, *, tell: Tell = lambda _text: None) -> Region:
-        """Remove the replica of a region on `store`, which may be dead. See `add_peer`.
-
-        If the region then has fewer replicas than the setting `schedule.replicas`, the scheduler adds another one after
-        half a minute.
-
-        Raises:
-            NokvError: as for `add_peer`.
-        """
-        with self._begin("remove_peer") as ctx:
-            return await self._changes.remove_peer(ctx, region, store, tell)
-
-    async def replace_peer(
-        self, region: int, from_store: int, to_store: int, *, tell: Tell = lambda _text: None
-    ) -> Region:
-        """Move a replica of a region from one store to another, in one step once the new replica has the data.
-
-        Raises:
-            NokvError: as for `add_peer`.
-        """
-        await self._need_store(to_store)
-        with self._begin("replace_peer") as ctx:
-            return await self._changes.replace_peer(ctx, region, from_store, to_store, tell)
-
-    async def _need_store(self, store_id: int) -> None:
-        """Refuse a store that does not exist. Otherwise the region would get a member that can never be created."""
-        if all(view.info.id != store_id for view in await self.stores()):
-            raise UsageError(f"there is no store {store_id}")
 
 
 def _node_view(store: StoreInfo, code: int, body: bytes) -> NodeView:

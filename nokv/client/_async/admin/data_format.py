@@ -9,14 +9,12 @@ import msgspec
 
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext, Decode
-from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.net import Request
 from nokv.client.errors import BusyError, ProtocolError, UpgradeRequiredError, error_of
 from nokv.proto.control import StatusReply, StatusRequest
 from nokv.proto.errors import FormatTooLow
 from nokv.proto.formats import NodeFormats, RaiseFormatReply, RaiseFormatRequest
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO, StoreId
+from nokv.proto.ids import StoreId
 from nokv.proto.kv import FORMAT_OF
 
 T = TypeVar("T")
@@ -32,15 +30,15 @@ _decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
 
 async def raise_format(
     sender: RequestSender, ctx: CallContext, data_format: int, *, by_operator: bool = False
-) -> RaiseFormatReply | FormatTooLow:
-    """Wait until the cluster has at least this format. Returns the refusal if a node prevents that. `by_operator`:
-    nodes that hold the format do not prevent it.
+) -> RaiseFormatReply:
+    """Wait until the cluster has at least this format. `by_operator`: nodes that hold the format do not prevent it.
 
     Raises:
+        UpgradeRequiredError: a node prevents the format.
         NokvError: the control plane has not answered before the deadline.
     """
     body = encode_body(RaiseFormatRequest(data_format, by_operator))
-    return await _call(sender, ctx, data_format, Kind.RAISE_FORMAT, body, _decode_reply)
+    return await call_with_format(sender, ctx, data_format, Kind.RAISE_FORMAT, body, _decode_reply)
 
 
 async def request_format(sender: RequestSender, ctx: CallContext, kind: int) -> None:
@@ -51,9 +49,7 @@ async def request_format(sender: RequestSender, ctx: CallContext, kind: int) -> 
         NokvError: the control plane has not answered before the deadline.
     """
     needed = FORMAT_OF[kind]
-    outcome = await raise_format(sender, ctx.child("raise_data_format", sender.net.now()), needed)
-    if isinstance(outcome, FormatTooLow):
-        raise error_of(outcome)
+    await raise_format(sender, ctx.child("raise_data_format", sender.net.now()), needed)
     await sender.back_off(ctx, BusyError(f"the region's leader has not learned yet that the data format is {needed}"))
 
 
@@ -62,23 +58,12 @@ async def call_with_format(
 ) -> T:
     """Send a request for which group 0's leader raises the data format by itself.
 
+    The status of the nodes completes the refusal of an older leader: version 0.2 does not know the request, and version
+    0.3 calls a store that holds the format outdated.
+
     Raises:
         UpgradeRequiredError: a node prevents the format, or the leader's version does not know the request.
         NokvError: as `RequestSender.call`.
-    """
-    outcome = await _call(sender, ctx, data_format, kind, body, decode)
-    if isinstance(outcome, FormatTooLow):
-        raise ctx.failed(error_of(outcome))
-    return outcome
-
-
-async def _call(
-    sender: RequestSender, ctx: CallContext, data_format: int, kind: Kind, body: bytes, decode: Decode[T]
-) -> T | FormatTooLow:
-    """The reply of group 0's leader, or its refusal with the stores that prevent the format.
-
-    The status of the nodes completes the refusal of an older leader: version 0.2 does not know the request, and version
-    0.3 calls a store that holds the format outdated.
     """
     try:
         return await sender.call_control(ctx, kind, body, decode)
@@ -91,27 +76,22 @@ async def _call(
         formats = await _formats_of(sender, ctx, [store.id for store in sender.cache.stores()])
         outdated, silent, holding = tuple(at for at in sorted(formats) if 0 < formats[at].known < data_format), (), ()
     holding += tuple(at for at in outdated if at in formats and formats[at].withheld >= data_format)
-    return FormatTooLow(data_format, tuple(at for at in outdated if at not in holding), silent, holding)
+    raise error_of(FormatTooLow(data_format, tuple(at for at in outdated if at not in holding), silent, holding))
 
 
 async def _formats_of(
     sender: RequestSender, ctx: CallContext, store_ids: Container[StoreId]
 ) -> dict[StoreId, NodeFormats]:
     """The formats in the status of these stores, as far as they answer within STATUS_S."""
-    body, due = encode_body(StatusRequest()), min(ctx.deadline, sender.net.now() + STATUS_S)
-    unanswered: dict[StoreId, Request] = {
-        store.id: (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
-        for store in sender.cache.stores()
-        if store.id in store_ids
-    }
+    due = min(ctx.deadline, sender.net.now() + STATUS_S)
+    unanswered = [store for store in sender.cache.stores() if store.id in store_ids]
     formats = {}
     while unanswered:
-        replies = await sender.net.request_many(list(unanswered.values()))
-        for store_id, (code, reply) in zip(list(unanswered), replies, strict=True):
+        for store, (code, reply) in await sender.ask_stores(ctx, unanswered, Kind.STATUS, StatusRequest(), due):
             if code == Kind.OK:
-                del unanswered[store_id]
+                unanswered.remove(store)
                 with suppress(msgspec.MsgspecError):
-                    formats[store_id] = _decode_status(reply).node.formats
+                    formats[store.id] = _decode_status(reply).node.formats
         if not unanswered or sender.net.now() + STATUS_PAUSE_S >= due:
             break
         await sender.net.sleep(STATUS_PAUSE_S)

@@ -1,4 +1,4 @@
-"""Administrative changes of regions: split, merge, replicas, leaders and workers. The API is `AsyncCluster`.
+"""Administrative changes of regions: split, merge, replicas, leaders and workers.
 
 Most changes take several steps at several nodes, and regions may change meanwhile. So each change reads the current
 state, asks for the next step, and repeats until the change is complete.
@@ -8,17 +8,17 @@ state, asks for the next step, and repeats until the change is complete.
 - If a call fails after a step has taken effect, its error has the outcome "unknown".
 """
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
 
 import msgspec
+from msgspec.msgpack import Decoder
 
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.call_context import CallContext
-from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER
-from nokv.client.connections.net import Request
-from nokv.client.errors import MembershipError, TransientError, UsageError, error_of
+from nokv.client.errors import MembershipError, TimeoutError, TransientError, UsageError, error_of
+from nokv.client.limits import as_bytes
 from nokv.proto.control import (
     RegionRoute,
     StatusReply,
@@ -29,7 +29,7 @@ from nokv.proto.control import (
 )
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
+from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.region_changes import (
@@ -42,7 +42,9 @@ from nokv.proto.replication.region_changes import (
     SplitReply,
     SplitRequest,
 )
+from nokv.proto.stores import StoresReply, StoresRequest
 
+T = TypeVar("T")
 Tell = Callable[[str], None]
 """Receives a line of text for each step."""
 
@@ -63,6 +65,12 @@ DIFFERENT_WORKERS: Final = "workers"
 """`InvalidArgument.field` of a refused merge if a store serves the two regions by different workers."""
 
 _ADD, _PROMOTE, _REMOVE = PeerChangeKind.ADD_LEARNER, PeerChangeKind.PROMOTE, PeerChangeKind.REMOVE
+_STEPS: Final[dict[tuple[PeerChangeKind, ...], str]] = {
+    (_ADD,): "adding a learner on store {}",
+    (_PROMOTE,): "promoting the replica on store {}",
+    (_REMOVE,): "removing the replica on store {}",
+    (_PROMOTE, _REMOVE): "store {} gets the vote of store {}",
+}
 _OK: Final = int(Kind.OK)
 _ERROR: Final = int(Kind.ERROR)
 _decode_change: Final = msgspec.msgpack.Decoder(ChangePeersReply).decode
@@ -86,54 +94,96 @@ class _AlreadyMergedError(Exception):
 
 
 class RegionChanges:
-    """Changes regions for `AsyncCluster`, where the methods are documented."""
+    """The methods of `client.cluster` that change regions."""
 
-    def __init__(self, sender: RequestSender) -> None:
+    def __init__(self, begin: Callable[[str], CallContext], sender: RequestSender) -> None:
+        self._begin = begin
         self._net = sender.net
         self._sender = sender
         self._routes = sender.routes
         self._cache = sender.cache
+        self._changed: tuple[Region, ...] = ()
+        """The results of the last split or merge, until `regions` has waited for them."""
+
+    async def _control(self, name: str, kind: Kind, request: msgspec.Struct, reply: type[T]) -> T:
+        """A call that consists of one request to the leader of group 0."""
+        with self._begin(name) as ctx:
+            return await self._sender.call_control(ctx, kind, encode_body(request), Decoder(reply).decode)
+
+    async def _need_store(self, store_id: int) -> None:
+        """Refuse a store that does not exist. Otherwise the region would get a member that can never be created."""
+        reply = await self._control("stores", Kind.STORE_LIST, StoresRequest(), StoresReply)
+        if all(view.info.id != store_id for view in reply.stores):
+            raise UsageError(f"there is no store {store_id}")
 
     async def _current_region(self, ctx: CallContext, region_id: int) -> Region:
         # Load the routes, then use the cache, not the reply: the cache may have newer routes from other answers.
         await self._routes.load(ctx)
-        for route in self._cache.routes():
-            if route.region.id == region_id:
-                return route.region
-        raise ctx.failed(UsageError(f"there is no region {region_id}"))
+        return _route_among(self._cache.routes(), region_id).region
 
     # ---- split and merge --------------------------------------------------------------------------------------------
 
-    async def split(self, ctx: CallContext, keys: set[bytes]) -> tuple[Region, ...]:
-        """Split regions at keys. Returns the resulting regions in key order."""
-        left = sorted(keys)
-        parts: dict[RegionId, Region] = {}
-        while left:
-            sent: list[bytes] = []
+    async def split(self, *keys: bytes) -> tuple[Region, ...]:
+        """Split regions so that one begins at each of `keys`. Returns the resulting regions in key order.
 
-            def build(region: Region, sent: list[bytes] = sent, left: list[bytes] = left) -> bytes:
-                sent[:] = [key for key in left if region.covers(key)][:SPLIT_KEYS_MAX]
-                return encode_body(SplitRequest(region.epoch, tuple(sent), automatic_start=region.automatic_start))
+        The borders are fixed: they stay until `merge` removes them. If a region begins at a key already, it is returned
+        too, and its border becomes fixed. After an error, some splits may have been made; calling it again makes the
+        others.
 
-            lookup = self._cache.lookup
-            reply = await self._sender.call(ctx, Kind.SPLIT_REGION, lookup, left[0], build, _decode_split)
-            ctx.maybe_applied = True
-            self._cache.learn_changed(reply.regions)
-            parts.update((part.id, part) for part in reply.regions)
-            left = [key for key in left if key not in sent]
-        return tuple(sorted(parts.values(), key=lambda part: part.start))
+        Raises:
+            LimitError: a key is too long.
+            UsageError: a key is empty, or there are no keys.
+            NokvError: as for a write.
+        """
+        with self._begin("split") as ctx:
+            if not keys:
+                raise UsageError("split was given no key: pass at least one key")
+            left = sorted({as_bytes("key", key) for key in keys})
+            parts: dict[RegionId, Region] = {}
+            while left:
+                sent: list[bytes] = []
 
-    async def merge(self, ctx: CallContext, source_id: int, target_id: int) -> Region:
+                def build(region: Region, sent: list[bytes] = sent, left: list[bytes] = left) -> bytes:
+                    sent[:] = [key for key in left if region.covers(key)][:SPLIT_KEYS_MAX]
+                    return encode_body(SplitRequest(region.epoch, tuple(sent), automatic_start=region.automatic_start))
+
+                lookup = self._cache.lookup
+                reply = await self._sender.call(ctx, Kind.SPLIT_REGION, lookup, left[0], build, _decode_split)
+                ctx.maybe_applied = True
+                self._cache.learn_changed(reply.regions)
+                parts.update((part.id, part) for part in reply.regions)
+                left = [key for key in left if key not in sent]
+            self._changed = tuple(sorted(parts.values(), key=lambda part: part.start))
+            return self._changed
+
+    async def merge(self, source: int, target: int) -> Region:
+        """Merge region `source` into its neighbour `target`. Returns the target, which then has the keys of both.
+
+        Both regions need replicas on the same stores. If a store has the two replicas on different workers, the
+        source's replica moves to the target's worker first. During the merge, calls for the source's keys wait for some
+        milliseconds. After an error, the merge may still happen; calling it again returns the result.
+
+        Raises:
+            UsageError: there is no such region, or the two cannot be merged; the text says why.
+            NokvError: as for a write.
+        """
+        with self._begin("merge") as ctx:
+            try:
+                merged = await self._merge(ctx, source, target)
+            except TimeoutError as error:
+                error.args = (f"{error}; a merge waits until all nodes with its replicas are up", *error.args[1:])
+                raise
+            self._changed = (merged,)
+            return merged
+
+    async def _merge(self, ctx: CallContext, source_id: int, target_id: int) -> Region:
         """Merge a region into its neighbour.
 
         Every worker has its own data. So if a store serves the two regions by different workers, the source is moved to
         the target's worker first.
         """
         await self._routes.load(ctx)
-        regions = {route.region.id: route.region for route in self._cache.routes()}
-        if missing := [wanted for wanted in (source_id, target_id) if wanted not in regions]:
-            raise ctx.failed(UsageError(f"there is no region {missing[0]}"))
-        source, target = regions[RegionId(source_id)], regions[RegionId(target_id)]
+        source, target = (_route_among(self._cache.routes(), one).region for one in (source_id, target_id))
         lookup = self._cache.lookup
 
         def build(region: Region) -> bytes:
@@ -167,62 +217,82 @@ class RegionChanges:
     async def _move_to_same_workers(self, ctx: CallContext, source_id: RegionId, target_id: RegionId) -> bool:
         """On every store, move the source to the target's worker. Returns False if no store reports a difference."""
         stores = (await self._routes.load(ctx)).stores
-        body, due = encode_body(StatusRequest(regions=True)), ctx.attempt_due(self._net.now())
-        requests: list[Request] = [
-            (Endpoint(store.client_addr, store.server_key), Kind.STATUS, GROUP_ZERO, body, due, ctx.trace)
-            for store in stores
-        ]
+        request, due = StatusRequest(regions=True), ctx.attempt_due(self._net.now())
         moved = False
-        for store, (code, answer) in zip(stores, await self._net.request_many(requests), strict=True):
+        for store, (code, answer) in await self._sender.ask_stores(ctx, stores, Kind.STATUS, request, due):
             if code != Kind.OK:
                 continue  # if this store has different workers, it refuses the merge again
             workers = {one.region.id: one.worker_id for one in ctx.decode(_decode_status, answer).regions}
             worker_id = workers.get(target_id)
             if worker_id is not None and workers.get(source_id, worker_id) != worker_id:
-                await self.move_worker(ctx, source_id, store.id, worker_id)
+                await self._move_worker(ctx, source_id, store.id, worker_id)
                 moved = True
         return moved
 
     # ---- replicas ---------------------------------------------------------------------------------------------------
 
-    async def add_peer(self, ctx: CallContext, region_id: int, store_id: int, tell: Tell, *, learner: bool) -> Region:
-        """Add a replica as a learner, and promote it once it has caught up, unless `learner` is set."""
-        tell(f"adding a learner on store {store_id}")
-        region = await self._change_peers(ctx, region_id, [(_ADD, store_id)], tell)
-        if not learner:
-            tell(f"promoting the replica on store {store_id}")
-            region = await self._change_peers(ctx, region_id, [(_PROMOTE, store_id)], tell)
-        return region
+    async def add_peer(
+        self, region: int, store: int, *, learner: bool = False, tell: Tell = lambda _text: None
+    ) -> Region:
+        """Add a replica of a region on `store`. Returns the changed region.
 
-    async def remove_peer(self, ctx: CallContext, region_id: int, store_id: int, tell: Tell) -> Region:
-        """Remove a replica."""
-        tell(f"removing the replica on store {store_id}")
-        return await self._change_peers(ctx, region_id, [(_REMOVE, store_id)], tell)
+        The new replica starts as a learner and becomes a voter once it has caught up, unless `learner` is set. If the
+        region has fewer voters than the setting `schedule.replicas`, the scheduler promotes the learner in any case.
+
+        `tell` receives a line of text for each step. After an error, a repeated call resumes the change.
+
+        Raises:
+            MembershipError: the region's leader refuses; see `code`.
+            UsageError: there is no such region or store.
+            NokvError: as for a write. All steps together must end before the deadline.
+        """
+        await self._need_store(store)
+        with self._begin("add_peer") as ctx:
+            current = await self._change_peers(ctx, region, [(_ADD, store)], tell)
+            if not learner:
+                current = await self._change_peers(ctx, region, [(_PROMOTE, store)], tell)
+            return current
+
+    async def remove_peer(self, region: int, store: int, *, tell: Tell = lambda _text: None) -> Region:
+        """Remove the replica of a region on `store`, which may be dead. See `add_peer`.
+
+        If the region then has fewer replicas than the setting `schedule.replicas`, the scheduler adds another one after
+        half a minute.
+
+        Raises:
+            NokvError: as for `add_peer`.
+        """
+        with self._begin("remove_peer") as ctx:
+            return await self._change_peers(ctx, region, [(_REMOVE, store)], tell)
 
     async def replace_peer(
-        self, ctx: CallContext, region_id: int, from_store: int, to_store: int, tell: Tell
+        self, region: int, from_store: int, to_store: int, *, tell: Tell = lambda _text: None
     ) -> Region:
-        """Add a replica as a learner, then promote it and remove the old replica in one membership change."""
-        if from_store == to_store:
-            raise ctx.failed(UsageError(f"store {to_store} is both source and target: choose another target"))
-        region = await self._current_region(ctx, region_id)
-        if region.peer_on(StoreId(from_store)) is None and region.peer_on(StoreId(to_store)) is None:
-            raise ctx.failed(UsageError(f"region {region_id} has no replica on store {from_store}"))
-        tell(f"adding a learner on store {to_store}")
-        region = await self._change_peers(ctx, region_id, [(_ADD, to_store)], tell)
-        voters = [peer for peer in region.peers if peer.role is PeerRole.VOTER]
-        if all(peer.store_id == from_store for peer in voters):
-            # A single voter can transfer its leadership only after the new replica is a voter.
-            tell(f"promoting the replica on store {to_store}")
-            await self._change_peers(ctx, region_id, [(_PROMOTE, to_store)], tell)
-            return await self.remove_peer(ctx, region_id, from_store, tell)
-        tell(f"store {to_store} gets the vote of store {from_store}")
-        return await self._change_peers(ctx, region_id, [(_PROMOTE, to_store), (_REMOVE, from_store)], tell)
+        """Move a replica of a region from one store to another, in one step once the new replica has the data.
+
+        Raises:
+            NokvError: as for `add_peer`.
+        """
+        await self._need_store(to_store)
+        with self._begin("replace_peer") as ctx:
+            if from_store == to_store:
+                raise ctx.failed(UsageError(f"store {to_store} is both source and target: choose another target"))
+            current = await self._current_region(ctx, region)
+            if current.peer_on(StoreId(from_store)) is None and current.peer_on(StoreId(to_store)) is None:
+                raise ctx.failed(UsageError(f"region {region} has no replica on store {from_store}"))
+            current = await self._change_peers(ctx, region, [(_ADD, to_store)], tell)
+            voters = [peer for peer in current.peers if peer.role is PeerRole.VOTER]
+            if all(peer.store_id == from_store for peer in voters):
+                # A single voter can transfer its leadership only after the new replica is a voter.
+                await self._change_peers(ctx, region, [(_PROMOTE, to_store)], tell)
+                return await self._change_peers(ctx, region, [(_REMOVE, from_store)], tell)
+            return await self._change_peers(ctx, region, [(_PROMOTE, to_store), (_REMOVE, from_store)], tell)
 
     async def _change_peers(
         self, ctx: CallContext, region_id: int, wanted: list[tuple[PeerChangeKind, int]], tell: Tell
     ) -> Region:
         """Request one change until it is applied and the region has left the joint configuration."""
+        tell(_STEPS[tuple(kind for kind, _ in wanted)].format(*(store_id for _, store_id in wanted)))
         changes = tuple(PeerChange(kind, StoreId(store_id)) for kind, store_id in wanted)
 
         def build(region: Region) -> bytes:
@@ -252,32 +322,49 @@ class RegionChanges:
 
     # ---- leaders ----------------------------------------------------------------------------------------------------
 
-    async def transfer_leader(self, ctx: CallContext, region_id: int, store_id: int) -> None:
-        """Request a transfer until the routes show the new leader. The old leader answers before the election."""
-        body = encode_body(TransferLeaderRequest(StoreId(store_id)))
-        while True:
-            route = await self._loaded_route(ctx, region_id)
-            if route.leader_store == store_id:
-                return
-            if route.region.peer_on(StoreId(store_id)) is None:
-                raise ctx.failed(UsageError(f"region {region_id} has no replica on store {store_id}"))
-            lookup, start = self._cache.lookup, route.region.start
-            await self._sender.call(ctx, Kind.TRANSFER_LEADER, lookup, start, lambda _region: body, _decode_transfer)
-            ctx.maybe_applied = True
-            for _ in range(LEADER_POLLS):
-                await self._sender.pause(ctx, LEADER_POLL_S)
-                if (await self._loaded_route(ctx, region_id)).leader_store == store_id:
-                    return
+    async def transfer_leader(self, region: int, store: int) -> None:
+        """Transfer the leadership of a region to the replica on `store`. Returns when that replica is the leader.
 
-    async def _loaded_route(self, ctx: CallContext, region_id: int) -> RegionRoute:
-        for route in (await self._routes.load(ctx)).regions:
-            if route.region.id == region_id:
-                return route
-        raise ctx.failed(UsageError(f"there is no region {region_id}"))
+        Raises:
+            UsageError: there is no such region, or it has no replica on this store.
+            NokvError: as for a write.
+        """
+        with self._begin("transfer_leader") as ctx:
+            # The old leader answers before the election, so the routes must show the new leader.
+            body = encode_body(TransferLeaderRequest(StoreId(store)))
+            while True:
+                route = _route_among((await self._routes.load(ctx)).regions, region)
+                if route.leader_store == store:
+                    return
+                if route.region.peer_on(StoreId(store)) is None:
+                    raise ctx.failed(UsageError(f"region {region} has no replica on store {store}"))
+                lookup, start = self._cache.lookup, route.region.start
+                await self._sender.call(
+                    ctx, Kind.TRANSFER_LEADER, lookup, start, lambda _region: body, _decode_transfer
+                )
+                ctx.maybe_applied = True
+                for _ in range(LEADER_POLLS):
+                    await self._sender.pause(ctx, LEADER_POLL_S)
+                    if _route_among((await self._routes.load(ctx)).regions, region).leader_store == store:
+                        return
 
     # ---- workers ----------------------------------------------------------------------------------------------------
 
-    async def move_worker(self, ctx: CallContext, region_id: int, store_id: int, worker_id: int) -> None:
+    async def move_worker(self, region: int, store: int, worker: int) -> None:
+        """Move the replica of a region on `store` to another worker of that node. Returns when it is done.
+
+        The replica is copied in the background. A leader remains the leader, and its region pauses for a few round
+        trips and syncs. After an error, the move may still happen; calling it again returns when it is done.
+
+        Raises:
+            UsageError: there is no such store, replica or worker.
+            TransientError: the move was cancelled; the text says why.
+            NokvError: as for a write.
+        """
+        with self._begin("move_worker") as ctx:
+            await self._move_worker(ctx, region, store, worker)
+
+    async def _move_worker(self, ctx: CallContext, region_id: int, store_id: int, worker_id: int) -> None:
         """Request a move from the store's manifest process, and ask for its progress until it is done.
 
         Only the first request starts a move, so a move that failed is reported and not repeated. While the region is
@@ -308,10 +395,8 @@ class RegionChanges:
     ) -> MoveWorkerReply | None:
         """The answer of the manifest process. None if it is busy or does not answer."""
         ctx.attempts += 1
-        endpoint = Endpoint(store.client_addr, store.server_key)
         due = ctx.attempt_due(self._net.now())
-        sent = endpoint, Kind.MOVE_WORKER, GROUP_ZERO, encode_body(request), due, ctx.trace
-        ((code, body),) = await self._net.request_many((sent,))
+        ((_, (code, body)),) = await self._sender.ask_stores(ctx, [store], Kind.MOVE_WORKER, request, due)
         if code == _OK:
             return ctx.decode(_decode_move, body)
         if code != _ERROR:
@@ -324,3 +409,10 @@ class RegionChanges:
         if isinstance(detail, EpochNotMatch):
             raise ctx.failed(UsageError(f"store {store.id} has no replica of region {request.region_id}"))
         raise ctx.failed(error_of(detail))
+
+
+def _route_among(routes: Iterable[RegionRoute], region_id: int) -> RegionRoute:
+    for route in routes:
+        if route.region.id == region_id:
+            return route
+    raise UsageError(f"there is no region {region_id}")

@@ -15,9 +15,7 @@ from msgspec.structs import replace
 from nokv.client._sync.admin.data_format import call_with_format, raise_format
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.call_context import CallContext
-from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.net import Request
-from nokv.client.errors import ProtocolError, UsageError, error_of
+from nokv.client.errors import ProtocolError, UsageError
 from nokv.client.limits import BytesLike, as_bytes
 from nokv.proto.access import (
     LIMIT_MAX,
@@ -40,9 +38,7 @@ from nokv.proto.access import (
     User,
     format_of,
 )
-from nokv.proto.errors import FormatTooLow
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 
@@ -228,9 +224,7 @@ class Access:
         body = encode_body(ChangeAccessRequest(change))
         with self._begin(operation) as ctx:
             if (needed := format_of(change)) > RECORDS_FORMAT:  # an older leader would ignore the limits
-                outcome = raise_format(self._sender, ctx, needed)
-                if isinstance(outcome, FormatTooLow):
-                    raise ctx.failed(error_of(outcome))
+                raise_format(self._sender, ctx, needed)
             kind = Kind.CHANGE_ACCESS
             changed = call_with_format(self._sender, ctx, RECORDS_FORMAT, kind, body, _decode_changed)
             self._wait_until_applied(ctx, changed.revision)
@@ -238,16 +232,12 @@ class Access:
     def _wait_until_applied(self, ctx: CallContext, revision: int) -> None:
         """Wait for the nodes that answer with an older revision. The change is made, so this raises no timeout."""
         until = min(ctx.deadline, self._net.now() + APPLIED_S)
-        body = encode_body(AccessRequest(any_store=True))
-        behind: list[Request] = [
-            (Endpoint(store.client_addr, store.server_key), Kind.ACCESS, GROUP_ZERO, body, until, ctx.trace)
-            for store in self._sender.cache.stores()
-        ]
+        behind = list(self._sender.cache.stores())
         while behind and self._net.now() < until:
-            answers = self._net.request_many(behind)
+            answers = self._sender.ask_stores(ctx, behind, Kind.ACCESS, AccessRequest(any_store=True), until)
             behind = [
-                request
-                for request, (code, reply) in zip(behind, answers, strict=True)
+                store
+                for store, (code, reply) in answers
                 if code == Kind.OK and ctx.decode(_decode_access, reply).policy.revision < revision
             ]
             if behind:

@@ -77,7 +77,7 @@ class BackgroundCommits(Forkable):
                 pass
 
     def _run_cleanup(self) -> None:
-        while self._queue or self._cleanup_task.wait(None):
+        while self._queue:
             taken = [self._queue.popleft() for _ in range(min(ROUND_MAX, len(self._queue)))]
             if due := [(ctx, machine) for ctx, machine in taken if self._now() < ctx.deadline]:
                 ctx = due[0][0]  # the oldest commit knows which stores have failed
@@ -133,13 +133,11 @@ class BackgroundCommits(Forkable):
             if len(self._heartbeats) == 1:
                 self._heartbeat_task.wake()
 
-    def _run_heartbeats(self) -> None:
-        while True:
-            with suppress(NokvError):
-                self._send_heartbeats(self._sender.context("heartbeat", 2 * HEARTBEAT_S))
-            due_s = min(self._heartbeats.copy().values(), default=None)
-            if not self._heartbeat_task.wait(None if due_s is None else max(BACKOFF_S_MIN, due_s - self._now())):
-                return
+    def _run_heartbeats(self) -> float | None:
+        with suppress(NokvError):
+            self._send_heartbeats(self._sender.context("heartbeat", 2 * HEARTBEAT_S))
+        due_s = min(self._heartbeats.copy().values(), default=None)
+        return None if due_s is None else max(BACKOFF_S_MIN, due_s - self._now())
 
     def _send_heartbeats(self, ctx: CallContext) -> None:
         """Send heartbeats until none is due. While a commit waits for locks in other regions, only they notice that

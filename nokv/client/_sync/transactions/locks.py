@@ -26,7 +26,7 @@ from nokv.client.errors import LockedError, NokvError, PermissionDeniedError, Ti
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
-from nokv.client.routing.retry import txn_log
+from nokv.client.routing.retry import RegionRequest, txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
 from nokv.client.transactions.contention import WAIT_MS_MIN
 from nokv.client.transactions.precedence import Precedence
@@ -208,14 +208,13 @@ class LockResolver:
     def _await_unlock(self, ctx: CallContext, lock: KeyIsLocked, wait_s: float) -> bool | None:
         """Whether the lock has ended within `wait_s`. None: the leader was not asked, or has refused."""
         now, route = self._net.now(), self._cache.lookup(lock.key)
-        endpoint = None if route is None else self._cache.endpoint(route.leader_store)
-        if route is None or endpoint is None or ctx.deadline - now < TIME_LEFT_S_MIN:
+        if route is None or not self._cache.endpoint(route.leader_store) or ctx.deadline - now < TIME_LEFT_S_MIN:
             return None
         wait_ms = min(WAIT_MS_MIN, 1 + int(min(wait_s, (ctx.deadline - now) / 2) * 1000))
-        body = encode_body(AwaitUnlockRequest(route.region.epoch, lock.key, lock.start_ts, wait_ms))
+        body = AwaitUnlockRequest(route.region.epoch, lock.key, lock.start_ts, wait_ms)
         due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
-        request = (endpoint, Kind.KV_AWAIT_UNLOCK, route.region.id, body, due, ctx.trace)
-        ((code, reply),) = self._net.request_many((request,))
+        request = RegionRequest(Kind.KV_AWAIT_UNLOCK, route, body)
+        ((_, _, (code, reply)),) = self._sender.ask_leaders(ctx.child(ctx.name, now), [request], due)
         return ctx.decode(decode_await_unlock_reply, reply).unlocked if code == Kind.OK else None
 
     def ask(

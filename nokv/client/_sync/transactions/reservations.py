@@ -24,14 +24,13 @@ from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import RenewTimestamp
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.net import BuildBody, Request
+from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, NokvError, UnreachableError
-from nokv.client.routing.retry import OnRefusal, learn
+from nokv.client.routing.retry import OnRefusal, RegionRequest, learn
 from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, Strictness, is_nested
-from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, decode_error
-from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import StoreId, Ts
+from nokv.proto.frame import Kind
+from nokv.proto.ids import Ts
 from nokv.proto.region import printable
 from nokv.proto.waiting.reservations import HOLD_MS_MAX, ReserveReply, ReserveRequest, decode_reserve_reply
 
@@ -219,49 +218,45 @@ class Reservations(Forkable):
         if hold_ms and len(groups) > 1:
             hold_ms = min(HOLD_MS_MAX, hold_ms + WAIT_MS_MIN)  # another region may answer later
         due = min(ctx.deadline, now + wait_ms / 1000 + ATTEMPT_S)
-        asked: list[tuple[RegionRoute, StoreId]] = []
-        requests: list[Request] = []
-        for route, keys in groups:
-            store_id, endpoint = self._sender.leader_for(ctx, route)
-            request = ReserveRequest(
-                route.region.epoch, tuple(keys), reservation.priority, wait_ms, hold_ms, strict, reservation.ranges
-            )
-            asked.append((route, store_id))
-            requests.append((endpoint, Kind.KV_RESERVE, route.region.id, encode_body(request), due, reservation.trace))
+        terms, trace = (reservation.priority, wait_ms, hold_ms, strict, reservation.ranges), reservation.trace
+        requests = [
+            RegionRequest(Kind.KV_RESERVE, route, ReserveRequest(route.region.epoch, tuple(keys), *terms), trace)
+            for route, keys in groups
+        ]
         was_queued, reservation.is_queued = reservation.is_queued, True  # the caller may be cancelled while it waits
-        answers = self._net.request_many(requests)
-        reservation.is_queued = was_queued or any(code != Kind.ERROR for code, _ in answers)
+        answers = self._sender.ask_leaders(ctx, requests, due)
+        reservation.is_queued = was_queued or any(code != Kind.ERROR for _, _, (code, _) in answers)
         replies: list[ReserveReply] = []
-        for (route, store_id), answer in zip(asked, answers, strict=True):
+        for request, store_id, answer in answers:
             if answer[0] == Kind.OK:
                 replies.append(ctx.decode(decode_reserve_reply, answer[1]))
                 continue
-            learn(self._cache, route=route, store_id=store_id, answer=answer)
+            learn(self._cache, route=request.route, store_id=store_id, answer=answer)
             detail = ctx.decode(decode_error, answer[1]) if answer[0] == Kind.ERROR else None
             if detail is not None:
                 self._sender.older_nodes.learn(Kind.KV_RESERVE, detail)
             if detail is None or REMEDY[type(detail)] is not Remedy.REROUTE:
                 return None
-        return replies if len(replies) == len(asked) else []
+        return replies if len(replies) == len(answers) else []
 
     def _send_releases(self) -> None:
-        while True:
-            requests: list[Request] = []
-            while self._unused:
-                requests += self._releases_of(self._unused.popleft())
-            with suppress(NokvError):  # the client was closed
-                self._net.request_many(requests)
-            if not self._release_task.wait(None):
-                return
+        requests: list[RegionRequest] = []
+        ctx = self._sender.context("release", HOLD_MS_MIN / 1000)
+        while self._unused:
+            requests += self._releases_of(self._unused.popleft())
+        with suppress(NokvError):  # the client was closed
+            self._sender.ask_leaders(ctx, requests, ctx.deadline)
 
-    def _releases_of(self, reservation: Reservation) -> list[Request]:
+    def _releases_of(self, reservation: Reservation) -> list[RegionRequest]:
         """One request for each region whose leader is known."""
         routes = {route.region.id: route for key in reservation.keys if (route := self._cache.lookup(key)) is not None}
-        due = self._net.now() + HOLD_MS_MIN / 1000
-        requests: list[Request] = []
-        for route in routes.values():
-            endpoint = self._cache.endpoint(route.leader_store)
-            if endpoint is not None:
-                body = encode_body(ReserveRequest(route.region.epoch, (), reservation.priority, 0, 0))
-                requests.append((endpoint, Kind.KV_RESERVE, route.region.id, body, due, reservation.trace))
-        return requests
+        return [
+            RegionRequest(
+                Kind.KV_RESERVE,
+                route,
+                ReserveRequest(route.region.epoch, (), reservation.priority, 0, 0),
+                reservation.trace,
+            )
+            for route in routes.values()
+            if self._cache.endpoint(route.leader_store)
+        ]

@@ -343,20 +343,17 @@ class Txn:
         self._check_usable()
         reads = self._read_set(isolation)
         return TxnScan(
-            self._view.begin_call,
+            self._view,
             self._parts.reads,
-            self._parts.oracle,
             self._buffer,
             self._check_usable,
             scan_range(start, end, prefix, after, reverse=reverse),
-            ts=self._view.ts,
             limit=limit,
             reverse=reverse,
             keys_only=keys_only,
             page=checked_page(page, limit, self._session.limits),
             own_value=lambda own: self._own_value(own, reads),
             reads_of_txn=reads,
-            view=self._view,
         )
 
     # ---- writes -----------------------------------------------------------------------------------------------------

@@ -120,18 +120,16 @@ class ValueLeases(Forkable):
         is_recent = lease is not None and self._net.now() < lease.ends_s - MARGIN_S
         return lease if lease and is_recent and lease.new_nodes == self._sender.session.new_nodes else None
 
-    def _run(self) -> None:
-        while True:
-            for key, demand in self._demands.copy().items():
-                is_over = self._net.now() >= demand.ends_s
-                if demand.uses >= USES_MIN and (is_over or demand.may_ask):
-                    self._renew(key)
-                elif is_over:
-                    self._demands.pop(key, None)
-                    self._remove_lock(key, demand.own_ts)
-            next_s = min((demand.ends_s for demand in self._demands.copy().values()), default=None)
-            if not self._task.wait(None if next_s is None else max(0.0, next_s - self._net.now())):
-                return
+    def _run(self) -> float | None:
+        for key, demand in self._demands.copy().items():
+            is_over = self._net.now() >= demand.ends_s
+            if demand.uses >= USES_MIN and (is_over or demand.may_ask):
+                self._renew(key)
+            elif is_over:
+                self._demands.pop(key, None)
+                self._remove_lock(key, demand.own_ts)
+        next_s = min((demand.ends_s for demand in self._demands.copy().values()), default=None)
+        return None if next_s is None else max(0.0, next_s - self._net.now())
 
     def _renew(self, key: bytes) -> None:
         """Begin the next period, with a lease if that is possible."""

@@ -27,8 +27,8 @@ from ops.bench.call_recorder import sitecustomize as recorder
 
 WARM_UPS: Final = 20
 REPETITIONS: Final = 40
-SETTINGS: Final = {"raft.tick_ms": 200}
-"""Most requests run between two ticks, even on a busy machine."""
+SETTINGS: Final = {"raft.tick_ms": 200, "raft.hibernate_ticks": 0}
+"""Most requests run between two ticks, even on a busy machine. Hibernation would make the path depend on the time."""
 TIMEOUT_S: Final = 60
 POLL_S: Final = 0.0002
 

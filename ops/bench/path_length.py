@@ -21,6 +21,7 @@ from typing import Final
 import psutil
 
 import nokv
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.recipes import Queue
 from nokv.testing.cluster import LocalCluster
 from ops.bench.call_recorder import sitecustomize as recorder
@@ -82,6 +83,8 @@ def measure() -> dict[str, dict[str, Counter[str]]]:
         paths = filter(None, (str(Path(recorder.__file__).parent), os.environ.get("PYTHONPATH")))
         node.environ |= {"PYTHONPATH": os.pathsep.join(paths), recorder.DIRECTORY_VARIABLE: directory}
         with cluster, nokv.Client(cluster.url, timeout=TIMEOUT_S) as db:
+            # A new node is ready a few ticks earlier, and a client would use older requests for a while.
+            _wait_until(lambda: cluster.status(node).node.formats.cluster == NEWEST_FORMAT, "has the newest format")
             processes = {kind: node.children(kind)[0] for kind in ("router", "manifest", "worker")}
             return {name: _count(operation, processes, Path(directory)) for name, operation in operations(db).items()}
 

@@ -102,7 +102,8 @@ Store 1 leads region 7. A program calls `put(b"k", b"v")` with a timeout of 5 s.
 
 Two clients from one source
 ---------------------------
-The blocking client gives each thread its own connections, so a call needs no other thread. The region cache is shared.
+The blocking client gives each thread its own connections, so a call needs no other thread: it runs the same links and
+sockets on a minimal loop (`connections/thread_loop.py`). The region cache is shared.
 Modules that cannot be generated have twins with equal interfaces (`ops/unasync.py`). Both clients have exact types:
 no method returns "an awaitable or a value".
 

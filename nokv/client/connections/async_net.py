@@ -116,8 +116,7 @@ class AsyncNet(Forkable):
     async def wait(self, waiter: "asyncio.Future[T | None]", due: float) -> T | None:
         """The result of a future that only this caller awaits. At `due` the result becomes None."""
         self._deadlines[waiter] = due
-        if due < self._timer_due:
-            self._wake_at(due)
+        self._wake_at(due)
         try:
             return await waiter
         finally:

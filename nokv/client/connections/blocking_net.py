@@ -23,6 +23,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import setitem
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
@@ -208,8 +209,9 @@ class BlockingNet(Forkable):
         try:
             now, wake_at = time.monotonic(), math.inf
             for at, request in enumerate(requests):
-                links.start(request, partial(answers.__setitem__, at), now)
-                wake_at = min(wake_at, request[4])
+                links.start(request, partial(setitem, answers, at), now)
+                if request[4] < wake_at:
+                    wake_at = request[4]
             links.flush()
             while None in answers:
                 loop.run_once(wake_at - now)

@@ -1,7 +1,6 @@
 """The smallest event loop that connections can run on. A thread of a blocking client runs it while it waits for
 answers, so both clients have the same links and sockets, and a blocking client does not load asyncio."""
 
-import math
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
@@ -13,7 +12,7 @@ from nokv.client.connections.latch import Latch
 from nokv.client.connections.zmq_socket import POLLIN
 from nokv.client.errors import ClientForkedError
 
-POLL_S_MAX: Final = 0.1
+POLL_MS_MAX: Final = 100
 """A thread that waits for sockets checks at this interval whether the client was closed. Nothing else can wake it."""
 
 
@@ -50,12 +49,12 @@ class ThreadLoop(Forkable):
             ClientForkedError: this is the child of a fork.
         """
         ready = self._ready
-        wait_s = 0.0 if ready or wait_s < 0 else min(wait_s, POLL_S_MAX)
+        wait_ms = 0 if ready or wait_s <= 0 else POLL_MS_MAX if wait_s * 1000 > POLL_MS_MAX else int(wait_s * 1000) + 1
         if self._watched:
-            for descriptor, _events in zmq_poll(self._watched, math.ceil(wait_s * 1000)):
+            for descriptor, _events in zmq_poll(self._watched, wait_ms):
                 ready.append(self._readers[descriptor])
-        elif wait_s:
-            self._closed.wait(wait_s)
+        elif wait_ms:
+            self._closed.wait(wait_ms / 1000)
         while ready and not self._is_forked:
             ready.popleft()()
         if self._is_forked:

@@ -43,12 +43,14 @@ def low_priority() -> Iterator[None]:
         yield
 
 
-def draining() -> Flagged:
+@contextmanager
+def draining() -> Iterator[None]:
     """Let the writes that commit in this block use the reserve of a full quota or disk.
 
     This is for work that leads to less data, such as a transaction that finishes a job and stores its result.
     """
-    return Flagged(DRAINS_TRACE)
+    with Flagged(DRAINS_TRACE):
+        yield
 
 
 priority_bits: Final = _trace_bits.get

@@ -7,7 +7,6 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from nokv.tables.definition import EXPIRING, PERMANENT
-from nokv.tables.errors import ProgramError, RecordError
 from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord
 from nokv.tables.schema import Prepared, Schema
 
@@ -23,7 +22,7 @@ class Plan(Generic[R]):
     """Replaces the stored records `old` by `puts` under one definition. Both are given by their encoded primary keys.
 
     Raises:
-        BAD_RECORD: a new record cannot be stored. Any error of a function of the program.
+        BAD_RECORD: a new record cannot be stored.
     """
 
     def __init__(
@@ -101,13 +100,6 @@ class Plan(Generic[R]):
 
     def _add(self, record: NewRecord[R]) -> None:
         self.records[self._schema.layout.records + record.primary] = record.raw
-        try:
-            for indexer in self.prepared.indexers:
-                for entry in indexer.new_entries(record, self._schema.decoded):
-                    self.new[entry, record.primary] = indexer
-        except RecordError as error:
-            cause = error.__cause__.__cause__ if isinstance(error.__cause__, ProgramError) else None
-            if cause is None or error.index is None:
-                raise
-            cause.add_note(str(error))  # a program may refuse records with errors of its own
-            raise cause from cause.__cause__
+        for indexer in self.prepared.indexers:
+            for entry in indexer.new_entries(record, self._schema.decoded):
+                self.new[entry, record.primary] = indexer

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import nokv
+from nokv.client.priority import DRAINS_TRACE, priority_bits
 from nokv.recipes import Lock, Queue
 from nokv.testing import AsyncMemoryClient, MemoryClient
 from tests.client.fakes.full_store import FULL_QUOTA, FullStore
@@ -53,3 +54,8 @@ async def test_concurrent_puts_use_the_reserve_only_inside_their_own_block():
         store.refusal = FULL_QUOTA
         await asyncio.gather(db.put(b"a", b"1"), drain(), return_exceptions=True)
         assert await db.get_many([b"a", b"b"]) == {b"b": b"1"}
+
+
+def test_draining_decorates_a_function() -> None:
+    flags = nokv.draining()(priority_bits)
+    assert [flags(), flags(), priority_bits()] == [DRAINS_TRACE, DRAINS_TRACE, 0]

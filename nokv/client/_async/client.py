@@ -776,8 +776,9 @@ class AsyncClient:
         Raises:
             NokvError: the request has failed.
         """
-        if write.progress.start_ts:
-            await self.locks.outcome(write.mutations[0].key, write.progress.start_ts)
+        with self._begin("settle") as ctx:
+            if write.progress.start_ts:
+                await self.locks.wait_for_outcome(ctx, write.mutations[0].key, write.progress.start_ts)
 
     async def enqueue(self, prefix: bytes, items: Sequence[tuple[bytes, bytes]], *, receipt: bytes) -> bool:
         """Put values under the keys `prefix` + a new timestamp in 16 hex digits + a suffix, and return True.

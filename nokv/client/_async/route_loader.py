@@ -109,7 +109,7 @@ class RouteLoader:
                     return
                 if isinstance(result, PermissionDeniedError):
                     raise result
-                if str(result) != NOT_YET.decode() or endpoint.address not in failures:
+                if _is_early(failures.get(endpoint.address)) or not _is_early(result):
                     failures[endpoint.address] = result  # an earlier real failure explains more than "not connected"
             if all(self._net.refusal(endpoint) is not None for endpoint in endpoints):
                 break
@@ -174,6 +174,11 @@ class RouteLoader:
             if not start or reads == PAGED_READS_MAX or tiling_fault([route.region for route in regions]) is None:
                 return RoutesReply(page.cluster_id, page.stores, tuple(regions), labels=page.labels)
             regions, reads = [], reads + 1
+
+
+def _is_early(failure: NokvError | None) -> bool:
+    """Whether the handshake has had no result yet."""
+    return failure is None or str(failure).startswith(NOT_YET.decode())
 
 
 def _failure(endpoint: Endpoint, code: int, body: bytes) -> NokvError:

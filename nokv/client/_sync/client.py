@@ -779,8 +779,9 @@ class Client:
         Raises:
             NokvError: the request has failed.
         """
-        if write.progress.start_ts:
-            self.locks.outcome(write.mutations[0].key, write.progress.start_ts)
+        with self._begin("settle") as ctx:
+            if write.progress.start_ts:
+                self.locks.wait_for_outcome(ctx, write.mutations[0].key, write.progress.start_ts)
 
     def enqueue(self, prefix: bytes, items: Sequence[tuple[bytes, bytes]], *, receipt: bytes) -> bool:
         """Put values under the keys `prefix` + a new timestamp in 16 hex digits + a suffix, and return True.

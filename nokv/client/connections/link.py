@@ -66,7 +66,7 @@ NO_DESCRIPTORS: Final = (
 )
 
 NOT_YET: Final = b"not connected yet"
-"""The reason of an UNSENT request whose time limit has passed before the handshake was complete."""
+"""Begins the reason of an UNSENT request whose time limit has passed before the handshake was complete."""
 
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """Requests are combined into messages of about this size. A larger request is sent alone."""
@@ -251,11 +251,12 @@ class Link:
         if self.state is LinkState.HANDSHAKE and next_due <= now:
             self.lost(self._silence)
             return math.inf
+        unsent = NOT_YET + f": {self.address}: {UNKNOWN_HOST}".encode() if self._silence == UNKNOWN_HOST else NOT_YET
         for request_id, (deliver, due) in list(self.pending.items()):
             if due > now:
                 next_due = min(next_due, due)
                 continue
-            answer = (UNSENT, NOT_YET) if request_id in self.outbox else (NO_ANSWER, b"no answer in time")
+            answer = (UNSENT, unsent) if request_id in self.outbox else (NO_ANSWER, b"no answer in time")
             self.forget(request_id)
             deliver(answer)
         return next_due

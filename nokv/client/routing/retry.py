@@ -215,7 +215,7 @@ def learn(cache: RegionCache, *, route: RegionRoute, store_id: StoreId, answer: 
 
 def _is_timeout(answer: Answer) -> bool:
     """Whether an attempt has waited in vain for the reply or for the handshake."""
-    return answer[0] == NO_ANSWER or answer == (UNSENT, NOT_YET)
+    return answer[0] == NO_ANSWER or (answer[0] == UNSENT and answer[1].startswith(NOT_YET))
 
 
 def _learn_refusal(cache: RegionCache, route: RegionRoute, store_id: StoreId, detail: ErrorDetail) -> None:

@@ -21,7 +21,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import block_deadline, deadline
 from nokv.client.errors import NokvError, TimeoutError
-from nokv.client.priority import draining
+from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.results import Change
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.recipes._async.lease import Written, run_timed
@@ -119,7 +119,7 @@ class Waiter(Generic[T]):
             NokvError: a retry cannot help, or the cluster has not answered within the timeout.
         """
         try:
-            with draining():
+            with Flagged(DRAINS_TRACE):
                 return await self._retries.run(self._take)
         except BaseException as error:
             self._leave_local()

@@ -23,7 +23,7 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.limits import checked_seconds
-from nokv.client.priority import draining
+from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.routing.backoff import Backoff
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
@@ -47,7 +47,7 @@ async def transact(
     db: AsyncClient, function: Callable[Concatenate[AsyncTxn, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
 ) -> R:
     """Run a lazy transaction. It may use the reserve of a full quota or disk, so it must add no job."""
-    with draining():
+    with Flagged(DRAINS_TRACE):
         return await db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
 
 

@@ -24,7 +24,7 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.deadline import block_deadline, deadline
 from nokv.client.errors import NokvError, TimeoutError
-from nokv.client.priority import draining
+from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.results import Change
 from nokv.client.watching.blocking_watch import Watch
 from nokv.recipes._sync.lease import Written, run_timed
@@ -122,7 +122,7 @@ class Waiter(Generic[T]):
             NokvError: a retry cannot help, or the cluster has not answered within the timeout.
         """
         try:
-            with draining():
+            with Flagged(DRAINS_TRACE):
                 return self._retries.run(self._take)
         except BaseException as error:
             self._leave_local()

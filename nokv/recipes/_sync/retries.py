@@ -26,7 +26,7 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.limits import checked_seconds
-from nokv.client.priority import draining
+from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.routing.backoff import Backoff
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
@@ -50,7 +50,7 @@ def transact(
     db: Client, function: Callable[Concatenate[Txn, P], R], *args: P.args, **kwargs: P.kwargs
 ) -> R:
     """Run a lazy transaction. It may use the reserve of a full quota or disk, so it must add no job."""
-    with draining():
+    with Flagged(DRAINS_TRACE):
         return db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
 
 

@@ -8,10 +8,11 @@ import base64
 import hashlib
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
+from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
@@ -21,7 +22,6 @@ from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._async.conditions import check_declared_types, check_types
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
-from nokv.tables.indexes import Order
 from nokv.tables.results import Page
 from nokv.tables.schema import UNSEEN, Schema
 
@@ -48,22 +48,22 @@ class AsyncSelection(Generic[R]):
 
     def __init__(
         self,
-        target: Target,
+        target: AsyncReadable,
         schema: Schema[Any, R],
-        order: Order,
+        index: str | None,
         bounds: Bounds,
         *,
         reverse: bool,
         errors: OnCodecError = "strict",
     ) -> None:
-        """Raises UsageError, TypeError or CodecError if an argument is invalid."""
-        self._target = target
+        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        self._target = cast("Target", target)
         self._schema = schema
-        self._index = order.name
+        self._index = index
         self._bounds = bounds
         self._reverse = reverse
         self._on_error = codec_error_handler(errors)
-        self._selected = selected(order, bounds)
+        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"

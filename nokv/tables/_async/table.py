@@ -263,8 +263,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         Raises:
             UsageError, TypeError, CodecError: an argument is invalid.
         """
-        order, bounds = self._schema.probable_order(index), Bounds(equal, prefix, start, end)
-        return AsyncSelection(self._target, self._schema, order, bounds, reverse=reverse, errors=errors)
+        name, bounds = index or checked_name("an index", index), Bounds(equal, prefix, start, end)
+        return AsyncSelection(self._target, self._schema, name, bounds, reverse=reverse, errors=errors)
 
     def scan(
         self,
@@ -276,8 +276,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         errors: OnCodecError = "strict",
     ) -> AsyncSelection[R]:
         """The records in the order of their primary keys. The arguments are those of `find`, for the primary key."""
-        order, bounds = self._schema.key_order, Bounds(equal, prefix, start, end)
-        return AsyncSelection(self._target, self._schema, order, bounds, reverse=reverse, errors=errors)
+        bounds = Bounds(equal, prefix, start, end)
+        return AsyncSelection(self._target, self._schema, None, bounds, reverse=reverse, errors=errors)
 
     async def count(self) -> int:
         """The number of records. This reads all their keys."""

@@ -20,7 +20,7 @@ from nokv.tables import values
 from nokv.tables._async.expiry import NEVER, Expiry, expiry_in, write_with
 from nokv.tables.changes import Plan, Values
 from nokv.tables.definition import DECODE_ERRORS, Definition
-from nokv.tables.errors import TableError, UniqueError
+from nokv.tables.errors import ProgramError, RecordError, TableError, UniqueError
 from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord, Record
 from nokv.tables.schema import Prepared, Schema
 
@@ -82,7 +82,7 @@ async def write(
         expiry = await expiry_in(tx, found, kept) or expiry
     stored, positions = found.values, []
     if plan is None or plan.prepared is not prepared:
-        plan = Plan(schema, prepared, puts, old)
+        plan = _plan(schema, prepared, puts, old)
         if may_expect and _is_predictable(plan) and len(stored := plan.expected(found.expiries)) <= CONDITIONS_MAX:
             tx.expect(stored, isolation="snapshot")
         else:
@@ -99,12 +99,26 @@ async def write(
     return len(old)
 
 
+def _plan(
+    schema: Schema[Any, R], prepared: Prepared[R], puts: Mapping[bytes, NewRecord[R]], old: Mapping[bytes, bytes]
+) -> Plan[R]:
+    """Raises the original error of an index function, because a program may refuse records with errors of its own."""
+    try:
+        return Plan(schema, prepared, puts, old)
+    except RecordError as error:
+        cause = error.__cause__.__cause__ if isinstance(error.__cause__, ProgramError) else None
+        if cause is None or error.index is None:
+            raise
+        cause.add_note(str(error))
+        raise cause from cause.__cause__
+
+
 def _draft(schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]]) -> tuple[bytes, Plan[R] | None]:
     """The last stored definition, and the plan of an insert under it. None: only a read can lead to a plan."""
     last = schema.last_prepared()
     try:
         return (b"", None) if last is None else (last[0], Plan(schema, last[1], puts, {}))
-    except Exception:  # noqa: BLE001 - the error recurs unless the definition has changed
+    except BAD_RECORD:  # the error recurs unless the definition has changed
         return b"", None
 
 

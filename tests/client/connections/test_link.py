@@ -272,3 +272,13 @@ def test_requests_that_the_connection_does_not_accept_stay_unsent_and_in_order()
     assert early.answers[0][0] == UNSENT
     wire_of(link).is_full = False
     assert ids(take(link)) == [[3, 4]]
+
+
+def test_a_request_that_expires_before_the_handshake_names_an_unresolved_host() -> None:
+    link, waiter = Link("nowhere:1", Session(), lambda _link: None, 1, handshake_due=2.1), Waiter()
+    link.add(2, b"frame", waiter, due=2.0)
+    link.looks_up(True)
+    link.expire(2.0)
+    ((code, reason),) = waiter.answers
+    assert code == UNSENT
+    assert b"the host name cannot be resolved" in reason

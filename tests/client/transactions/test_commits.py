@@ -231,3 +231,18 @@ def test_hooks_see_a_transaction_that_is_too_old_to_commit(sim: Simulation) -> N
             assert hooks.end.call_args.args[0] == "commit"
 
     sim.run(scenario())
+
+
+def test_hooks_see_a_settle_and_no_commit_of_a_write_that_never_began(sim: Simulation) -> None:
+    hooks = Mock()
+
+    async def scenario() -> None:
+        async with sim.client(hooks=[hooks]) as db:
+            assert await db.write_if(PendingWrite(*puts(b"a", b"z")), Condition(b"a")) is None
+            hooks.commit.assert_not_called()
+            await db.commit(write := Write(puts(b"a")))
+            hooks.reset_mock()
+            await db.settle(write)
+            hooks.start.assert_called_once_with("settle")
+
+    sim.run(scenario())

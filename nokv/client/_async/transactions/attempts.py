@@ -143,7 +143,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         try:
             return await self.run(function)
         except ConditionError as error:
-            self._repeat_after(error)
+            self.repeat_without_guesses(ConflictError(error.args[0], key=error.key))
         return await self.run(function)
 
     async def try_blindly(
@@ -166,7 +166,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         try:
             await self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)
         except ConditionError as error:
-            self._repeat_after(error)
+            self.repeat_without_guesses(ConflictError(error.args[0], key=error.key))
         except TransientError as error:
             if not self.may_go_on(error):
                 raise
@@ -231,9 +231,9 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         self._announce_retry(error, delay_s)
         return True
 
-    def _repeat_after(self, error: ConditionError) -> None:
-        """Let the next attempt follow at once. Hooks see a conflict."""
-        self._announce_retry(ConflictError(error.args[0], key=error.key), 0.0)
+    def repeat_without_guesses(self, wrong_guess: ConflictError) -> None:
+        """Let the next attempt follow at once, because a key did not have its expected value."""
+        self._announce_retry(wrong_guess, 0.0)
 
     def _announce_retry(self, error: NokvError, delay_s: float) -> None:
         self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)

@@ -127,7 +127,7 @@ class BackgroundCommits(Forkable):
         """Send heartbeats for the primary of an open commit, until `clean_up`."""
         if machine not in self._heartbeats:
             self._heartbeats[machine] = self._now() + HEARTBEAT_S
-            if len(self._heartbeats) == 1:
+            if not self._heartbeat_task.is_sleeping:  # a sleep ends before this heartbeat is due
                 self._heartbeat_task.wake()
 
     async def _run_heartbeats(self) -> float | None:

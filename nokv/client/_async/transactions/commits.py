@@ -117,7 +117,7 @@ class Commits:
                         raise
                     raise self._unknown(write) from error
         finally:
-            for hook in self._hooks:
+            for hook in self._hooks if write.progress.start_ts else ():
                 hook.commit(write.progress.start_ts, write.progress.state, self._now() - (write.begun_s or ctx.started))
 
     async def commit_some(self, ctx: CallContext, writes: Sequence[Write]) -> None:

@@ -371,13 +371,15 @@ class AsyncLocks:
         key = checked_key(primary)
         ts = checked_ts(start_ts)
         with self._begin("txn_outcome", timeout) as ctx:
-            while True:
-                status = await self._status(ctx, key, ts)
-                if status.state != "alive":
-                    return status.commit_ts or None
-                delay_s = ctx.backoff(at_most_s=pause_for_lock(status.ttl_left or BACKOFF_S_MAX))
-                ctx.retrying(NokvError("the transaction is alive", code="alive"), delay_s)
-                await self._sender.pause(ctx, delay_s)
+            return await self.wait_for_outcome(ctx, key, ts)
+
+    async def wait_for_outcome(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> int | None:
+        """`outcome` as a part of another call."""
+        while (status := await self._status(ctx, primary, start_ts)).state == "alive":
+            delay_s = ctx.backoff(at_most_s=pause_for_lock(status.ttl_left or BACKOFF_S_MAX))
+            ctx.retrying(NokvError("the transaction is alive", code="alive"), delay_s)
+            await self._sender.pause(ctx, delay_s)
+        return status.commit_ts or None
 
     async def _status(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> TxnStatus:
         now_ts = await self._oracle.get_timestamp(ctx)

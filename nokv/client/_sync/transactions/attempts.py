@@ -146,7 +146,7 @@ class Attempts(Iterator["Attempt"]):
         try:
             return self.run(function)
         except ConditionError as error:
-            self._repeat_after(error)
+            self.repeat_without_guesses(ConflictError(error.args[0], key=error.key))
         return self.run(function)
 
     def try_blindly(
@@ -169,7 +169,7 @@ class Attempts(Iterator["Attempt"]):
         try:
             self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)
         except ConditionError as error:
-            self._repeat_after(error)
+            self.repeat_without_guesses(ConflictError(error.args[0], key=error.key))
         except TransientError as error:
             if not self.may_go_on(error):
                 raise
@@ -234,9 +234,9 @@ class Attempts(Iterator["Attempt"]):
         self._announce_retry(error, delay_s)
         return True
 
-    def _repeat_after(self, error: ConditionError) -> None:
-        """Let the next attempt follow at once. Hooks see a conflict."""
-        self._announce_retry(ConflictError(error.args[0], key=error.key), 0.0)
+    def repeat_without_guesses(self, wrong_guess: ConflictError) -> None:
+        """Let the next attempt follow at once, because a key did not have its expected value."""
+        self._announce_retry(wrong_guess, 0.0)
 
     def _announce_retry(self, error: NokvError, delay_s: float) -> None:
         self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)

@@ -410,6 +410,11 @@ class RawNode:
         raft = self._raft
         return raft.role is Role.FOLLOWER and raft.lead == leader and raft.term == term
 
+    def has_applied_all(self, commit: LogIndex) -> bool:
+        """Whether the log ends at `commit`, and all of it is committed and applied."""
+        log = self._raft.log
+        return log.applied == log.committed == commit == log.last_index()
+
     @property
     def election_timeout(self) -> int:
         """Number of ticks without a leader after which this node campaigns."""

@@ -39,6 +39,7 @@ from nokv.node.supervision.service_manager import ServiceManager
 from nokv.node.supervision.supervisor import Supervisor
 from nokv.node.supervision.supervisor_status import SupervisorStatus
 from nokv.proto.control import StatusReply
+from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import AWAITS_FOUNDERS, SERVING
 from nokv.router.curve import KeyFileError, check_allow_files, node_keys
@@ -58,6 +59,8 @@ STATUS_TIMEOUT_MS: Final = 200
 FOUNDERS_WAIT_MS: Final = 15_000
 """A node that has waited this long for the other founders counts as started. Otherwise `systemctl start` on the first
 machine would not return until all machines are started."""
+FORMAT_WAIT_MS: Final = 10_000
+"""Uptime until which a founding node waits for its data format. Nodes that have joined it may have a lower format."""
 GATEWAY_WAIT_MS: Final = 15_000
 """A single node waits this long for its Redis gateway before it counts as started. The gateway may depend on an
 administrator, who needs the running node to add the gateway's user."""
@@ -379,6 +382,8 @@ class _Node:
         alone = not joined if topology is None else len(topology.stores) == 1
         if alone and node.regions_without_leader:
             return f"{node.regions_without_leader} regions have no leader"
+        if alone and node.uptime_ms < FORMAT_WAIT_MS and is_being_raised([node.formats]):
+            return f"data format {node.formats.directory} is not recorded yet"
         gateway = None if status.summary is None else status.summary.gateway
         awaits_gateway = alone and node.uptime_ms < GATEWAY_WAIT_MS
         if awaits_gateway and gateway is not None and gateway.state not in SERVING:

@@ -10,6 +10,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
 nokv.control.data_format has the rules for raising the format.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -46,6 +47,12 @@ class NodeFormats(Struct, array_like=True, frozen=True):
     def highest(self) -> int:
         """The highest format that all processes of the node know, whether it is held back or not."""
         return self.withheld or self.known
+
+
+def is_being_raised(nodes: Sequence[NodeFormats]) -> bool:
+    """Whether the directories of all nodes have a format that some node does not use yet, as in a new cluster. Group 0
+    records such a format without a request. `nodes`: all nodes of the cluster."""
+    return bool(nodes) and min(node.cluster for node in nodes) < min(node.directory for node in nodes)
 
 
 class RaiseFormatRequest(Struct, array_like=True, frozen=True):

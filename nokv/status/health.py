@@ -21,6 +21,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
+from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import NO_LABELS, Layout
 from nokv.proto.region import Region
@@ -121,7 +122,8 @@ class ClusterHealth(Struct, frozen=True):
     problems: tuple[ProblemRow, ...] = ()
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
-    """All nodes are up, and the control plane and every region have a leader, so all requests are served."""
+    """All nodes are up and use the format of their directories, and the control plane and every region have a leader,
+    so all requests are served."""
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
     data_format: FormatState | None = None
@@ -218,6 +220,8 @@ def assess_health(
     health = _assess(rows, liveness, _reports(stores, answers), routes, found)
     holds = tuple(map(described, blocking_holds(reply.node.gc for reply in statuses)))
     health = structs.replace(health, data_format=format_state([reply.node for reply in statuses]), holds=holds)
+    if routes and is_being_raised([reply.node.formats for reply in statuses]):
+        health = structs.replace(health, ready=False)
     if layout is None or not routes:
         return health
     cut_off = {problem.store_id for problem in health.problems if problem.kind in (UNREACHABLE, REFUSES, UNHEARD)}

@@ -24,6 +24,7 @@ from urllib.parse import quote
 from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import Address, AdminClient, AdminError
 from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
+from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.labels import Labels
 from nokv.proto.stats import SERVING
@@ -359,7 +360,7 @@ class LocalCluster:
 
     def _lacks(self) -> str | None:
         """Why the cluster is not ready; None if it is."""
-        led = 0
+        led, formats = 0, []
         for node in self.nodes:
             if not node.is_running():
                 if node.has_ended():
@@ -375,7 +376,10 @@ class LocalCluster:
             if not all(status.node.router_pids):
                 return f"node {node.store_id}: not all routers are up"
             led += status.node.leaders
+            formats.append(status.node.formats)
             if not status.node.control_leader:
                 return f"node {node.store_id}: no leader of group 0"
+        if len(formats) == len(self.nodes) and is_being_raised(formats):
+            return "the data format is not recorded yet"
         regions = len(self.topology.regions)  # at least the initial number: splits may have added some
         return None if led >= regions else f"{led} of {regions} regions have a leader"

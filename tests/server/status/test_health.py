@@ -44,6 +44,21 @@ def health(
     return assess_health(STORES[:shown], answers, ROUTES if shown == len(STORES) else ())
 
 
+@pytest.mark.parametrize(
+    ("directories", "recorded", "ready"), [((5, 5, 5), 1, False), ((5, 5, 5), 5, True), ((5, 5, 4), 4, True)]
+)
+def test_a_cluster_is_ready_when_it_uses_the_format_of_all_directories(
+    directories: tuple[int, ...], recorded: int, ready: bool
+) -> None:
+    answers: dict[str, StatusReply | str] = {
+        one.client_addr: StatusReply(
+            msgspec.structs.replace(node_status(one.id), formats=NodeFormats(5, own, recorded))
+        )
+        for one, own in zip(STORES, directories, strict=True)
+    }
+    assert assess_health(STORES, answers, ROUTES).ready == ready
+
+
 def test_with_a_reported_problem_the_cluster_is_degraded() -> None:
     found = health({2: (problem("disk-set-back", 3, "store 3 has forgotten what it voted"),)})
     assert (found.state, found.ready) == (HealthState.DEGRADED, True)

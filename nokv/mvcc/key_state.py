@@ -105,21 +105,22 @@ def read_key_state(reader: Reader, key: bytes, start_ts: Ts) -> KeyState:
 
 def are_uncontended(reader: Reader, keys: Sequence[bytes], start_ts: Ts) -> bool:
     """Whether no encoded key has a lock, a commit above start_ts, or a record of the transaction."""
-    return keys_with_newer_commits(reader, keys, start_ts, start_ts) is not None
+    return committed_keys(reader, keys, start_ts, start_ts) is not None
 
 
-def keys_with_newer_commits(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> list[bytes] | None:
-    """The encoded keys that other transactions have committed above start_ts. None if such a commit is not below
-    `commit_ts`, or if a key has a lock or a record of the transaction."""
-    started, newer = encode_ts(start_ts), []
+def committed_keys(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> dict[bytes, bool] | None:
+    """For each encoded key with a commit, whether another transaction has committed it above start_ts. None if such a
+    commit is not below `commit_ts`, or if a key has a lock or a record of the transaction."""
+    started = encode_ts(start_ts)
+    newer: dict[bytes, bool] = {}
     seek_key, get = reader.seek_key, reader.get
     for key in keys:
         newest, own = seek_key(_WRITE, key), key + started
         # Newer timestamps sort first. So the newest commit is above start_ts if its key sorts before (key, start_ts).
-        if newest is not None and newest < own and newest.startswith(key):
-            if decode_ts(newest) >= commit_ts or _first_commit_above(reader, key, start_ts) is not None:
+        if newest is not None and newest.startswith(key):
+            is_newer = newer[key] = newest < own
+            if is_newer and (decode_ts(newest) >= commit_ts or _first_commit_above(reader, key, start_ts) is not None):
                 return None
-            newer.append(key)
         if get(_LOCK, key) is not None or get(_DEFAULT, own) is not None:
             return None
     return newer

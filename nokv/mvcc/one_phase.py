@@ -22,10 +22,10 @@ nokv.workers.replica.proposals chooses commit_ts and ts_limit on the leader. The
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from nokv.mvcc.conditions import check_conditions
-from nokv.mvcc.key_state import KeyState, current_value, keys_with_newer_commits, locked_error, read_key_state
+from nokv.mvcc.key_state import KeyState, committed_keys, current_value, locked_error, read_key_state
 from nokv.mvcc.limits import APPLY_LIMITS, ApplyLimits
 from nokv.mvcc.records import (
     NO_TS,
@@ -98,10 +98,8 @@ def one_phase(
     assert commit_ts > request.start_ts
     write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
     start_ts, commit_ts = write.start_ts, max(commit_ts, write.min_commit_ts)
-    if are_short_puts(write) and start_ts >= safe_point:
-        holds = _check_dependencies(engine, write, (), commit_ts, commit_ts, limits) == commit_ts
-        if holds and commit_short_puts(engine, write, commit_ts):
-            return OnePhaseReply(commit_ts)
+    if are_short_puts(write) and start_ts >= safe_point and commit_short_puts(engine, write, commit_ts, limits):
+        return OnePhaseReply(commit_ts)
     if write is request and (write.reads or write.conditions):
         ts_limit = end_of_step(commit_ts)  # the leader protects the reads of a stamped write only for its own step
     states = [read_key_state(engine, mutation.key, start_ts) for mutation in write.mutations]
@@ -264,20 +262,28 @@ def are_short_puts(request: OnePhaseRequest) -> bool:
     return True
 
 
-def commit_short_puts(engine: Engine, request: OnePhaseRequest, commit_ts: Ts) -> bool:
+def commit_short_puts(engine: Engine, request: ConditionalWriteRequest, commit_ts: Ts, limits: ApplyLimits) -> bool:
     """Commit the puts at `commit_ts`. Returns False if nothing was changed and the general path must check the keys.
 
     REQUIRES: are_short_puts(request), and the keys are distinct.
     """
     mutations, start_ts = request.mutations, request.start_ts
     keys = [encode_key(mutation.key) for mutation in mutations]
-    newer = keys_with_newer_commits(engine, keys, start_ts, commit_ts if request.blind else start_ts)
+    newer = committed_keys(engine, keys, start_ts, commit_ts if request.blind else start_ts)
     if newer is None:
         return False
-    raised = set(newer)
+    if request.conditions:  # a key without a commit or a lock need not be read again
+        new = {mutation.key for key, mutation in zip(keys, mutations, strict=True) if key not in newer}
+        left = [
+            one for one in request.conditions if not (one.end is None and one.key in new and one.holds_for(None, 0))
+        ]
+        request = replace(request, conditions=tuple(left))
+    if _check_dependencies(engine, request, (), commit_ts, commit_ts, limits) != commit_ts:
+        return False
     put, committed = engine.put, encode_ts(commit_ts)
     for key, mutation in zip(keys, mutations, strict=True):
-        put(_WRITE, key + committed, encode_put(start_ts, mutation.value, raised=key in raised))
-        if key in raised:
+        raised = newer.get(key, False)
+        put(_WRITE, key + committed, encode_put(start_ts, mutation.value, raised=raised))
+        if raised:
             put(_DEFAULT, key + encode_ts(start_ts), encode_raised_record(commit_ts, None))
     return True

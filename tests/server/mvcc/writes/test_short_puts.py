@@ -10,7 +10,15 @@ from nokv.mvcc import one_phase
 from nokv.mvcc.evaluate import evaluate
 from nokv.mvcc.two_phase import prewrite
 from nokv.proto.ids import Ts
-from nokv.proto.kv import BatchRollbackRequest, Mutation, MutationOp, OnePhaseRequest, PrewriteRequest
+from nokv.proto.kv import (
+    BatchRollbackRequest,
+    Condition,
+    ConditionalWriteRequest,
+    Mutation,
+    MutationOp,
+    OnePhaseRequest,
+    PrewriteRequest,
+)
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.memory_engine import MemoryEngine
@@ -19,7 +27,7 @@ VALUED = (MutationOp.PUT, MutationOp.INSERT)
 KEYS = (b"a", b"ab", b"abcdefgh", b"abcdefgh\0")
 Step = tuple[str, bytes, int, set[bytes], MutationOp]
 STEP: st.SearchStrategy[Step] = st.tuples(
-    st.sampled_from(["put", "put", "put", "write", "again", "below", "long", "prewrite", "rollback"]),
+    st.sampled_from(["put", "put", "put", "write", "if", "if", "again", "below", "long", "prewrite", "rollback"]),
     st.sampled_from(KEYS),
     st.integers(0, 3),
     st.sets(st.sampled_from(KEYS)),
@@ -43,6 +51,9 @@ def _play(steps: list[Step]) -> tuple[list[object], list[dict[bytes, bytes]]]:
             request = last = PrewriteRequest(
                 FIRST_EPOCH, locks, key, start_ts, 1000, Ts(ts + 1), assign_min_commit_ts=back == 0
             )
+        elif step == "if":
+            conditions = (Condition(key, value if op in VALUED else None), Condition(KEYS[back], None))
+            request = last = ConditionalWriteRequest(FIRST_EPOCH, puts, start_ts, blind=True, conditions=conditions)
         elif step == "rollback":
             request = BatchRollbackRequest(FIRST_EPOCH, (key,), start_ts)
         else:

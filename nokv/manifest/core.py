@@ -74,6 +74,7 @@ from nokv.workers.replica.reads import PendingRead
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.worker import frame_refusal
 
+_TIMESTAMP_KINDS: Final = frozenset({Kind.TSO, Kind.PEER_TSO})
 _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.TSO: msgspec.msgpack.Decoder(control.TsoRequest),
     Kind.ROUTES: msgspec.msgpack.Decoder(control.RoutesRequest),
@@ -240,6 +241,8 @@ class ManifestCore:
         self._deferred_heartbeats: list[control.WorkerHeartbeat] = []
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._followed_index = -1
+        self._has_control_work = False
+        """Whether this pass has had a tick, or a frame that is no request for timestamps."""
         self._reconcile_due = False
         self._has_news = False
         """Whether a region of this node has changed its range or its worker, or has got its first leader, or the
@@ -304,6 +307,7 @@ class ManifestCore:
         origin = address[0] if address else 0
         try:
             for frame in split(message):
+                self._has_control_work |= frame.kind not in _TIMESTAMP_KINDS
                 if origin in (FROM_CLIENT, FROM_COMBINER):
                     self._client_frame(address, frame, now_ms)
                 elif origin == FROM_ORACLE_LINK:
@@ -333,6 +337,7 @@ class ManifestCore:
 
     def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None:
         """Do periodic work. Called every `raft.tick_ms`."""
+        self._has_control_work = True
         if self.founders.is_waiting:
             self._has_news = True  # a router that is starting drops heartbeats, so repeat them in each tick
         else:
@@ -435,8 +440,14 @@ class ManifestCore:
         logged = self.host.propose(now_ms)
         return self._take_effects(), logged
 
+    @property
+    def wants_apply(self) -> bool:
+        """See Core."""
+        return self._has_control_work or self.host.wants_apply
+
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also tell followers about changes at once, and prepare a window of timestamps if a client waits."""
+        self._has_control_work = False
         logged = self.host.apply(now_ms)
         if self.host.jobs.active and not self.host.checkpoint.blocks_engine:
             logged |= self.host.jobs.step(self.host.effects, now_ms)
@@ -607,7 +618,7 @@ class ManifestCore:
         if not self._admit(address, frame):
             return
         # The read queue would add a visit of the replica to the pass.
-        granted = None if self._replica.reads else self._replica.read_at_once(request, self._clock_ms)
+        granted = None if self._replica.reads else self._replica.read_at_once(request, now_ms, self._clock_ms)
         if granted is None:
             deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
             detail = self._replica.offer_read(PendingRead(address, frame.request_id, frame.kind, request, deadline_ms))

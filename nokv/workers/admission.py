@@ -43,6 +43,7 @@ from nokv.proto.kv import (
     PLAIN_KINDS,
     READ_KINDS,
     STAMPED_KINDS,
+    BatchGetRequest,
     BatchRollbackRequest,
     ChangesRequest,
     CheckTxnStatusRequest,
@@ -61,12 +62,13 @@ from nokv.proto.kv import (
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.workers.effects import Effects
+from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.replica.proposals import PendingWrite
-from nokv.workers.replica.reads import PendingRead, StaleRead
+from nokv.workers.replica.reads import PendingRead, StaleRead, reply_frame
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.wait_queues import WaitQueues
@@ -90,6 +92,8 @@ BEGINNINGS: Final = frozenset(NEEDS_COMMIT_TS - {DeleteRangeRequest})
 """Requests that begin a write. All other writes end transactions or clean up."""
 ENDINGS: Final = frozenset({CommitRequest, BatchRollbackRequest, ResolveLockRequest, CheckTxnStatusRequest})
 """Requests that remove locks."""
+KEY_READS: Final = frozenset({BatchGetRequest, LookupRequest})
+"""Reads of several keys that are answered on arrival if they are small."""
 
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
@@ -132,9 +136,10 @@ class Admission:
         issued: IssuedTimestamps,
         users: LimitedUsers,
         not_here: Callable[[RegionId], errors.ErrorDetail],
-        clock_ms: Callable[[], int],
+        read_at_once: Callable[[Replica, ReadRequest, int], object],
     ) -> None:
-        """`not_here` returns the refusal for a region without a replica in this worker."""
+        """`not_here` returns the refusal for a region without a replica in this worker. `read_at_once`: see
+        RegionHost."""
         self._config = config
         self.limits = limits
         self._store_id: Final = store_id
@@ -146,7 +151,7 @@ class Admission:
         self._users: Final = users
         self._user_locks: Final = UserLocks()
         self._not_here: Final = not_here
-        self._clock_ms: Final = clock_ms
+        self._read_at_once: Final = read_at_once
 
         self._throttle = _throttle_of(config)
         self.free_bytes = -1  # the disk was not checked yet
@@ -213,6 +218,7 @@ class Admission:
         region = replica.machine.region
         is_unconfirmed = not prefetched and footprint.read_ts > self._issued.limit_ts
         detail: errors.ErrorDetail | None
+        outcome: object = None
         if request.epoch != region.epoch:
             detail = errors.EpochNotMatch(region_id, (region, *self._split_off(replica)))
         elif not footprint.is_within(region.start, region.end):
@@ -223,13 +229,11 @@ class Admission:
             meter.requests -= 1  # it is counted when it returns
             self._issued.wait(address, self._users.at(address), frame, region, footprint.read_ts, effects, now_ms)
             return None
-        elif type(request) is LookupRequest and request.ts in (0, LATEST):
-            if request.ts and self._answer_at_once(address, frame, request, replica, effects):
-                return None
-            detail = self._offer_unstamped(address, frame, request, replica, effects, now_ms)
         elif kind in READ_KINDS:
             read: ReadRequest = request  # type: ignore[assignment]  # READ_KINDS decode to nothing else
-            detail = self._offer_read(address, frame, read, replica, effects, now_ms)
+            detail = None if read.ts == LATEST else self._unissued("ts", read.ts, replica, effects, now_ms)
+            if detail is None and (outcome := self._evaluate_small(read, footprint, replica, now_ms)) is None:
+                detail = self._offer_read(address, frame, read, replica, effects, now_ms)
         else:
             detail = self._offer_write(address, frame, footprint, replica, effects, now_ms, prefetched)
         if detail is not None:
@@ -243,7 +247,13 @@ class Admission:
         else:
             meter.writes += calls
             replica.traffic.writes += calls
-        return replica
+        if outcome is None:
+            return replica
+        reply = reply_frame(outcome, frame.request_id, region_id)
+        meter.lease_reads += 1
+        replica.traffic.bytes += len(reply)
+        effects.reply(address, frame.request_id, reply)
+        return None
 
     # ---- checks ------------------------------------------------------------------------------------------------------
 
@@ -261,33 +271,30 @@ class Admission:
     def _offer_read(
         self, address: bytes, frame: Frame, read: ReadRequest, replica: Replica, effects: Effects, now_ms: int
     ) -> errors.ErrorDetail | None:
-        if read.ts != LATEST:
-            if detail := self._unissued("ts", read.ts, replica, effects, now_ms):
-                return detail
-            if type(read) is ChangesRequest and replica.leads:
-                self.watchers.note(address, read, now_ms)
+        if type(read) is LookupRequest and read.ts in (0, LATEST):
+            return self._offer_unstamped(address, frame, read, replica, effects, now_ms)
+        if type(read) is ChangesRequest and read.ts != LATEST and replica.leads:
+            self.watchers.note(address, read, now_ms)
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
         mode = read.mode if type(read) is GetRequest else ReadMode.LEASE
         if type(read) is GetRequest and read.max_staleness_ms and mode is ReadMode.FOLLOWER and read.ts == LATEST:
             return replica.offer_stale_read(StaleRead(address, frame.request_id, read, deadline_ms), now_ms)
         return replica.offer_read(PendingRead(address, frame.request_id, frame.kind, read, deadline_ms, mode), read.ts)
 
-    def _answer_at_once(
-        self, address: bytes, frame: Frame, lookup: LookupRequest, replica: Replica, effects: Effects
-    ) -> bool:
-        """Answer a lookup without a timestamp if that is possible (`./run bench --compare postgres`, `find`)."""
-        if not replica.is_quiet or self._timestamps.is_silent:
-            return False
-        if (reply := replica.read_at_once(lookup, self._clock_ms)) is None:
-            return False
-        meter = self.meter
-        replica.proposals.untimed_reads += 1
-        replica.traffic.reads += 1
-        meter.reads += 1
-        meter.lease_reads += 1
-        effects.pending[address, frame.request_id] = (frame.kind, meter.now_us, frame.trace, 1)
-        effects.reply(address, frame.request_id, encode(Kind.OK, frame.request_id, frame.region_id, encode_body(reply)))
-        return True
+    def _evaluate_small(self, read: ReadRequest, footprint: Footprint, replica: Replica, now_ms: int) -> object:
+        """The outcome of a small read that need not wait (`./run bench --compare postgres`, `get` and `find`). None:
+        the read must be offered. Large reads wait until the writes of the pass are proposed."""
+        if type(read) is LookupRequest and read.ts in (0, LATEST):
+            if not read.ts or not replica.is_quiet or self._timestamps.is_silent:
+                return None
+            outcome = self._read_at_once(replica, read, now_ms)
+            replica.proposals.untimed_reads += outcome is not None
+            return outcome
+        if type(read) is GetRequest:
+            is_eligible = read.mode is ReadMode.LEASE
+        else:
+            is_eligible = type(read) in KEY_READS and len(footprint.keys) + footprint.page <= SMALL_COST_MAX
+        return self._read_at_once(replica, read, now_ms) if is_eligible else None
 
     def _offer_unstamped(
         self, address: bytes, frame: Frame, lookup: LookupRequest, replica: Replica, effects: Effects, now_ms: int

@@ -15,7 +15,7 @@ class Change(IntEnum):
     VISITED = 0
     """A pass has visited the replica, so any of its values may have changed."""
     READ = 1
-    """The replica has answered reads while it hibernates, without a visit."""
+    """The replica has got reads, which it may have answered without a visit."""
     CHECKPOINTED = 2
     """A checkpoint has made the replica durable, or has truncated its log."""
     STATUS = 3

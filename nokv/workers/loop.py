@@ -130,6 +130,12 @@ class Core(Protocol):
         """
         ...
 
+    @property
+    def wants_apply(self) -> bool:
+        """Whether the pass needs its second half. Otherwise it has only answered or forwarded requests, and has given
+        no reason for a checkpoint."""
+        ...
+
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """Run the second half of a pass. Returns the same values as `propose`."""
         ...
@@ -286,18 +292,14 @@ class Loop:
             self._tick(now_ms)
         elif self._tick_timer.ticks > 1 and core.idle_ticks == 1:
             self._tick_timer.shorten(now_ms)
-        for half in (core.propose, core.apply):
-            effects, logged = half(now_ms)
-            meter.half_done(effects.answered, self._stopwatch_ns() // 1000)
-            if logged or core.host.log_full:
-                self._flush()
-            if effects is not NO_EFFECTS:
-                self._send(effects)
-        if self._compactor is not None and self._compactor.has_swept_logs:
-            self._compactor.has_swept_logs = False
-            self._collect()
-        if not core.host.checkpoint.is_running:
-            self._maybe_checkpoint(now_ms)
+        self._end_half(*core.propose(now_ms))
+        if core.wants_apply or now_ms >= core.host.pacer.checkpoint_due_ms:
+            self._end_half(*core.apply(now_ms))
+            if self._compactor is not None and self._compactor.has_swept_logs:
+                self._compactor.has_swept_logs = False
+                self._collect()
+            if not core.host.checkpoint.is_running:
+                self._maybe_checkpoint(now_ms)
         meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
 
     def _receive(self, now_ms: int) -> None:
@@ -357,7 +359,14 @@ class Loop:
         else:
             self._syncer.request(position)
 
-    def _send(self, effects: Effects) -> None:
+    def _end_half(self, effects: Effects, logged: bool) -> None:
+        """Write the records of half a pass, and send its messages."""
+        host = self._core.host
+        host.meter.half_done(effects.answered, self._stopwatch_ns() // 1000)
+        if logged or host.log_full:
+            self._flush()
+        if effects is NO_EFFECTS:
+            return
         transport = self._transport
         own = StoreId(self._config.node.store_id)
         parts: list[bytes] = []

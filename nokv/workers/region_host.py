@@ -14,6 +14,7 @@ from nokv.proto.control import PeerTsoGrant
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.ids import Incarnation, RegionId, StoreId, WorkerId
+from nokv.proto.kv import ReadRequest
 from nokv.proto.raft import Message
 from nokv.proto.region import Region
 from nokv.proto.replication.group_heartbeats import decode_group_heartbeats
@@ -63,7 +64,6 @@ class RegionHost(ReplicaHost):
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), worker_id, incarnation, self.replicas, self.touch
         )
-        self._readers: dict[RegionId, Replica] = {}  # hibernating leaders with new reads
 
     def set_limits(self, limits: Limits) -> None:
         """Answer reads within other limits from now on."""
@@ -101,19 +101,23 @@ class RegionHost(ReplicaHost):
     def stop(self, region_id: RegionId, refusal: ErrorDetail) -> Replica:
         """See ReplicaHost."""
         replica = super().stop(region_id, refusal)
-        self._readers.pop(region_id, None)
         self.hibernation.remove(replica)
         if replica is self.changes.moves.moving_leader:
             self.hibernation.wake_others(replica)
         self.changes.merges.remove(region_id)
         return replica
 
-    def touch_for_reads(self, replica: Replica) -> None:
-        """Answer new reads of a replica in the coming pass. Most regions of a large cluster have no other work."""
-        if replica.leads and replica.hibernating:
-            self._readers[replica.region_id] = replica
-        else:
-            self._touched[replica.region_id] = replica
+    def read_at_once(self, replica: Replica, read: ReadRequest, began_ms: int) -> object:
+        """See Replica.read_at_once. The replica needs no visit, so most regions of a large cluster have no other work.
+        `began_ms`: the start of the pass."""
+        now_ms = self._clock_ms()
+        if self.checkpoint.blocks_engine or now_ms >= began_ms + READS_PASS_MS:
+            return None
+        # Raft may have ended the leadership of a touched replica. Such a replica renews its lease in its visit.
+        if replica.region_id not in self._touched:
+            self.hibernation.renew_lease(replica, began_ms)
+        self.tracker.note(Change.READ, {replica.region_id: replica})
+        return replica.read_at_once(read, now_ms, self._clock_ms, read.ts)
 
     @property
     def awake(self) -> Mapping[RegionId, Replica]:
@@ -190,30 +194,12 @@ class RegionHost(ReplicaHost):
 
     def apply(self, now_ms: int) -> bool:
         """See ReplicaHost. Afterwards each visited replica gets ticks if it needs them."""
-        if self._readers:
-            self._serve_leased_reads(now_ms)
         visited = self._touched
         logged = super().apply(now_ms)
         for region_id, replica in visited.items():
             if self.replicas.get(region_id) is replica:
                 self.hibernation.update(replica)
         return logged
-
-    def _serve_leased_reads(self, now_ms: int) -> None:
-        """Answer the reads of hibernating leaders that have a lease. Only leaders with further work are visited."""
-        readers, self._readers = self._readers, {}
-        if self.checkpoint.blocks_engine:
-            self._touched.update(readers)
-            return
-        until_ms, served = self._clock_ms() + READS_PASS_MS, {}
-        for region_id, replica in readers.items():
-            self.hibernation.renew_lease(replica, now_ms)
-            if not replica.lease.wants_renewal(replica.term, now_ms):
-                replica.serve_reads(self.effects, now_ms, self._clock_ms, until_ms)
-                served[region_id] = replica
-            if replica.reads:
-                self._touched[region_id] = replica
-        self.tracker.note(Change.READ, served)
 
     def _before_reads(self, replica: Replica, now_ms: int) -> None:
         self.hibernation.renew_lease(replica, now_ms)

@@ -287,10 +287,18 @@ class ReplicaHost:
             self.jobs.add_due(now_ms)
         for job in self.jobs.active:
             job.propose(effects, now_ms)
-        for replica in self._touched.values():
+        for replica in tuple(self._touched.values()):
             replica.propose(effects, now_ms)
-            logged |= self._collect(replica, effects)
+            if self._collect(replica, effects):
+                logged = True
+                if not self._has_ticked and replica.only_replicates:
+                    del self._touched[replica.region_id]  # the sync, a follower or the next tick causes the visit
         return logged
+
+    @property
+    def wants_apply(self) -> bool:
+        """Whether a replica, a job, a sync or a tick needs the second half of this pass."""
+        return bool(self._touched or self.jobs.active or self._sync_ended or self._has_ticked)
 
     def apply(self, now_ms: int) -> bool:
         """Run the second half of a pass: apply committed entries and answer reads. Returns whether the log has new

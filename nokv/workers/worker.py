@@ -131,7 +131,7 @@ class Worker:
             host.issued,
             self.users,
             host.changes.refusal_for_missing,
-            clock_ms,
+            host.read_at_once,
         )
         self._arrivals: Final = Arrivals(self._client_frame, self.users.queue_of, self._refuse)
         self._large: Final = LargeRequests(self._admit, self.users.queue_of, self._refuse, clock_ms)
@@ -292,6 +292,15 @@ class Worker:
         logged = self.host.propose(now_ms)
         return self._take_effects(), logged
 
+    @property
+    def wants_apply(self) -> bool:
+        """See Core."""
+        host = self.host
+        if host.wants_apply or self._drain_until_ms or self.wait_queues.regions or self.change_waits.regions:
+            return True
+        had_waiting = host.meter.queued or host.requests_due_ms != NOTHING_DUE_MS
+        return bool(had_waiting or self._arrivals.queue.count or host.write_timestamps.waiting or self._large.has_work)
+
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core."""
         host = self.host
@@ -376,9 +385,7 @@ class Worker:
         replica = self.admission.admit(address, frame, footprint, host.effects, arrived_ms, now_ms)
         if replica is None:
             return
-        if frame.kind in READ_KINDS and not replica.reads.unasked:
-            host.touch_for_reads(replica)
-        elif frame.kind in READ_KINDS or replica.proposals.has_gathered or replica.hibernating:
+        if frame.kind in READ_KINDS or replica.proposals.has_gathered or replica.hibernating:
             host.touch(replica)  # otherwise the replica has nothing to do until the timestamp of the write arrives
 
     def _refuse(self, address: bytes, frame: Frame, detail: ErrorDetail) -> None:

@@ -112,7 +112,7 @@ class Grants:
                 if len(self._listeners) > LISTENERS_MAX:
                     del self._listeners[next(iter(self._listeners))]
             wanted = control.TsoRequest(max(1, request.count))
-            reply = replica.read_at_once(wanted, self._clock_ms)
+            reply = replica.read_at_once(wanted, now_ms, self._clock_ms)
             if isinstance(reply, control.TsoReply):
                 grant = self._tso_grant(reply, request.region_id, request.term, request.version)
                 self._send_to(request.store_id, local, grant, effects)

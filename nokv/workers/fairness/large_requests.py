@@ -152,6 +152,11 @@ class LargeRequests:
         self._admit(held.address, frame, footprint, held.arrived_ms, now_ms)
         return cost * (LOW_PRIORITY_WEIGHT if frame.has_low_priority else 1)
 
+    @property
+    def has_work(self) -> bool:
+        """Whether a request waits for its turn, or `end_pass` waits for a reply."""
+        return bool(self.queue.count or self._in_flight or self._pages)
+
     def end_pass(self, effects: Effects, began_ms: int) -> None:
         """Account for the time of a pass, and for the replies in the effects of its second half."""
         if self._pages:

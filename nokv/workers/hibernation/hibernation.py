@@ -538,8 +538,9 @@ class Hibernation:
 
         The only member of a region is a quorum by itself: nobody else can be elected without its vote.
         """
-        if replica.leads and len(replica.region.peers) == 1:
-            replica.lease.renew(replica.term, now_ms)
+        if replica.leads and len(replica.machine.region.peers) == 1:
+            if replica.lease.wants_renewal(replica.term, now_ms):
+                replica.lease.renew(replica.term, now_ms)
             return
         from_ms = self.lease_from_ms(replica)
         if from_ms:

@@ -144,7 +144,7 @@ class LoadWatch:
     def sample(self, frame: Frame, footprint: Footprint) -> None:
         """Record keys of a request."""
         self._requests += self._distance
-        self.countdown = self._distance = 1 + self._rng.randrange(2 * self._mean_distance - 1)
+        self.countdown = self._distance = 1 + int(self._rng.random() * (2 * self._mean_distance - 1))
         if self._requests > 2 * SAMPLES_PER_S * self._mean_distance:
             self._mean_distance *= 2  # the load has risen since the last measurement
         region_id = RegionId(frame.region_id)

@@ -229,9 +229,10 @@ def evaluate_reads(
         if frames and clock_ms() >= until_ms:
             break
         outcome = machine.read(read.request)
-        if outcome is None:
-            frames.append(b"")
-            continue
-        kind = _ERROR if type(outcome) in REMEDY else _OK
-        frames.append(encode(kind, read.request_id, region_id, encode_body(outcome)))
+        frames.append(b"" if outcome is None else reply_frame(outcome, read.request_id, region_id))
     return frames
+
+
+def reply_frame(outcome: object, request_id: int, region_id: RegionId) -> bytes:
+    """The frame with the reply to a read, or with its refusal."""
+    return encode(_ERROR if type(outcome) in REMEDY else _OK, request_id, region_id, encode_body(outcome))

@@ -282,6 +282,11 @@ class Replica:
             or self.activity is Activity.NEW
         )
 
+    @property
+    def only_replicates(self) -> bool:
+        """Whether this replica is an awake leader that has neither entries to apply nor reads."""
+        return self.leads and self.activity is Activity.AWAKE and not (self._to_apply or self.reads)
+
     def not_leader(self) -> errors.NotLeader:
         """The refusal that names the leader, if it is known."""
         peer = self.region.peer(self.leader)
@@ -370,20 +375,23 @@ class Replica:
             return self.not_leader()
         if not self.accepts_requests:
             return PAUSED
-        wait_index = self.commit if self.leads else LogIndex(0)
+        self.reads.add(read, self._begin_read(ts))
+        return None
+
+    def _begin_read(self, ts: Ts) -> LogIndex:
+        """Protect a read at `ts` from later writes. Returns the index that must be applied before its evaluation."""
         if ts != LATEST:
             self.proposals.note_read(ts)
             if len(self.pipeline):
-                wait_index = self.log.last_index()
-        self.reads.add(read, wait_index)
-        return None
+                return self.log.last_index()
+        return self.commit if self.leads else LogIndex(0)
 
-    def read_at_once(self, request: object, clock_ms: Callable[[], int]) -> object:
-        """Evaluate a read of the newest state under the lease. None: the read must be offered, because it has to wait
-        or the lease needs a renewal. As in reads.py, the lease is checked after the evaluation."""
-        if not self.serves_reads or not self.accepts_requests or self.applied < self.commit:
+    def read_at_once(self, request: object, now_ms: int, clock_ms: Callable[[], int], ts: Ts = LATEST) -> object:
+        """Evaluate a read at `ts` under the lease. None: the read must be offered, because it has to wait or the lease
+        needs a renewal. As in reads.py, the lease is checked after the evaluation."""
+        if not self.serves_reads or not self.accepts_requests or self.lease.wants_renewal(self.term, now_ms):
             return None
-        if self.lease.wants_renewal(self.term, clock_ms()):
+        if self.applied < self._begin_read(ts):
             return None
         outcome = self.machine.read(request)
         return outcome if self.lease.valid(self.term, clock_ms()) else None

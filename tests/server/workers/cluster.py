@@ -211,6 +211,8 @@ class Cluster:
             if logged or core.host.log_full:
                 self._flush(store)
             self._send(store, effects)
+            if not core.wants_apply:
+                break
         if (core.engine.dirty_bytes() > 1 << 16 or core.wants_checkpoint) and not core.host.checkpoint.blocks_engine:
             self.checkpoint(store.store_id)
 

@@ -42,6 +42,7 @@ def merge_without_freezing() -> Patches:
         patch.object(state_machine.RegionStateMachine, "frozen", PropertyMock(return_value=False)),
         patch.object(Replica, "offer_write", _serving(Replica.offer_write)),
         patch.object(Replica, "offer_read", _serving(Replica.offer_read)),
+        patch.object(Replica, "read_at_once", _serving(Replica.read_at_once)),
     ]
 
 

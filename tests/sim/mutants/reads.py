@@ -9,12 +9,18 @@ from nokv.proto.ids import LogIndex
 from nokv.proto.kv import ReadMode
 from nokv.proto.raft import Message, MessageType
 from nokv.workers.effects import Effects
+from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.freshness import Freshness
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.reads import PendingRead, ReadQueue
 from nokv.workers.replica.replica import Replica
 from tests.sim.environment.process import LoopProcess
 from tests.sim.mutants.kinds import Patches, mutant
+
+
+def _reads_are_queued() -> Any:
+    """No bug: no read is answered on its arrival, so each read meets a bug of the read queue."""
+    return patch.object(RegionHost, "read_at_once", lambda *_given: None)
 
 
 @mutant(faults="transfer-cut,kill-client", workload="hot", seed=0, seconds=8)
@@ -44,7 +50,11 @@ def lease_by_wall_clock() -> Patches:
         lease._under_way[:] = [one._replace(started_ms=one.started_ms + moved_ms) for one in lease._under_way]
         return serve(self, out, now_ms, clock_ms, until_ms)
 
-    return [patch.object(LoopProcess, "run_pass", noting), patch.object(Replica, "serve_reads", by_wall)]
+    return [
+        patch.object(LoopProcess, "run_pass", noting),
+        patch.object(Replica, "serve_reads", by_wall),
+        _reads_are_queued(),
+    ]
 
 
 @mutant(faults="leader-cut", workload="hot", seed=4)
@@ -63,7 +73,7 @@ def lease_by_own_settings() -> Patches:
 def lease_not_looked_at_again() -> Patches:
     """A leader reads the clock only once. If the leader's process is suspended afterwards, it answers reads after its
     lease has ended."""
-    return [patch.object(ReadQueue, "lease_held", lambda *_given: True)]
+    return [patch.object(ReadQueue, "lease_held", lambda *_given: True), _reads_are_queued()]
 
 
 @mutant(faults="heir-stalled", workload="hot", seed=2)

@@ -28,7 +28,9 @@ class Query(NamedTuple):
     def without(self, keys: Container[bytes]) -> "Query":
         """The same query, except for these keys."""
         others = [key for key in self.keys if key not in keys]
-        return self._replace(keys=others, stable=b"" if self.stable in keys else self.stable)
+        return Query(
+            others, self.range, self.limit, self.reverse, self.follow, b"" if self.stable in keys else self.stable
+        )
 
 
 class Found(NamedTuple):

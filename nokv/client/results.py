@@ -104,7 +104,7 @@ class ClusterStatus(Struct, frozen=True):
 
 def pairs_of(reply: ScanReply) -> list[KV]:
     """The pairs of a page."""
-    pairs = [KV(key, value or b"") for key, value in reply.pairs]
+    pairs = [tuple.__new__(KV, (key, value or b"")) for key, value in reply.pairs]  # `KV()` runs Python code
     for at, expire_ms in reply.expiries:
         if 0 <= at < len(pairs):
             pairs[at] = ExpiringKV(*pairs[at], expire_ms)

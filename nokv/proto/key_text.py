@@ -24,7 +24,7 @@ def hex_text(data: bytes) -> str:
 
 def key_text(key: bytes) -> str:
     """A key as plain text if it is printable ASCII and does not begin with `hex:`, else its `hex_text`."""
-    plain = all(0x20 <= byte < 0x7F for byte in key) and not key.startswith(HEX.encode())
+    plain = key.isascii() and key.decode().isprintable() and not key.startswith(HEX.encode())
     return key.decode() if plain else hex_text(key)
 
 

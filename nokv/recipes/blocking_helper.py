@@ -1,5 +1,6 @@
 """A background thread that works for a recipe. The twin for event loops is `async_helper`."""
 
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -14,25 +15,19 @@ END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
 
 
-class BlockingHelper(Forkable):
+class BlockingHelper:
     """Runs `main` once. `main` returns soon after `end` was called."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self.is_ending = False
-        self.begin_anew()
-        restart_after_fork(self)
+        # By process id, because the child of a fork has neither the threads of its parent nor their locks.
+        self._threads: dict[int, threading.Thread] = {}
+        self._waits: dict[int, tuple[Guard, threading.Condition]] = {}
+        """Filled by the first `wait_for`. Most helpers end without a wait."""
 
-    def begin_anew(self) -> None:
-        """See Forkable. The thread belongs to the parent."""
-        self._guard = Guard()
-        self._changed = self._guard.condition()
-        self._thread: threading.Thread | None = None
-
-    @staticmethod
-    def now() -> float:
-        """A clock that only moves forward, in seconds."""
-        return time.monotonic()
+    now = staticmethod(time.monotonic)
+    """A clock that only moves forward, in seconds."""
 
     @staticmethod
     def caller() -> object:
@@ -41,8 +36,9 @@ class BlockingHelper(Forkable):
 
     def start(self, main: Callable[[], None]) -> None:
         """Begin the work."""
-        self._thread = threading.Thread(target=Context().run, args=(main,), name=self._name, daemon=True)
-        self._thread.start()
+        thread = threading.Thread(target=Context().run, args=(main,), name=self._name, daemon=True)
+        self._threads[os.getpid()] = thread
+        thread.start()
 
     def start_later(self, delay_s: float, main: Callable[[], None]) -> None:
         """Begin the work after a delay, unless `end` is called first. Until then, it needs no thread of its own."""
@@ -50,27 +46,30 @@ class BlockingHelper(Forkable):
 
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""
-        with self._guard:
-            self._changed.notify_all()
+        if self._waits and (wait := self._waits.get(os.getpid())):
+            guard, changed = wait
+            with guard:
+                changed.notify_all()
 
     def wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait until a condition holds or the helper is to end, at most `seconds`. Returns whether it holds."""
-        with self._guard:
+        guard, changed = self._waits.setdefault(os.getpid(), (new := Guard(), new.condition()))
+        with guard:
             timeout_s = min(max(0.0, seconds), threading.TIMEOUT_MAX)
-            self._changed.wait_for(lambda: condition() or self.is_ending, timeout_s)
+            changed.wait_for(lambda: condition() or self.is_ending, timeout_s)
         return condition()
 
     def end(self) -> None:
         """Tell `main` to return."""
-        notice_fork()
         self.is_ending = True
         _starter.waiting.pop(self, None)
         self.notify()
 
     def join(self) -> None:
         """Wait for the end of `main`."""
-        if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(END_S)
+        thread = self._threads.get(os.getpid())
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(END_S)
 
 
 class _Starter(Forkable):

@@ -632,10 +632,10 @@ class Client:
         return self.config.isolation if isolation is None else checked_isolation(isolation)
 
     def _txn_deadline(self, timeout: float | None) -> float:
-        self._net.check()
+        now = self._net.check()
         if timeout is not None and not checked_seconds("timeout", timeout) > 0:
             raise UsageError(f"timeout must be above 0 seconds, not {timeout!r}")
-        return self._net.now() + (self.config.txn_timeout if timeout is None else timeout)
+        return now + (self.config.txn_timeout if timeout is None else timeout)
 
     def _commit_unknown(self, write: Write) -> CommitUnknownError:
         start_ts, primary = write.progress.start_ts, write.mutations[0].key

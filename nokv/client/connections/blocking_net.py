@@ -20,6 +20,7 @@ import os
 import threading
 import time
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -141,10 +142,8 @@ class BlockingNet(Forkable):
             raise ClientClosedError("the client is closed")
         return time.monotonic()
 
-    @staticmethod
-    def now() -> float:
-        """The monotonic clock, in seconds."""
-        return time.monotonic()
+    now = staticmethod(time.monotonic)
+    """The monotonic clock, in seconds."""
 
     def sleep(self, seconds: float) -> None:
         """Wait. Returns early if the client is closed."""
@@ -310,11 +309,16 @@ class BlockingNet(Forkable):
         return not self.is_closing and bool(self._connected)
 
 
-_owners: Final = threading.local()
+class _Owners(threading.local):
+    def __init__(self) -> None:
+        self.by_pid: defaultdict[int, object] = defaultdict(object)
+
+
+_owners: Final = _Owners()
 
 
 def current_owner() -> object:
     """The current thread of this process. Iterators and transactions compare it with the thread that first used
     them."""
     # The process id counts, too. Otherwise a child could continue a transaction of its parent, and both would commit.
-    return _owners.__dict__.setdefault(str(os.getpid()), object())
+    return _owners.by_pid[os.getpid()]

@@ -1,11 +1,13 @@
 """The smallest event loop that connections can run on. A thread of a blocking client runs it while it waits for
 answers, so both clients have the same links and sockets, and a blocking client does not load asyncio."""
 
+import select
 from collections import deque
 from collections.abc import Callable
+from types import BuiltinFunctionType
 from typing import Any, Final
 
-from zmq.backend import zmq_poll
+import zmq
 
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.latch import Latch
@@ -24,7 +26,9 @@ class ThreadLoop(Forkable):
         self._is_forked = False
         self._ready: deque[Callable[[], object]] = deque()
         self._readers: dict[object, Callable[[], object]] = {}
-        self._watched: list[tuple[Any, int]] = []
+        # libzmq polls twice for each wait. It stands in on Windows, and if gevent or eventlet has replaced `poll`.
+        poll = getattr(select, "poll", None)
+        self._poller: Any = poll() if isinstance(poll, BuiltinFunctionType) else zmq.Poller()
         self.call_soon = self._ready.append
         restart_after_fork(self)
 
@@ -35,11 +39,11 @@ class ThreadLoop(Forkable):
     def add_reader(self, descriptor: int, callback: Callable[[], object]) -> None:
         """Call `callback` whenever the descriptor is readable."""
         self._readers[descriptor] = callback
-        self._watched.append((descriptor, POLLIN))
+        self._poller.register(descriptor, POLLIN)
 
     def remove_reader(self, descriptor: int) -> None:
         """Undo `add_reader`."""
-        self._watched.remove((descriptor, POLLIN))
+        self._poller.unregister(descriptor)
         del self._readers[descriptor]
 
     def run_once(self, wait_s: float) -> None:
@@ -50,8 +54,8 @@ class ThreadLoop(Forkable):
         """
         ready = self._ready
         wait_ms = 0 if ready or wait_s <= 0 else POLL_MS_MAX if wait_s * 1000 > POLL_MS_MAX else int(wait_s * 1000) + 1
-        if self._watched:
-            for descriptor, _events in zmq_poll(self._watched, wait_ms):
+        if self._readers:
+            for descriptor, _events in self._poller.poll(wait_ms):
                 ready.append(self._readers[descriptor])
         elif wait_ms:
             self._closed.wait(wait_ms / 1000)

@@ -122,11 +122,17 @@ def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
     Raises:
         LimitError: the transaction has read too many keys and ranges.
     """
-    if (count := sum(map(len, sets))) > READS_MAX:
+    count, keys = 0, set[bytes]()
+    scans: list[ScannedRange] = []
+    for one in sets:
+        count += len(one)
+        scans += one.scans
+        keys.update([key for key, may_expire in one.keys.items() if may_expire or key not in written])
+    if count > READS_MAX:
         raise LimitError("txn_reads_max", READS_MAX, count)
-    keys = {key for one in sets for key, may_expire in one.keys.items() if may_expire or key not in written}
-    scans = [scan for one in sets for scan in one.scans]
-    ranges = tuple(_merged(scans)) if scans else ()
+    if not scans:
+        return NO_READS.with_keys(keys)
+    ranges = tuple(_merged(scans))
     fits_entry = len(ranges) <= SPANS_MAX and sum([scan.pairs for scan in scans]) <= ENTRY_PAIRS_MAX
     return ReadSpans(ranges, fits_entry).with_keys(keys)
 

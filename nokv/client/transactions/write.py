@@ -8,6 +8,7 @@ An insert into a table, for example, is::
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
+from operator import attrgetter
 from typing import Final, Literal
 
 from msgspec import Struct, field
@@ -24,6 +25,8 @@ ONE_PHASE_BYTES_MAX: Final = 4 << 20
 BATCH_KEYS_MAX: Final = 1024
 BATCH_BYTES_MAX: Final = 1 << 20
 """Limits of one prewrite, commit or rollback request. Larger ones are split into several, which are sent together."""
+
+_SPAN: Final = attrgetter("key", "end")
 
 
 class ConditionError(NokvError):
@@ -138,9 +141,11 @@ class Write(Struct, frozen=True):
 
     def lies_in(self, region: Region) -> bool:
         """Whether the region has all keys that the write changes or depends on."""
-        spans = [(one.key, one.end) for one in (*self.conditions, *self.stable)]
-        keys = [mutation.key for mutation in self.mutations]
-        return region.covers_all(keys) and are_within((*spans, *self.reads.spans), region.start, region.end)
+        start, end = region.start, region.end
+        for mutation in self.mutations:
+            if mutation.key < start or (end and mutation.key >= end):
+                return False
+        return are_within((*map(_SPAN, (*self.conditions, *self.stable)), *self.reads.spans), start, end)
 
     def can_end_in(self, region: Region) -> bool:
         """Whether one log entry of the region can evaluate all updates and refresh all reads."""

@@ -8,11 +8,12 @@ jobs. So the time to take a job does not grow with the number of jobs.
 
 import math
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import takewhile
 from random import SystemRandom
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import astuple
 
 from nokv.client._async.client import AsyncClient
@@ -61,7 +62,7 @@ class _Free(NamedTuple):
     attempts: int
 
 
-class Claimed(NamedTuple, Generic[V]):
+class Claimed(Struct, Generic[V], frozen=True):
     """A job that was claimed."""
 
     job_id: bytes
@@ -105,13 +106,16 @@ class NextJobs(Generic[V]):
         self._ttl = ttl
         self._policy = policy
         self._limit = limit
-        self._predecessors = Predecessors(db)
         self._skips_leader = reads_first
         self.was_empty = False
         """Whether the call has found no free job at some time."""
         self.met_repeated = False
         """Whether a batch has ended at a job that is tried again. The leader would claim too many of the next jobs."""
         self.tried: Taken[V] | None = None
+
+    @cached_property
+    def _predecessors(self) -> Predecessors:
+        return Predecessors(self._db)
 
     async def take_at_once(self) -> tuple[Taken[V], Written] | None:
         """A claim is a log entry even if it finds no job, so a worker that is mostly idle reads first."""

@@ -98,7 +98,11 @@ class AsyncTable(AsyncView, Generic[K, R]):
 
     def on(self, target: AsyncReadable) -> Self:
         """The same table on a transaction, a snapshot or another client. Raises TypeError for other objects."""
-        return super().on(_checked_target(target))
+        if type(self) is not AsyncTable:  # a subclass may have slots, or its own way to be copied
+            return super().on(_checked_target(target))
+        twin = object.__new__(type(self))
+        twin.__dict__ = {**self.__dict__, "_target": _checked_target(target)}
+        return twin
 
     # ---- definition -------------------------------------------------------------------------------------------------
 

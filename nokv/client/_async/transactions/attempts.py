@@ -8,12 +8,14 @@
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from random import Random
 from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar
 
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
+from nokv.client._async.writes import check_size
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.deadline import block_deadline
@@ -35,7 +37,7 @@ from nokv.client.transactions.txn_function import (
     check_async,
 )
 from nokv.client.transactions.write import ConditionError, Write
-from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of
+from nokv.client.transactions.write_buffer import mutations_of
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Condition, Span
 
@@ -73,7 +75,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         self._isolation = isolation
         self._max_attempts = max_attempts
         self._on_retry = on_retry
-        self._backoff = Backoff(random)
+        self._random = random
         self.begun_s = net.now()
 
         # Volatile
@@ -83,6 +85,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         self._count = 0
         self._limits = parts.sender.session.limits
         """The limits with which the current attempt has begun."""
+        self._backoff: Backoff | None = None
         self._delay_s = 0.0
         self._is_conflict = False
         """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
@@ -158,11 +161,13 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         Raises:
             NokvError: as `run`.
         """
+        if len(changes) > self._limits.txn_keys_max:
+            return False
         try:
-            (buffer := WriteBuffer()).write_all(mutations_of(changes, ttl, self._limits), self._limits)
+            check_size(mutations := mutations_of(changes, ttl, self._limits), self._limits)
         except LimitError:  # a transaction asks whether the limit still applies
             return False
-        self._count, write = 1, Write(buffer.mutations(), conditions, stable=stable)
+        self._count, write = 1, Write(sorted(mutations, key=attrgetter("key")), conditions, stable=stable)
         try:
             await self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)
         except ConditionError as error:
@@ -224,6 +229,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
                 error.gave_up(self._count, now - self.begun_s)
             return False
+        self._backoff = self._backoff or Backoff(self._random)
         delay_s = self._backoff.next(getattr(error, "retry_after", 0.0))
         if self.is_last or now + delay_s >= min(self._deadline, block_deadline()):
             error.gave_up(self._count, now - self.begun_s)

@@ -180,9 +180,9 @@ class Commits:
         return commit_ts
 
     async def _with_leases(self, ctx: CallContext, write: Write) -> Write:
-        """Replace the stable keys of a write in several regions by leases, as far as the client has them."""
+        """Unless the primary's region has the stable keys, replace them by the leases that the client has."""
         region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
-        if write.stamp_ts or write.lies_in(region):
+        if write.stamp_ts or region.covers_all([one.key for one in write.stable]):
             return write
         # Without a lease, the commit would lock the keys of its updates, and all other commits of them would queue.
         waits = bool(write.updates) and write.can_end_in(region)

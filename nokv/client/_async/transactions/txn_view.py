@@ -88,7 +88,7 @@ class TxnView:
             NokvError: a request has failed.
         """
         known = {key: self._known[key] for key in query.keys if key in self._known}
-        found, stable = Found(self.ts, [], {}, {}), query.stable
+        stable = query.stable
         if query.limit or len(known) < len(query.keys):
             if known:
                 query = query.without(known)
@@ -96,6 +96,8 @@ class TxnView:
             found = await self._parts.lookups.read(begin, query, self.ts)
             self.adopt(found.ts)
             self._remember(found)
+        else:
+            found = Found(self.ts, [], {}, {})
         for key, (value, expire_ms) in known.items():
             found.values[key] = value
             if expire_ms != 0:

@@ -87,6 +87,9 @@ class Unanswered:
     def __init__(self, commit_ts: int | nokv.NokvError | None) -> None:
         self._commit_ts = commit_ts
 
+    def attempts(self, **_options: object) -> "Unanswered":
+        return self
+
     async def run(self, *_arguments: object) -> None:
         raise nokv.CommitUnknownError("commit: no answer", start_ts=1, primary=b"a")
 

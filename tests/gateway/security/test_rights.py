@@ -278,7 +278,7 @@ async def test_the_failure_of_a_shared_request_names_no_key(
         raise error
 
     gateway = await prepared()
-    monkeypatch.setattr(gateway.db, "run", fail)
+    monkeypatch.setattr(nokv.AsyncAttempts, "run", fail)
     app, root = await logged_in(gateway, "app"), await logged_in(gateway, "root")
     replies: list[Any] = await gateway("SET app/k 2", "MULTI", "SET app/k 2", "EXEC", session=app)
     assert replies[0].startswith(shown) and replies[3].startswith(shown)

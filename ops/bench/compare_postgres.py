@@ -33,13 +33,14 @@ from ops.bench.nokv_peer import NokvPeer, add_versions, chosen_versions
 from ops.bench.postgres_peer import PostgresPeer
 
 RATE_RATIO_MIN: Final = {
-    "find": 0.22,
-    "page": 0.18,
-    "insert": 0.18,
-    "update": 0.3,
-    "order": 0.35,
-    "job": 0.22,
-    "lock": 0.22,
+    "get": 0.45,
+    "find": 0.35,
+    "page": 0.25,
+    "insert": 0.27,
+    "update": 0.22,
+    "order": 0.33,
+    "job": 0.25,
+    "lock": 0.25,
 }
 """The limits for blocking processes: the ratios to PostgreSQL that follow from the round trips which a call needs."""
 

@@ -276,7 +276,7 @@ def test_low_rates_of_blocking_calls_and_failed_calls_are_missed_limits(capsys: 
 
     assert command.report("test", options, samples, "postgres", missed=low) == 3
     assert json.loads(capsys.readouterr().out)["missed"] == [
-        "find-8b-1n: nokv has 0.100 times the rate of PostgreSQL, less than 0.22",
+        "find-8b-1n: nokv has 0.100 times the rate of PostgreSQL, less than 0.35",
         "2 requests have failed or got a wrong answer",
     ]
 

@@ -7,9 +7,9 @@ import pytest
 from ops.bench.path_length import measure, typical_calls
 
 CALLS_MAX = {
-    "get": {"client": 55, "router": 30, "manifest": 0, "worker": 88},
-    "insert": {"client": 160, "router": 30, "manifest": 56, "worker": 460},
-    "job": {"client": 400, "router": 90, "manifest": 168, "worker": 1680},
+    "get": {"client": 44, "router": 30, "manifest": 0, "worker": 88},
+    "insert": {"client": 135, "router": 30, "manifest": 56, "worker": 460},
+    "job": {"client": 265, "router": 90, "manifest": 168, "worker": 1640},
 }
 """Lower a limit when a path becomes shorter. Raise it only for work that each such operation needs."""
 

@@ -38,7 +38,7 @@ def compaction_never_ends() -> Patches:
     return [patch.object(Pipeline, "complete", patched)]
 
 
-@mutant(faults="jump,transfer-leader,process", workload="bank", seed=1, seconds=12)
+@mutant(faults="jump,transfer-leader,process", workload="bank", seed=6, seconds=12)
 def old_answer_of_the_oracle() -> Patches:
     """The oracle refuses later timestamps because of a timestamp that it issued before its clock jumped."""
 

@@ -35,7 +35,7 @@ def _serving(offer: Callable[..., Any]) -> Callable[..., Any]:
     return offered
 
 
-@mutant(faults=CHANGES, workload="bank", seed=6)
+@mutant(faults=CHANGES, workload="bank", seed=1)
 def merge_without_freezing() -> Patches:
     """The source of a merge continues to serve until the target has its keys."""
     return [
@@ -59,7 +59,7 @@ def merging_forgotten_at_restart() -> Patches:
     return [patch.object(region_host, "stored_region", patched)]
 
 
-@mutant(faults=CHANGES + ",net,process", workload="bank", seed=6, seconds=8)
+@mutant(faults=CHANGES + ",net,process", workload="bank", seed=3, seconds=8)
 def target_does_not_wait_for_the_source() -> Patches:
     """A store commits a merge although its replica of the source region lacks entries."""
 

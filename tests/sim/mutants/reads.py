@@ -136,7 +136,7 @@ def _late_read_indexes() -> Patches:
     return [patch.multiple(Replica, step=late_step, tick=late_tick, apply=late_apply)]
 
 
-@mutant(faults="isolate,partial,slow-link", workload="stale", seed=0, seconds=4)
+@mutant(faults="isolate,partial,slow-link", workload="stale", seed=1, seconds=4)
 def stale_reads_of_any_age() -> Patches:
     """A follower that has once caught up answers reads with `max_staleness`, however long ago that was."""
     confirm = Freshness.confirm

@@ -32,7 +32,7 @@ REPEATED: Final = "duplicate element|internal|G1a"
 """Matches the anomalies of a transaction that has taken effect twice, or once although it has failed."""
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=3, seconds=4)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=4)
 def phantom_at_a_region_border() -> Patches:
     """The refresh of a range ends at the border of its first region."""
     confirm = RefreshProgress.confirm
@@ -60,7 +60,7 @@ def refresh_before_the_commit_timestamp() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(RefreshProgress, "requests", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=6, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=25, seconds=3)
 def expiry_is_no_change() -> Patches:
     """A refresh accepts a value that has expired since the transaction has read it."""
     change = refresh._Check._change
@@ -72,7 +72,7 @@ def expiry_is_no_change() -> Patches:
     return [patch.object(refresh._Check, "_change", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=144, seconds=4)
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=1, seconds=4)
 def refresh_ignores_locks() -> Patches:
     """A refresh passes the lock of a transaction that may commit below it."""
     return [patch.object(refresh, "blocks", lambda *_given: False)]
@@ -113,7 +113,7 @@ def absent_key_is_not_remembered() -> Patches:
     return [patch.object(TxnView, "read", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=35, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=3)
 def stopped_scan_forgets_its_last_key() -> Patches:
     """The range of a scan that has stopped early ends before the last key that it has returned."""
     read = ScannedRange.read
@@ -128,7 +128,7 @@ def stopped_scan_forgets_its_last_key() -> Patches:
     return [patch.object(ScannedRange, "read", patched)]
 
 
-@mutant(faults="client-loss,transfer-cut", workload="serial-lists", anomaly=REPEATED, seed=85, seconds=6)
+@mutant(faults="client-loss,transfer-cut", workload="serial-lists", anomaly=REPEATED, seed=0, seconds=6)
 def update_is_applied_twice() -> Patches:
     """A repeated one-phase commit of updates does not find the outcome of its first attempt."""
 

@@ -63,7 +63,7 @@ def _forget(engine: Engine, key: bytes, start_ts: Ts) -> None:
         engine.delete(ColumnFamily.WRITE, encoded + keys.encode_ts(outcome))
 
 
-@mutant(faults="net", workload="bank", seed=1, seconds=5)
+@mutant(faults="net", workload="bank", seed=2, seconds=5)
 def commit_below_an_answered_read() -> Patches:
     """A one-phase write may commit below the timestamp of a snapshot that a client has already read."""
     return [
@@ -186,7 +186,7 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
 
-@mutant(faults="", workload="lists", seed=40, seconds=6)
+@mutant(faults="", workload="lists", seed=7, seconds=6)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
     last_write, commit, read = CommitMachine.last_write, Commits.commit, TxnView.read

@@ -229,7 +229,7 @@ def _data_format(facts: ClusterFacts) -> list[Finding]:
     state = format_state([answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)])
     if state is None:
         return []
-    if state.available and not state.held_by:
+    if state.rises_on_use:
         hold = f"nokv-node start --set {HOLD_SETTING}=true ...   # or: to keep the way back"
         return [warn("data-format", state.sentence, RAISE_COMMAND, hold)]
     return [ok("data-format", state.sentence)]

@@ -170,6 +170,12 @@ def test_the_health_says_whether_the_data_format_can_rise(formats: NodeFormats, 
     assert state is not None and state.sentence.endswith(words)
 
 
+def test_the_health_names_the_command_for_a_format_that_no_call_raises() -> None:
+    state = health_of(*(status(store, formats=NodeFormats(5, 4, 4)) for store in (1, 2, 3))).data_format
+    assert state is not None and not state.rises_on_use
+    assert state.sentence == "data format 4; to allow format 5: nokv-node ctl data-format --raise"
+
+
 def test_a_node_that_has_just_started_is_not_reported_as_unreachable_or_lagging() -> None:
     told = {1: (problem(UNREACHABLE, 3), problem(LAGGING, 3))}
     assert health(told, up_ms=SETTLED_MS - 1).state is HealthState.HEALTHY

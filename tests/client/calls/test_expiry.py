@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -48,6 +49,12 @@ def test_put_until_expires_at_its_time_however_long_the_transaction_takes() -> N
         clock.advance(0.001)
         assert tx.expiry_delay_ms == 0
         assert {pair.key: pair.expire_ms for pair in db.scan()} == {b"a": end_ms, b"replaced": 0}
+
+
+@pytest.mark.parametrize("moment", [None, "5", datetime(2030, 1, 1, tzinfo=UTC)])
+def test_put_until_names_the_unit_if_the_time_is_not_a_number(moment: Any) -> None:
+    with MemoryClient() as db, db.begin() as tx, pytest.raises(TypeError, match="milliseconds since 1970"):
+        tx.put_until(b"k", b"1", moment)
 
 
 END_MS = 1 << 30

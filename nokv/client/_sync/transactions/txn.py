@@ -385,6 +385,8 @@ class Txn:
             LimitError: as for `put`.
             UsageError: as for `put`.
         """
+        if not hasattr(expire_ms, "__int__"):
+            raise TypeError(f"expire_ms must be a number of milliseconds since 1970, not {type(expire_ms).__name__}")
         self.start()
         limits = self._session.limits
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)

@@ -138,7 +138,13 @@ def _extended_one_phase(rights: Rights, request: kv.ExtendedOnePhaseRequest) -> 
 
 
 def _conditional_write(rights: Rights, request: kv.ConditionalWriteRequest) -> str:
-    return _extended_one_phase(rights, request) or _spans("read", rights.read, (one.span for one in request.conditions))
+    lacking = _extended_one_phase(rights, request) or _secondaries(rights, request)
+    return lacking or _spans("read", rights.read, (one.span for one in request.conditions))
+
+
+def _secondaries(rights: Rights, request: kv.DecidingRequest) -> str:
+    keys = [key for _store, _region, part in request.secondaries for key in part]
+    return _keys("write", rights.write, keys) if keys else ""
 
 
 def _prefixes(verb: str, allowed: KeySet, prefixes: Iterable[bytes]) -> str:
@@ -169,6 +175,10 @@ def _prewrite(rights: Rights, request: kv.PrewriteRequest) -> str:
 
 def _write_keys(rights: Rights, request: kv.CommitRequest | kv.BatchRollbackRequest) -> str:
     return _keys("write", rights.write, request.keys)
+
+
+def _commit(rights: Rights, request: kv.CommitRequest) -> str:
+    return _write_keys(rights, request) or _secondaries(rights, request)
 
 
 def _resolve(rights: Rights, request: kv.ResolveLockRequest) -> str:
@@ -252,7 +262,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.KV_DELETE_RANGE: _rule(kv.DeleteRangeRequest, _delete_range),
     Kind.KV_PREWRITE: _rule(kv.PrewriteRequest, _prewrite),
     Kind.KV_PREWRITE_UPDATES: _rule(kv.PrewriteUpdatesRequest, _prewrite),
-    Kind.KV_COMMIT: _rule(kv.CommitRequest, _write_keys),
+    Kind.KV_COMMIT: _rule(kv.CommitRequest, _commit),
     Kind.KV_BATCH_ROLLBACK: _rule(kv.BatchRollbackRequest, _write_keys),
     Kind.KV_RESOLVE_LOCK: _rule(kv.ResolveLockRequest, _resolve),
     Kind.KV_CHECK_TXN_STATUS: _rule(kv.CheckTxnStatusRequest, _primary),

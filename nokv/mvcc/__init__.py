@@ -107,7 +107,7 @@ commits in one step (Gray's "last agent" optimisation):
                             assign_min_commit_ts
     client -> region of a   OnePhase a=1, at least 16  WRITE a@18: *this is the commit*. 18 is above every read
                                                        timestamp in both regions, and below every future timestamp
-    client -> region of b   Commit b @10 -> 18         WRITE b@18
+    leader -> region of b   Commit b @10 -> 18         WRITE b@18, with the next log entry (nokv.workers.secondaries)
 
 A one-phase commit saves one request and the timestamp from the oracle. A reader that meets the lock on b asks the
 region of a as usual. The region of a either has a commit record, or writes a rollback record so that the commit must
@@ -162,7 +162,8 @@ What is left out, and why
 - Pessimistic locks: each needs a log entry. Contended transactions queue in the leader's memory instead
   (nokv.workers.replica.wait_queues).
 - Async commit, in which a transaction is committed as soon as all its locks are written: it saves one more round trip,
-  but adds a second definition of "committed", and a reader has to ask for every lock before it knows the outcome.
+  but adds a second definition of "committed", and a reader has to ask for every lock before it knows the outcome. Older
+  clients would roll back the expired primary of a committed transaction.
 - Collapsing rollback records: TiKV does this to keep runs of such records short. In NoKV, reads never meet rollback
   records.
 - Read locks or a table of read timestamps for each key: every read would pay for them, also at the default level.

@@ -103,11 +103,6 @@ def read_key_state(reader: Reader, key: bytes, start_ts: Ts) -> KeyState:
     return KeyState(key, encoded, start_ts, lock, newest, newest_ts, outcome)
 
 
-def are_uncontended(reader: Reader, keys: Sequence[bytes], start_ts: Ts) -> bool:
-    """Whether no encoded key has a lock, a commit above start_ts, or a record of the transaction."""
-    return committed_keys(reader, keys, start_ts, start_ts) is not None
-
-
 def committed_keys(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> dict[bytes, bool] | None:
     """For each encoded key with a commit, whether another transaction has committed it above start_ts. None if such a
     commit is not below `commit_ts`, or if a key has a lock or a record of the transaction."""

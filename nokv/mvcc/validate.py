@@ -10,12 +10,13 @@ from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.records import TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
-from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT
+from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
     FORMAT_OF,
     NAME_DIGITS,
+    SECONDARIES_MAX,
     SPANS_MAX,
     WRITE_KINDS,
     AtomicOp,
@@ -26,6 +27,7 @@ from nokv.proto.kv import (
     CheckTxnStatusRequest,
     CommitRequest,
     ConditionalWriteRequest,
+    DecidingRequest,
     DeleteRangeRequest,
     ExtendedOnePhaseRequest,
     GcRequest,
@@ -107,6 +109,7 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
                 or _ts("start_ts", request.start_ts)
                 or _ts("commit_ts", request.commit_ts)
                 or _commit_ts(request.keys, request.start_ts, request.commit_ts)
+                or _secondaries(request)
             )
         case BatchRollbackRequest():
             return _txn_keys(request.keys, limits) or _ts("start_ts", request.start_ts)
@@ -149,6 +152,8 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
 
 def format_of(kind: int, request: KvRequest) -> int:
     """The data format that the cluster must have for a valid request."""
+    if isinstance(request, DecidingRequest) and request.secondaries:
+        return SECONDARIES_FORMAT
     return EXPIRY_FORMAT if kind in WRITE_KINDS and _names_expiry(request) else FORMAT_OF.get(kind, FIRST_FORMAT)
 
 
@@ -181,7 +186,20 @@ def _one_phase(request: OnePhaseRequest, limits: Limits) -> Refusal | None:
         return InvalidArgument("blind", "an extended commit cannot be blind")
     if not isinstance(request, ConditionalWriteRequest):
         return _spans(request.reads)
+    if request.secondaries and (refusal := _secondaries(request)):
+        return refusal
     return _spans(request.reads) or _conditions(request, limits) or _ts("commit_before", request.commit_before, least=0)
+
+
+def _secondaries(request: DecidingRequest) -> Refusal | None:
+    keys: list[bytes] = []
+    for store_id, region_id, part in request.secondaries:
+        if not (part and 0 < store_id < 1 << 63 and 0 < region_id < 1 << 63):
+            return InvalidArgument(
+                "secondaries", f"store {store_id}, region {region_id} and {len(part)} keys were given"
+            )
+        keys += part
+    return LimitExceeded("secondaries_max", SECONDARIES_MAX, len(keys)) if len(keys) > SECONDARIES_MAX else _keys(keys)
 
 
 def _conditions(request: ConditionalWriteRequest, limits: Limits) -> Refusal | None:

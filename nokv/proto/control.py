@@ -383,12 +383,17 @@ class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
 class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
     """The outcome of a transaction. With commit_ts > 0, the transaction is committed. With commit_ts 0, the
     transaction was rolled back, unless it is `alive`. `primary`: that of the request, because transactions of different
-    users may have the same start_ts."""
+    users may have the same start_ts.
+
+    With `keys`, nobody has asked: the transaction has just committed, and has locks on these keys (kv.Secondaries).
+    """
 
     start_ts: Ts
     commit_ts: Ts
     alive: bool = False
     primary: bytes = b""
+    keys: tuple[bytes, ...] = ()
+    is_forwarded: bool = False
 
 
 class StoreHeartbeat(Struct, array_like=True, frozen=True):

@@ -5,7 +5,8 @@ entry skips it, so new entries are used only when no older node can ever apply t
 2   version 0.3.0 and later: the requests of kv.FORMAT_2_KINDS, and the locks of updates
 3   version 0.3.0 and later: cluster records (nokv.proto.replication.cluster_records)
 4   version 0.4.0 and later: conditional writes and sequences (kv.FORMAT_OF), and limits of roles
-5   version 0.5.0 and later: writes that name, keep or check an expiry (kv.Until, updates.Assign, kv.WithExpiry)
+5   version 0.5.0 and later: writes that name, keep or check an expiry (kv.Until, updates.Assign, kv.WithExpiry),
+    and commits that name their secondaries (kv.Secondaries)
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -20,6 +21,7 @@ from nokv.proto.ids import StoreId
 FIRST_FORMAT: Final = 1
 """The default in all messages, because the versions that know only this format do not send it."""
 EXPIRY_FORMAT: Final = 5
+SECONDARIES_FORMAT: Final = 5
 NEWEST_FORMAT: Final = 5
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

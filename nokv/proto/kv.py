@@ -16,8 +16,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from nokv.proto.errors import AlreadyExists, InvalidArgument, KeyIsLocked, LimitExceeded, WriteConflict
-from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.region import RegionEpoch, prefix_end
 
 # ---- reads ----------------------------------------------------------------------------------------------------------
@@ -339,6 +339,13 @@ class Condition(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
         return self.value == value or (value is not None and self.value == WithExpiry(value, expire_ms))
 
 
+Secondaries = tuple[tuple[StoreId, RegionId, tuple[bytes, ...]], ...]
+"""The locks of a transaction in other regions: the store that leads a region, the region, and its locked keys. If the
+request commits the transaction, its leader has these locks committed. This needs data format 5."""
+SECONDARIES_MAX: Final = 64
+"""Keys in `Secondaries`. A read that meets their locks commits them in memory, which takes about a millisecond."""
+
+
 class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
     """The general one-phase commit, of which the two requests above are special cases. It may be blind if it has no
     `reads`.
@@ -349,6 +356,7 @@ class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
 
     conditions: tuple[Condition, ...] = ()
     commit_before: Ts = Ts(0)
+    secondaries: Secondaries = ()
 
 
 REFRESH_VISITED_MAX: Final = 2048
@@ -412,6 +420,16 @@ class CommitRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=
     keys: tuple[bytes, ...]
     start_ts: Ts
     commit_ts: Ts
+    secondaries: Secondaries = ()
+
+
+DecidingRequest = ConditionalWriteRequest | CommitRequest
+
+
+def encode_request(request: Struct) -> bytes:
+    """The body of a request. Empty `secondaries` are left out, because nodes of data format 4 refuse the field."""
+    is_short = isinstance(request, DecidingRequest) and not request.secondaries
+    return encode_body(msgspec.structs.astuple(request)[:-1] if is_short else request)
 
 
 class CommitReply(Struct, array_like=True, frozen=True, gc=False):

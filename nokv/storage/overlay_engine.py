@@ -1,5 +1,5 @@
-"""An engine for tools that must not change a database: it reads the database and keeps all changes in memory. With it a
-tool can replay the logs of a stopped node with the code of a worker.
+"""An engine that reads a database and keeps all changes in memory. With it a tool can replay the logs of a stopped
+node, and a leader can read the result of commands that are not in its log yet.
 
 The memory grows with the written records. Deleting a range needs no memory for its records. Nothing is ever durable.
 """

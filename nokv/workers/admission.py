@@ -48,6 +48,7 @@ from nokv.proto.kv import (
     ChangesRequest,
     CheckTxnStatusRequest,
     CommitRequest,
+    DecidingRequest,
     DeleteRangeRequest,
     GcRequest,
     GetRequest,
@@ -72,6 +73,7 @@ from nokv.workers.replica.reads import PendingRead, StaleRead, reply_frame
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.wait_queues import WaitQueues
+from nokv.workers.secondaries import Secondaries
 from nokv.workers.user_locks import LOCK_LIFE_MS_MAX, UserLocks, above_earlier_reads
 from nokv.workers.write_timestamps import WriteTimestamps
 
@@ -132,6 +134,7 @@ class Admission:
         replicas: Mapping[RegionId, Replica],
         meter: Meter,
         wait_queues: WaitQueues,
+        secondaries: Secondaries,
         timestamps: WriteTimestamps,
         issued: IssuedTimestamps,
         users: LimitedUsers,
@@ -146,6 +149,7 @@ class Admission:
         self._replicas: Final = replicas
         self.meter: Final = meter
         self._wait_queues: Final = wait_queues
+        self._secondaries: Final = secondaries
         self._timestamps: Final = timestamps
         self._issued: Final = issued
         self._users: Final = users
@@ -367,6 +371,8 @@ class Admission:
         if type(request) is SequenceRequest and request.claim is not None:
             assert isinstance(replica.machine, RegionStateMachine)
             write.complete = partial(_with_free_items, replica.machine, frame, request)
+        elif isinstance(request, DecidingRequest) and request.secondaries:
+            write.on_success = partial(self._secondaries.announce, request)
         if (refusal := replica.offer_write(write)) is not None:
             queues.note_refused(address, frame)
             return refusal

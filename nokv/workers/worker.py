@@ -73,6 +73,7 @@ from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import Activity
 from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica.wait_queues import WaitQueues
+from nokv.workers.secondaries import Secondaries
 from nokv.workers.snapshots.replica_hash import answer_replica_hash
 
 _assign_decoder: Final = msgspec.msgpack.Decoder(Assign)
@@ -120,6 +121,7 @@ class Worker:
         self.users: Final = LimitedUsers()
         self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
         self.change_waits: Final = ChangeWaits(engine, host.replicas, host.tracker, incarnation, self.users)
+        self._secondaries: Final = Secondaries(host, self.wait_queues.regions, clock_ms)
         self.admission: Final = Admission(
             config,
             limits,
@@ -127,6 +129,7 @@ class Worker:
             host.replicas,
             host.meter,
             self.wait_queues,
+            self._secondaries,
             host.write_timestamps,
             host.issued,
             self.users,
@@ -207,7 +210,9 @@ class Worker:
     def idle_ticks(self) -> int:
         """See Core."""
         host = self.host
-        has_requests = host.issued.waiting or self.wait_queues.regions or host.meter.queued
+        has_requests = (
+            host.issued.waiting or self.wait_queues.regions or host.meter.queued or self._secondaries.deferred
+        )
         has_jobs = self._counts_sizes or (host.jobs.active and self._changes.moves.under_way)
         if has_requests or has_jobs or self._drain_until_ms or not self.assigned:
             return 1
@@ -265,6 +270,7 @@ class Worker:
 
     def tick(self, now_ms: int, wall_ms: int, ticks: int) -> None:
         """Do the periodic work after `ticks` tick intervals."""
+        self._secondaries.tick()
         self.host.tick(now_ms, ticks)
         meter = self.host.meter
         requests = meter.requests + meter.applied_commands - meter.txns.gc_steps
@@ -394,6 +400,7 @@ class Worker:
     def _other_request(self, address: bytes, frame: Frame, now_ms: int) -> None:
         """Handle a request that neither reads nor writes keys."""
         host, kind = self.host, frame.kind
+        self._secondaries.hurry(RegionId(frame.region_id))  # the request waits in the region, or changes it
         if kind == Kind.KV_AWAIT_CHANGE:
             return self.change_waits.request(address, frame, host.effects, now_ms)
         if kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
@@ -422,7 +429,7 @@ class Worker:
         """Handle a frame of another store. Returns False if it is addressed to a replica instead."""
         effects = self.host.effects
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
-            taken = self.gc.lock_cleanup.receive(frame, now_ms)
+            taken = self.gc.lock_cleanup.receive(frame, self._secondaries, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
             taken = self._changes.merges.requests.receive(frame)
         elif frame.kind == Kind.OPERATION_STEP:

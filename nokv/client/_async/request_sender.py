@@ -37,7 +37,7 @@ from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo
 from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
-from nokv.proto.kv import PLAIN_KINDS, REPLY_DECODERS
+from nokv.proto.kv import PLAIN_KINDS, REPLY_DECODERS, encode_request
 
 T = TypeVar("T")
 
@@ -185,7 +185,7 @@ class RequestSender:
         due, frames, store_ids = due or ctx.attempt_due(self.net.now()), [], []
         for request, (store_id, endpoint) in zip(requests, leaders, strict=True):
             kind, route, body, trace = request
-            frames.append((endpoint, kind, route.region.id, encode_body(body), due, trace or ctx.trace))
+            frames.append((endpoint, kind, route.region.id, encode_request(body), due, trace or ctx.trace))
             store_ids.append(store_id)
             if on_send is not None:
                 on_send(request)

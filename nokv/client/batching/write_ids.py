@@ -63,12 +63,12 @@ class WriteIds(Forkable):
         """See Forkable. The block belongs to the parent, and so does a block that is being fetched."""
         self._generation = object()
 
-    def take(self) -> Ts:
+    def take(self, age_s_max: float = AGE_S_MAX) -> Ts:
         """An unused timestamp that was fetched in advance, or 0."""
         block, session = self._block, self._session
         if block.generation is not self._generation or block.handshakes != session.handshakes:
             return Ts(0)
-        age_s_max = min(AGE_S_MAX, session.limits.gc_lifetime_ms / 1000 * LIFETIME_SHARE)
+        age_s_max = min(age_s_max, session.limits.gc_lifetime_ms / 1000 * LIFETIME_SHARE)
         if not 0 <= self._clock() - block.requested_s < age_s_max:
             return Ts(0)
         try:

@@ -13,7 +13,7 @@ Invariants:
 
 1. The commit timestamp is taken after the last prewrite was answered. It is not below the `min_commit_ts` of any
    prewrite, which is above all reads that the region served before the lock.
-2. Secondaries are committed only after the primary's commit was answered.
+2. Secondaries are committed only after the primary, by the leaders or else by this machine.
 3. A rollback starts with the primary. It is never sent while an answer to a commit of the primary is missing.
 4. Updates are locked before the other keys, one request at a time in key order (precedence.py).
 5. The reads are refreshed at the commit timestamp, and again whenever that timestamp changes.
@@ -118,15 +118,17 @@ def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
 class CommitMachine:
     """The commit of one write. The driver sends `requests` and reports each answer. It only reads the attributes."""
 
-    def __init__(self, write: Write, last_region: Region | None) -> None:
-        """`last_region`: the region that commits in one phase. None: two phases.
+    def __init__(self, write: Write, last_region: Region | None, *, delegates: bool = False) -> None:
+        """`last_region`: the region that commits in one phase. None: two phases. `delegates`: the deciding request
+        names the secondaries, so that the leaders commit them.
 
-        REQUIRES: the write has a snapshot, at which its conditions were checked.
+        REQUIRES: the write has a snapshot, and only `last_region` has its remaining conditions.
         """
         self.write: Final = write
         self.primary: Final = write.mutations[0].key
         self._mutations: Final = {mutation.key: mutation for mutation in write.mutations}
         self._last_region: Final = last_region
+        self._delegates: Final = delegates and len(write.mutations) <= kv.SECONDARIES_MAX
 
         self.phase = Phase.PREWRITE if last_region is None else Phase.PREWRITE_OTHERS
         self.commit_ts = write.min_commit_ts
@@ -170,13 +172,18 @@ class CommitMachine:
         if self.phase in _LOCKING:
             ttl_ms, are_updates = self.lock_ttl_ms(now_s), chunks[0][1][0].op is kv.MutationOp.UPDATE
             return [self._prewrite(*chunk, ttl_ms) for chunk in (chunks[:1] if are_updates else chunks)]
-        # The primary goes together with the keys of its region.
-        return [self._finish(*chunk) for chunk in (chunks if self.phase in _SECONDARIES else chunks[:1])]
+        if self.phase in _SECONDARIES:
+            return [self._finish(*chunk) for chunk in chunks]
+        return [self._finish(*chunks[0], groups[1:])]  # the primary goes together with the keys of its region
 
-    def last_write(self) -> Write:
-        """What the driver commits in ONE_PHASE."""
+    def last_write(self, groups: Sequence[KeyGroup]) -> Write:
+        """What the driver commits in ONE_PHASE. `groups` are the `keys()` by region."""
         unlocked = [mutation for mutation in self.write.mutations if mutation.key not in self.locked]
-        return replace(self.write, mutations=unlocked, min_commit_ts=self.commit_ts)
+        secondaries = self._delegated(groups[1:])
+        stamp_ts = Ts(0) if secondaries else self.write.stamp_ts
+        return replace(
+            self.write, mutations=unlocked, min_commit_ts=self.commit_ts, stamp_ts=stamp_ts, secondaries=secondaries
+        )
 
     def lock_ttl_ms(self, now_s: float) -> int:
         """The TTL for a prewrite or heartbeat that is sent now."""
@@ -191,11 +198,17 @@ class CommitMachine:
         lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self._mutations)
         return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
 
-    def _finish(self, route: RegionRoute, chunk: list[kv.Mutation]) -> RegionRequest:
+    def _finish(self, route: RegionRoute, chunk: list[kv.Mutation], others: Sequence[KeyGroup] = ()) -> RegionRequest:
         locks = route.region.epoch, tuple([mutation.key for mutation in chunk]), self.write.snapshot_ts
         if self.commit_ts:
-            return RegionRequest(Kind.KV_COMMIT, route, kv.CommitRequest(*locks, self.commit_ts))
+            return RegionRequest(
+                Kind.KV_COMMIT, route, kv.CommitRequest(*locks, self.commit_ts, self._delegated(others))
+            )
         return RegionRequest(Kind.KV_BATCH_ROLLBACK, route, kv.BatchRollbackRequest(*locks))
+
+    def _delegated(self, groups: Sequence[KeyGroup]) -> kv.Secondaries:
+        named = [(route.leader_store, route.region.id, tuple(keys)) for route, keys in groups if route.leader_store]
+        return tuple(named) if self._delegates else ()
 
     # ---- events of the driver ---------------------------------------------------------------------------------------
 
@@ -223,9 +236,12 @@ class CommitMachine:
         """Change to two phases."""
         self._move(Event.DELAYED)
 
-    def committed(self, commit_ts: Ts) -> None:
-        """Record that the primary is committed."""
+    def committed(self, commit_ts: Ts, delegated: kv.Secondaries = ()) -> None:
+        """Record that the primary is committed, by a request that has named these secondaries."""
         self.commit_ts = commit_ts
+        for _store_id, _region_id, keys in delegated:
+            for key in keys:
+                self._prewrites.pop(key, None)
         self._move(Event.COMMITTED)
 
     def give_up(self) -> None:
@@ -252,7 +268,9 @@ class CommitMachine:
                 self._skip_empty_phase()
             case kv.CommitRequest() if self.is_open and isinstance(result, ErrorDetail):
                 self._commit_refused(result)
-            case kv.CommitRequest(keys=keys) | kv.BatchRollbackRequest(keys=keys):
+            case kv.CommitRequest(keys=keys, secondaries=delegated):
+                self._finished([*keys, *[key for _, _, part in delegated for key in part]], result)
+            case kv.BatchRollbackRequest(keys=keys):
                 self._finished(keys, result)
         return []
 

@@ -12,11 +12,12 @@ from operator import attrgetter
 from typing import Final, Literal
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from nokv.client.errors import NokvError
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import SPANS_MAX, Condition, Mutation, MutationOp, Until, WithExpiry, are_within
+from nokv.proto.kv import SPANS_MAX, Condition, Mutation, MutationOp, Secondaries, Until, WithExpiry, are_within
 from nokv.proto.region import Region, printable
 
 ONE_PHASE_KEYS_MAX: Final = 4096
@@ -93,6 +94,8 @@ class Write(Struct, frozen=True):
     leased: Sequence[bytes] = ()
     """Keys that the commit has moved out of `stable`, because their leases last until `commit_before`."""
     commit_before: Ts = Ts(0)
+    secondaries: Secondaries = ()
+    """For the last request of the general protocol: the locks in other regions, which its leader has committed."""
     progress: Progress = field(default_factory=Progress)
 
     @property
@@ -151,6 +154,22 @@ class Write(Struct, frozen=True):
         """Whether one log entry of the region can evaluate all updates and refresh all reads."""
         spans = (*[(key, None) for key in self.updates], *self.reads.spans)
         return self.fits_entry and are_within(spans, region.start, region.end)
+
+    def without_reads(self, region: Region) -> "Write | None":
+        """The same write, in which the last request to `region` and the prewrites check all conditions. A prewrite can
+        check that the key of a put has no value. None: other conditions lie outside the region."""
+        inside = [one for one in self.conditions if are_within((_SPAN(one),), region.start, region.end)]
+        absent = {one.key for one in self.conditions if one.value is one.end is None and not region.covers(one.key)}
+        inserts = {
+            one.key: replace(one, op=MutationOp.INSERT)
+            for one in self.mutations
+            if one.op is MutationOp.PUT and one.key in absent
+        }
+        if len(inside) + len(inserts) < len(self.conditions) or self.reads.spans:
+            return None
+        if self.stable and not region.covers_all([one.key for one in self.stable]):
+            return None
+        return replace(self, mutations=[inserts.get(one.key, one) for one in self.mutations], conditions=inside)
 
     def identify(self, error: NokvError) -> None:
         """Name the write in an error with an unknown outcome, for `client.resolve`."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.mvcc.key_state import KeyState, are_uncontended, locked_error, read_key_state
+from nokv.mvcc.key_state import KeyState, committed_keys, locked_error, read_key_state
 from nokv.mvcc.records import NO_TS, SHORT_VALUE_BYTES_MAX, LockRecord, WriteKind, encode_lock, encode_value_record
 from nokv.proto.errors import AlreadyExists, SnapshotTooOld
 from nokv.proto.ids import Ts
@@ -42,11 +42,7 @@ def prewrite(
     """
     min_commit_ts = max(request.min_commit_ts, commit_ts) if request.assign_min_commit_ts else request.min_commit_ts
     keys = [encode_key(mutation.key) for mutation in request.mutations]
-    if (
-        request.start_ts >= safe_point
-        and not any(mutation.op in NEEDS_ABSENCE for mutation in request.mutations)
-        and are_uncontended(engine, keys, request.start_ts)
-    ):
+    if request.start_ts >= safe_point and _are_free(engine, request, keys):
         for mutation, key in zip(request.mutations, keys, strict=True):
             _lock(engine, request, mutation, key, min_commit_ts)
         return PrewriteReply((), min_commit_ts) if request.assign_min_commit_ts else PrewriteReply()
@@ -70,6 +66,17 @@ def prewrite(
     # first request has seen these locks.
     assigned = [state.lock.min_commit_ts for state in states if state.lock is not None]
     return PrewriteReply((), max([*assigned, min_commit_ts] if missing or not assigned else assigned))
+
+
+def _are_free(reader: Reader, request: PrewriteRequest, keys: list[bytes]) -> bool:
+    """Whether all encoded keys can be locked, as far as this shows without decoding a record."""
+    committed = committed_keys(reader, keys, request.start_ts, request.start_ts)
+    if committed is None:
+        return False
+    for mutation, key in zip(request.mutations, keys, strict=True):
+        if mutation.op in NEEDS_ABSENCE and (key in committed or mutation.op not in KIND_OF):
+            return False
+    return True
 
 
 def _refusal(reader: Reader, request: PrewriteRequest, mutation: Mutation, state: KeyState) -> PrewriteError | None:

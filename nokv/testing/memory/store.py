@@ -200,7 +200,12 @@ class MemoryStore:
         leader = self._leaders.get(RegionId(frame.region_id))
         if leader is None:
             return EpochNotMatch(RegionId(frame.region_id))
-        return leader.serve(decoder.decode(frame.body), prefetched=frame.kind in kv.STAMPED_KINDS)
+        reply = leader.serve(request := decoder.decode(frame.body), prefetched=frame.kind in kv.STAMPED_KINDS)
+        if isinstance(request, kv.DecidingRequest) and isinstance(reply, kv.OnePhaseReply | kv.CommitReply):
+            for _store_id, region_id, keys in request.secondaries:
+                if (other := self._leaders.get(region_id)) is not None:
+                    other.serve(kv.ResolveLockRequest(other.region.epoch, request.start_ts, reply.commit_ts, keys))
+        return reply
 
     def _look_for_change(self, frame: Frame) -> msgspec.Struct:
         """A real node waits for a change, but this store answers at once and clients poll. So clients notice when a

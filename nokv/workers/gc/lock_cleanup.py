@@ -31,6 +31,7 @@ from nokv.storage.keys import decode_key, encode_bounds
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
+from nokv.workers.secondaries import Secondaries
 
 QUERIES_MAX: Final = 256
 """Maximum number of pending status queries of one region, and maximum number of locks that one reply resolves."""
@@ -267,16 +268,22 @@ class LockCleanup:
             if propose_command(replica, Kind.KV_RESOLVE_LOCK, request, now_ms):
                 self._touch(replica)
 
-    def receive(self, frame: Frame, now_ms: int) -> bool:
-        """Handle an inquiry of another region's leader, or a reply to an inquiry of this worker. Returns False if the
+    def receive(self, frame: Frame, secondaries: Secondaries, now_ms: int) -> bool:
+        """Handle an inquiry of another region's leader, or the status of a transaction. Returns False if the
         frame is ignored. The sender repeats an ignored inquiry."""
         replica = self._replicas.get(RegionId(frame.region_id))
-        if replica is None or not replica.serves_reads or not replica.has_timestamp_floor:
+        if replica is None:
             return False
         try:
-            if frame.kind == Kind.PEER_TXN_STATUS:
+            status = None if frame.kind == Kind.PEER_TXN_STATUS else _status_reply.decode(frame.body)
+            if status is not None and status.keys:
+                secondaries.receive(replica, status)
+            elif not replica.serves_reads or not replica.has_timestamp_floor:
+                return False
+            elif status is None:
                 return self._check_status(replica, _status_request.decode(frame.body), now_ms)
-            self._resolve(replica, _status_reply.decode(frame.body), now_ms)
+            else:
+                self._resolve(replica, status, now_ms)
         except DECODE_ERRORS:
             return False
         return True

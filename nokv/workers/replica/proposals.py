@@ -125,6 +125,7 @@ class Proposals:
         self._gathered: list[PendingWrite] = []
         self._gathered_bytes = 0
         self._gathered_since_us = 0
+        self._deferred: list[PendingWrite] = []
         self._unasked: list[PendingWrite] = []  # prefetched writes for the next request to the oracle
         self._asked: list[PendingWrite] = []  # prefetched writes of the request in flight
         self._stamped: list[PendingWrite] = []  # the prefetched writes among the gathered ones
@@ -170,6 +171,20 @@ class Proposals:
         else:
             self._gather(write)
         return None
+
+    def defer(self, write: PendingWrite) -> None:
+        """Add a command without a client to the next entry that other writes cause."""
+        write.cost_bytes = len(write.frame)
+        self._deferred.append(write)
+
+    def gather_deferred(self) -> bool:
+        """Put the deferred commands ahead of the gathered writes. Returns whether there were any."""
+        deferred, self._deferred = self._deferred, []
+        if not self._gathered:
+            self._gathered_since_us = self.pipeline.meter.now_us
+        self._gathered[:0] = deferred
+        self._gathered_bytes += sum(map(_cost_bytes, deferred))
+        return bool(deferred)
 
     def _gather(self, write: PendingWrite) -> None:
         if write.observes and not write.prefetched:
@@ -269,6 +284,8 @@ class Proposals:
                 break
             meter = pipeline.meter
             meter.queue.add(meter.now_us - self._gathered_since_us)
+            if self._deferred:
+                self.gather_deferred()
             batch = self._next_batch()
             if self._stamped:
                 self._stamped = [write for write in self._gathered if write.prefetched]
@@ -354,7 +371,7 @@ class Proposals:
     def take_all(self) -> list[PendingWrite]:
         """Remove and return all writes that wait to be proposed."""
         gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
-        self._stamped = []
+        self._stamped, self._deferred = [], []
         return gathered + self.take_prefetched()
 
     def expire(self, now_ms: int) -> list[PendingWrite]:
@@ -376,3 +393,4 @@ class Proposals:
 
 _start_ts: Final = attrgetter("start_ts")
 _refreshes: Final = attrgetter("refreshes")
+_cost_bytes: Final = attrgetter("cost_bytes")

@@ -827,6 +827,8 @@ class Replica:
         for waiter, (kind, body) in zip(waiters, results, strict=True):
             if kind == Kind.ERROR and body[1] in CONFLICTS:
                 self.traffic.conflicts += 1
+            elif kind == Kind.OK and isinstance(waiter, PendingWrite) and waiter.on_success is not None:
+                waiter.on_success(body)
             if waiter.address:
                 effects.reply(waiter.address, waiter.request_id, encode(kind, waiter.request_id, region_id, body))
 

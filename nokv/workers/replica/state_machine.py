@@ -8,7 +8,7 @@ only in their state machines.
 - A refused command is a valid result. A StorageError is not, and stops the process.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol, assert_never
 
 import msgspec
@@ -17,10 +17,18 @@ from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.lookup import newest_lookup
-from nokv.mvcc.scan_index.range_index import index_of
+from nokv.mvcc.scan_index.range_index import RangeIndex, index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
-from nokv.proto.errors import REMEDY, EpochNotMatch, InvalidArgument, MalformedFrame, StaleCommand, UnknownKind
+from nokv.proto.errors import (
+    REMEDY,
+    EpochNotMatch,
+    InvalidArgument,
+    KeyIsLocked,
+    MalformedFrame,
+    StaleCommand,
+    UnknownKind,
+)
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body
 from nokv.proto.ids import LATEST, RegionId, Ts
 from nokv.proto.kv import (
@@ -28,10 +36,12 @@ from nokv.proto.kv import (
     ChangesRequest,
     GcReply,
     GcRequest,
+    GetRequest,
     LookupRequest,
     OnePhaseRequest,
     PrewriteRequest,
     ReadRequest,
+    ResolveLockRequest,
     SequenceRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
@@ -50,8 +60,9 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.merge import Merging, cancelled
 from nokv.region.split import FIRST_INDEX, FIRST_TERM, split, split_fault, with_fixed_start
 from nokv.runtime.fault_sites import site
-from nokv.storage.engine import Engine
+from nokv.storage.engine import Engine, Reader
 from nokv.storage.keys import encode_bounds
+from nokv.storage.overlay_engine import OverlayEngine
 from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.metrics.meter import TxnStatistics, ends_primary
 from nokv.workers.region_changes import merge_entries
@@ -132,6 +143,8 @@ class RegionStateMachine:
         self._writer = engine
         self.recent: RecentChanges | None = None
         """The recent changes, while clients watch keys of the region (change_waits.py)."""
+        self.decided: Final[dict[Ts, ResolveLockRequest]] = {}
+        """The locks of committed transactions that wait for a log entry, by start_ts (nokv.workers.secondaries)."""
 
         self.region = region
         self.gc_state = read_gc_state(engine, region.id)
@@ -308,20 +321,40 @@ class RegionStateMachine:
             )
         if self.recent is not None and isinstance(request, ChangesRequest) and request.recorder == self.recent.id:
             self.recent.known_at(request.ts)
+        outcome = self._evaluate_read(self._engine, request, self._index)
+        if type(outcome) is KeyIsLocked and outcome.start_ts in self.decided and type(request) is not ChangesRequest:
+            met = [self.decided[outcome.start_ts]] if type(request) is GetRequest else self.decided.values()
+            return self._evaluate_read(self._after(met), request, None)
+        return outcome
+
+    def _after(self, commits: Iterable[ResolveLockRequest]) -> Reader:
+        """The data as it will be after these commits. The range index does not describe it."""
+        overlay = OverlayEngine(self._engine)
+        for request in commits:
+            evaluate(overlay, request)
+        return overlay
+
+    def _evaluate_read(self, reader: Reader, request: ReadRequest, index: RangeIndex | None) -> msgspec.Struct:
         return evaluate_read(
-            self._engine,
+            reader,
             request,
             safe_point=max(self.gc_state.safe_point, self.promised_safe_point),
             region_start=self.region.start,
             region_end=self.region.end,
             limits=self.limits,
-            index=self._index,
+            index=index,
             recent=self.recent,
         )
 
     def with_free_items(self, request: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]) -> SequenceRequest:
         """The claim with the names of the items that are free at `ts`. `taken`: see PendingWrite.complete."""
-        names = free_names(self._engine, request, taken.get(request.prefix, b""), ts, self.region.end, self._index)
+        after, end = taken.get(request.prefix, b""), self.region.end
+        names = free_names(self._engine, request, after, ts, end, self._index)
+        if self.decided:  # the claim follows these commits in the log
+            added = [key for one in self.decided.values() for key in one.keys if key.startswith(request.prefix)]
+            if added:
+                after = max(after, min([*names, *(key[len(request.prefix) :] for key in added)])[:-1])
+                names = free_names(self._after(self.decided.values()), request, after, ts, end) or names
         if names:
             taken[request.prefix] = names[-1]
         return msgspec.structs.replace(request, names=names)

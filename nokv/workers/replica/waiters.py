@@ -41,3 +41,5 @@ class PendingWrite(Waiter, gc=False):
     """Length of the frame plus `work_bytes`. Set when the write is gathered."""
     is_awaited: bool = False
     """Whether other calls may wait for this write: it ends a transaction, or its call has queued for its keys."""
+    on_success: Callable[[bytes], object] | None = None
+    """Gets the body of the reply if the write is applied and not refused."""

@@ -143,6 +143,30 @@ def test_calls_in_several_regions_need_no_more_than_in_version_0_3() -> None:
     assert {name: trips for name, trips in counted.items() if trips > IN_VERSION_0_3[name]} == {}
 
 
+def test_an_insert_into_several_regions_sends_one_request_to_each_and_still_finds_duplicates() -> None:
+    sim = Simulation(FakeCluster(cuts=(b"_table/users/r",), limits={"data_format": 5}))
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await (shop := Shop(db)).open()
+            await asyncio.sleep(0.05)
+            await shop.insert()
+            sim.cluster.received.clear()
+            await shop.insert()
+            await asyncio.sleep(0.05)
+            assert [one.kind for one in sim.cluster.received] == [Kind.KV_PREWRITE, Kind.KV_CONDITIONAL_WRITE]
+
+            for duplicate in (User(7, "new", "Rome"), User(50, "7@example.com", "Rome")):
+                with pytest.raises(nokv.UniqueError):
+                    await shop.users.insert(duplicate)
+            await shop.users.delete(7)
+            await shop.users.insert(User(7, "new", "Bern"))
+            await shop.users.insert(User(50, "7@example.com", "Bern"))
+            assert [user.id async for user in shop.users.find("place", "Bern")] == [7, 50]
+
+    sim.run(scenario())
+
+
 @pytest.mark.parametrize("is_older", [False, True], ids=["format 3", "nodes of 0.3"])
 def test_calls_work_without_the_new_requests_and_do_not_raise_the_format(is_older: bool) -> None:
     cluster = FakeCluster()

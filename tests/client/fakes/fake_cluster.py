@@ -313,7 +313,7 @@ class FakeCluster:
         commit_ts = Ts(max(getattr(request, "start_ts", 0), self.max_read) + 1)
         if isinstance(request, kv.SequenceRequest) and request.claim is not None:
             request = replace(request, names=free_names(self.engine, request, b"", commit_ts, region.end))
-        return evaluate(
+        reply = evaluate(
             self.engine,
             request,
             commit_ts=commit_ts,
@@ -321,6 +321,10 @@ class FakeCluster:
             region_start=region.start,
             region_end=region.end,
         )
+        if isinstance(request, kv.DecidingRequest) and isinstance(reply, kv.OnePhaseReply | kv.CommitReply):
+            for _store, _region, keys in request.secondaries:
+                evaluate(self.engine, kv.ResolveLockRequest(region.epoch, request.start_ts, reply.commit_ts, keys))
+        return reply
 
     def _ts_limit(self) -> Ts:
         return Ts(self.last_ts + TS_STEP - 1)

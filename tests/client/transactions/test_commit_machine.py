@@ -123,7 +123,7 @@ def plant(bug: str, patch: pytest.MonkeyPatch) -> None:
         case "a lost last request is rolled back":
             patch.setitem(TRANSITIONS[Phase.ONE_PHASE], Event.STOPPED, Phase.ROLLBACK_PRIMARY)
         case "the prewrites do not raise the timestamp":
-            patch.setattr(CommitMachine, "last_write", lambda machine: replace(last_write(machine), min_commit_ts=0))
+            patch.setattr(CommitMachine, "last_write", lambda *given: replace(last_write(*given), min_commit_ts=0))
         case "the commit precedes a prewrite":
             patch.setitem(TRANSITIONS[Phase.PREWRITE], Event.LOST, Phase.TIMESTAMP)
         case "the timestamp precedes the prewrites":
@@ -218,7 +218,7 @@ def test_the_primarys_region_commits_in_one_phase_after_the_others_are_locked() 
     """The commit timestamp of the primary's region is above all reads in the other regions, which are committed
     afterwards."""
     machine = others_locked(b"a", b"b", b"y", b"z")
-    last = machine.last_write()
+    last = machine.last_write(())
     assert ([mutation.key for mutation in last.mutations], last.min_commit_ts) == ([b"a", b"b"], 1701)
     assert machine.phase is Phase.ONE_PHASE
     machine.committed(Ts(1801))

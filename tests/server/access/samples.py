@@ -82,7 +82,10 @@ WRITES: Final[Samples] = {
     Kind.KV_ONE_PHASE: _one_phase,
     Kind.KV_ONE_PHASE_PREFETCHED: _one_phase,
     Kind.KV_EXTENDED_ONE_PHASE: _one_phase,
-    Kind.KV_CONDITIONAL_WRITE: _one_phase,
+    Kind.KV_CONDITIONAL_WRITE: lambda key: [
+        *_one_phase(key),
+        kv.ConditionalWriteRequest(EPOCH, _puts(OWN), TS, secondaries=((1, 2, (OWN, key)),)),
+    ],
     Kind.KV_SEQUENCE: lambda key: [
         kv.SequenceRequest(EPOCH, key, TS, OWN, ((b"", b""),)),
         kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(OWN), unless=(key,))),
@@ -96,7 +99,10 @@ WRITES: Final[Samples] = {
     Kind.KV_DELETE_RANGE: lambda key: [kv.DeleteRangeRequest(EPOCH, key, _after(key), TS, 9)],
     Kind.KV_PREWRITE: _prewrite,
     Kind.KV_PREWRITE_UPDATES: _prewrite,
-    Kind.KV_COMMIT: lambda key: [kv.CommitRequest(EPOCH, (OWN, key), TS, LATER)],
+    Kind.KV_COMMIT: lambda key: [
+        kv.CommitRequest(EPOCH, (OWN, key), TS, LATER),
+        kv.CommitRequest(EPOCH, (OWN,), TS, LATER, ((1, 2, (OWN, key)),)),
+    ],
     Kind.KV_BATCH_ROLLBACK: lambda key: [kv.BatchRollbackRequest(EPOCH, (OWN, key), TS)],
     Kind.KV_RESOLVE_LOCK: lambda key: [
         kv.ResolveLockRequest(EPOCH, TS, LATER, (OWN, key)),

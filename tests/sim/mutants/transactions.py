@@ -191,8 +191,8 @@ def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
     last_write, commit, read = CommitMachine.last_write, Commits.commit, TxnView.read
 
-    def patched(self: CommitMachine) -> Write:
-        return replace(last_write(self), min_commit_ts=0)
+    def patched(self: CommitMachine, _groups: object) -> Write:
+        return replace(last_write(self, ()), min_commit_ts=0)
 
     async def slow(self: Commits, ctx: CallContext, write: Write) -> Ts:
         """A delay after the client's timestamp is no bug, but lets other reads come between."""

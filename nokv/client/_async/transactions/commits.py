@@ -9,10 +9,11 @@ may depend on *stable* keys, which seldom change, such as the definition of a ta
 2. Otherwise the write takes the **general protocol**. So does a write that is too large for one log entry, or whose
    conditions an older data format cannot check:
 
-   a. A blind write takes a snapshot. The conditions are read at the snapshot.
+   a. A blind write takes a snapshot. The conditions are read at the snapshot, unless steps b and c can check them.
    b. The keys outside the primary's region are locked, in all regions at once.
    c. The primary's region commits its own keys in one request. This decides the write, and the caller returns.
-   d. In the background, the locks become commit records (background_commits.py).
+   d. The leader of that region has the locks turned into commit records. For a large write or an older data format,
+      the client does this in the background (background_commits.py).
 
    The write instead locks all keys and commits in two phases if it is too large, if step b has to wait, or if it has
    atomic updates or serializable reads outside the primary's region. `CommitMachine` chooses the requests.
@@ -23,6 +24,7 @@ After a conflict, a write that depends on its snapshot fails, so that the caller
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -34,7 +36,15 @@ from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.client._async.transactions.one_phase import CommitParts, Declined, LeaseEndedError, OnePhaseCommit
 from nokv.client._async.transactions.value_leases import ValueLeases
 from nokv.client.call_context import CallContext
-from nokv.client.errors import CommitUnknownError, ConflictError, LockedError, NokvError, error_of
+from nokv.client.errors import (
+    AlreadyExistsError,
+    CommitUnknownError,
+    ConflictError,
+    LockedError,
+    NokvError,
+    SnapshotTooOldError,
+    error_of,
+)
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Query
 from nokv.client.routing.key_range import KeyRange
@@ -44,13 +54,18 @@ from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import ConditionError, Outcome, Write
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
-from nokv.proto.formats import EXPIRY_FORMAT
+from nokv.proto.formats import EXPIRY_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.ids import RegionId, Ts, physical_ms
 from nokv.proto.kv import Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest, Until
+from nokv.proto.region import Region
 
 EXPECTED_DELAY_MS_MAX: Final = 1000
 """A longer delay of an expiry comes from a failure, and says nothing about the next commit."""
+
+RECENT_S: Final = 0.25
+"""The highest age of a prefetched timestamp that serves as a snapshot. Other clients take the age of a lock from its
+timestamp, and an old transaction would pass their reservations."""
 
 
 class Commits:
@@ -218,7 +233,10 @@ class Commits:
         """Try new snapshots until one has no conflict. After a conflict, the write queues for its keys."""
         reservations, progress, keys = self._parts.reservations, write.progress, write.conflicting_keys
         ctx.reservation, delay_s = reservations.hot_keys.predict_for(keys), 0.0
+        begun_s = self._now()
         try:
+            if write.conditions and not (two_phases or write.stamp_ts or ctx.reservation):
+                await self._try_without_reads(ctx, write)
             while not progress.commit_ts:
                 if not await self._reserve(ctx) and delay_s:
                     await self._sender.pause(ctx, delay_s)
@@ -234,6 +252,20 @@ class Commits:
             if ctx.reservation is not None:
                 reservations.release(ctx.reservation, keys if progress.commit_ts else ())
                 ctx.reservation = None
+
+    async def _try_without_reads(self, ctx: CallContext, write: Write) -> None:
+        """Try steps b to d alone, as for an insert. After a refusal, step a of the next attempt finds the cause."""
+        oracle, region = self._parts.oracle, (await self._sender.route_of(ctx, write.mutations[0].key)).region
+        unread = write.without_reads(region) if self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE) else None
+        if unread is None or not unread.can_end_in(region):
+            return
+        begun_s, ts = (
+            self._now() - RECENT_S,
+            oracle.write_ids.take(RECENT_S) or await oracle.get_timestamp(ctx, refill=True),
+        )
+        if not write.leased or ts < write.commit_before:
+            with suppress(ConflictError, LockedError, AlreadyExistsError, SnapshotTooOldError):
+                await self._run_machine(ctx, replace(unread, snapshot_ts=ts, begun_s=begun_s, yields=True), region)
 
     async def _reserve(self, ctx: CallContext) -> bool:
         """See Reservations.acquire. A blind write does not fail with a conflict, so it times out instead."""
@@ -253,14 +285,19 @@ class Commits:
             write = replace(write, snapshot_ts=ts, begun_s=begun_s, stamp_ts=0 if write.has_ttl or write.leased else ts)
         elif write.conditions:
             await self.check(ctx, write.conditions, write.snapshot_ts)
-        write.progress.start_ts, write.progress.outcome = write.snapshot_ts, Outcome.NOT_APPLIED
         return replace(write, conditions=(), stable=(), reads=write.reads.with_keys([one.key for one in write.stable]))
 
     async def _commit_generally(self, ctx: CallContext, write: Write, *, two_phases: bool) -> None:
         """One attempt of the general protocol."""
         write = await self._at_snapshot(ctx, write)
         region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
-        machine = CommitMachine(write, region if not two_phases and write.can_end_in(region) else None)
+        await self._run_machine(ctx, write, region if not two_phases and write.can_end_in(region) else None)
+
+    async def _run_machine(self, ctx: CallContext, write: Write, last_region: Region | None) -> None:
+        """Steps b to d."""
+        write.progress.start_ts, write.progress.outcome = write.snapshot_ts, Outcome.NOT_APPLIED
+        delegates = self._sender.session.limits.data_format >= SECONDARIES_FORMAT
+        machine = CommitMachine(write, last_region, delegates=delegates)
         error, is_queued = None, False
         try:
             await self._decide(ctx, machine)
@@ -282,7 +319,7 @@ class Commits:
         if not is_queued:  # the caller must not commit faster than the cluster cleans up
             await self._background.clean_up_now(ctx, machine)
         if not write.progress.commit_ts:
-            error = error or error_of(machine.failure or OutcomeUnknown(region.id))
+            error = error or error_of(machine.failure or OutcomeUnknown(RegionId(ctx.region)))
             if ctx.maybe_applied:
                 raise ctx.failed(self._unknown(write)) from error
             error.outcome = "not_applied"
@@ -293,17 +330,20 @@ class Commits:
         precedence, until_s = Precedence(machine.write, machine.locked), self._now() + HEARTBEAT_MS / 1000
         while machine.is_open:
             if machine.phase is Phase.ONE_PHASE:
-                result = await OnePhaseCommit(self._parts, ctx, machine.last_write(), precedence).run(until_s)
+                last = machine.last_write(await self._sender.group_by_region(ctx, machine.keys()))
+                result = await (request := OnePhaseCommit(self._parts, ctx, last, precedence)).run(until_s)
                 if isinstance(result, Declined):
                     machine.delayed()
                 else:
-                    machine.committed(result.commit_ts)
+                    machine.committed(result.commit_ts, last.secondaries if request.was_stamped else ())
             elif machine.phase is Phase.TIMESTAMP:
                 machine.set_timestamp(await self._parts.oracle.get_timestamp(ctx))
             else:
                 if self._now() > until_s:
                     machine.delayed()
                 if machine.phase is Phase.PREWRITE:
+                    if machine.write.conditions or machine.write.stable:
+                        raise ConflictError("two phases need the conditions to be read", key=machine.primary)
                     self._background.keep_alive(machine)
                 elif machine.phase is Phase.COMMIT:  # an interrupt may come before the outcome is recorded
                     machine.write.progress.outcome = Outcome.UNKNOWN

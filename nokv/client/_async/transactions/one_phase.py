@@ -29,7 +29,7 @@ from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import ConditionError, Outcome, Write
 from nokv.proto import kv
 from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, OutcomeUnknown, ReadConflict, RolledBack
-from nokv.proto.frame import Kind, encode_body
+from nokv.proto.frame import Kind
 from nokv.proto.region import Region, RegionEpoch
 
 Reply = kv.OnePhaseReply | kv.AtomicReply | kv.SequenceReply
@@ -87,6 +87,11 @@ class OnePhaseCommit:
         self._region: Region | None = None
         """The last region that was found to have all keys."""
 
+    @property
+    def was_stamped(self) -> bool:
+        """Whether the last request was stamped. Only such a request names the secondaries of the write."""
+        return self._kind == self._stamped_kind
+
     async def run(self, until_s: float | None = None) -> Reply | Declined:
         """Send the request until it has a result. After `until_s`, only a request that may still commit is repeated.
 
@@ -126,7 +131,7 @@ class OnePhaseCommit:
             return Kind.KV_CONDITIONAL_WRITE, 0
         if write.reads.spans or write.mutations[0].op is kv.MutationOp.UPDATE:
             return Kind.KV_CONDITIONAL_WRITE, Kind.KV_EXTENDED_ONE_PHASE if write.snapshot_ts else 0
-        return Kind.KV_ONE_PHASE_PREFETCHED, Kind.KV_ONE_PHASE
+        return Kind.KV_CONDITIONAL_WRITE if write.secondaries else Kind.KV_ONE_PHASE_PREFETCHED, Kind.KV_ONE_PHASE
 
     def _lies_in(self, region: Region) -> bool:
         return self._write.lies_in(region)
@@ -136,7 +141,8 @@ class OnePhaseCommit:
         common = epoch, tuple(write.mutations), self._progress.start_ts, not write.snapshot_ts, self._min_commit_ts
         if self._kind == Kind.KV_CONDITIONAL_WRITE:
             reads = write.reads.spans if write.snapshot_ts else ()  # the snapshot of a blind request is its commit
-            return kv.ConditionalWriteRequest(*common, reads, (*write.conditions, *write.stable), write.commit_before)
+            conditions = (*write.conditions, *write.stable)
+            return kv.ConditionalWriteRequest(*common, reads, conditions, write.commit_before, write.secondaries)
         return (
             kv.OnePhaseRequest(*common)
             if self._plain_kind == Kind.KV_ONE_PHASE
@@ -154,7 +160,7 @@ class OnePhaseCommit:
         if self._until_s and not may_commit and self._parts.sender.net.now() > self._until_s:
             raise _TooSlowError
         self._progress.outcome = Outcome.UNKNOWN
-        return encode_body(self._request(region.epoch))
+        return kv.encode_request(self._request(region.epoch))
 
     # ---- attempts ---------------------------------------------------------------------------------------------------
 
@@ -259,7 +265,7 @@ class OnePhaseCommit:
 
     async def _settle(self) -> kv.OnePhaseReply | None:
         """Find the outcome of the requests so far. None: their start timestamp is rolled back now."""
-        ctx, progress = self._ctx, self._progress
+        ctx, progress, self._kind = self._ctx, self._progress, Kind.KV_CHECK_TXN_STATUS
         commit_ts = await self._parts.resolver.settle(ctx, self._primaries(), progress.start_ts)
         ctx.maybe_applied, self._refused_outcome = False, Outcome.NOT_APPLIED
         progress.decide(commit_ts)

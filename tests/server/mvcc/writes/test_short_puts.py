@@ -71,6 +71,6 @@ def test_the_short_path_and_the_general_path_give_the_same_result(steps: list[St
     short = _play(steps)
     with (
         patch.object(one_phase, "are_short_puts", lambda *_given: False),
-        patch.object(prewrite, "are_uncontended", lambda *_given: False),
+        patch.object(prewrite, "committed_keys", lambda *_given: None),
     ):
         assert _play(steps) == short

@@ -1,0 +1,111 @@
+"""Commits the secondaries of transactions without further requests and log entries of their own. The request that
+decides a transaction names its locks in other regions, and its leader sends the commit timestamp to their leaders.
+
+- The commit of the locks joins the next log entry of their region, ahead of its writes. So no later write meets them.
+- Until then, the leader answers reads as if the locks were committed (`RegionStateMachine.decided`).
+- The commit gets an entry of its own if a client watches the region or waits in it, and otherwise at the next tick.
+- Nothing here is durable or repeated. If a message is lost, the locks are resolved like those of a client that died.
+"""
+
+from collections.abc import Callable, Container
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from nokv.proto.control import PeerTxnStatusReply
+from nokv.proto.frame import Kind, encode, encode_body
+from nokv.proto.ids import RegionId, StoreId, Ts
+from nokv.proto.kv import SECONDARIES_MAX, DecidingRequest, OnePhaseReply, ResolveLockRequest
+from nokv.workers.region_host import RegionHost
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.waiters import PendingWrite
+
+WAIT_MS: Final = 3000
+"""Longest wait for a place in the log. By then the locks have expired, and gc/lock_cleanup.py resolves them."""
+
+_decode_reply: Final = msgspec.msgpack.Decoder(OnePhaseReply).decode  # CommitReply has the same field
+
+
+class Secondaries:
+    """The locks of committed transactions in the regions that one worker leads."""
+
+    def __init__(self, host: RegionHost, awaited: Container[RegionId], clock_ms: Callable[[], int]) -> None:
+        """`awaited`: the regions in which requests wait for locks or reservations."""
+        self._host: Final = host
+        self._awaited: Final = awaited
+        self._clock_ms: Final = clock_ms
+        self.deferred: Final[dict[RegionId, Replica]] = {}
+        """The leaders that have got such locks since the last tick."""
+
+    def announce(self, request: DecidingRequest, reply: bytes) -> None:
+        """Pass on the commit timestamp in the reply to a deciding request."""
+        commit_ts = _decode_reply(reply).commit_ts
+        for store_id, region_id, keys in request.secondaries:
+            status = PeerTxnStatusReply(request.start_ts, commit_ts, keys=keys)
+            replica = self._host.replicas.get(region_id)
+            if replica is not None and replica.leads:
+                self.receive(replica, status)
+            else:
+                self._send(store_id, region_id, status)
+
+    def receive(self, replica: Replica, status: PeerTxnStatusReply) -> None:
+        """Commit the locks on `status.keys`. The region may have been split or have a new leader since they were
+        written."""
+        for region_id in (replica.region_id, *replica.split_off):
+            part = self._host.replicas.get(region_id)
+            if part is None or not (keys := tuple(filter(part.machine.region.covers, status.keys))):
+                continue
+            if part.leads:
+                self._defer(part, ResolveLockRequest(part.region.epoch, status.start_ts, status.commit_ts, keys))
+            elif not status.is_forwarded and (leader := part.region.peer(part.leader)) is not None:
+                self._send(leader.store_id, region_id, msgspec.structs.replace(status, keys=keys, is_forwarded=True))
+            if len(keys) == len(status.keys):
+                return
+
+    def hurry(self, region_id: RegionId) -> None:
+        """Give the waiting commits of a region an entry now."""
+        replica = self.deferred.get(region_id)
+        if (
+            replica is not None
+            and replica.proposals.gather_deferred()
+            and self._host.replicas.get(region_id) is replica
+        ):
+            self._host.touch(replica)
+
+    def tick(self) -> None:
+        """Propose all waiting commits, and pass on those that a split or a change of the leader has dropped."""
+        for region_id, replica in tuple(self.deferred.items()):
+            decided, is_here = _decided_in(replica), self._host.replicas.get(region_id) is replica
+            self.hurry(region_id)
+            if not decided or not is_here or not (len(replica.proposals) or len(replica.pipeline)):
+                del self.deferred[region_id]
+                dropped = [one for one in decided.values() if not replica.leads or one.epoch != replica.region.epoch]
+                decided.clear()
+                for one in dropped:
+                    self.receive(replica, PeerTxnStatusReply(one.start_ts, one.commit_ts, keys=one.keys))
+
+    def _defer(self, replica: Replica, request: ResolveLockRequest) -> None:
+        region_id, machine = replica.region_id, replica.machine
+        assert isinstance(machine, RegionStateMachine)
+        if not replica.accepts_requests:
+            return
+        frame = encode(Kind.KV_RESOLVE_LOCK, 0, region_id, encode_body(request))
+        decided, self.deferred[region_id] = machine.decided, replica
+        replica.proposals.defer(
+            PendingWrite(b"", 0, self._clock_ms() + WAIT_MS, frame, on_success=partial(decided.pop, request.start_ts))
+        )
+        if len(decided) >= SECONDARIES_MAX:
+            del decided[next(iter(decided))]
+        decided[request.start_ts] = request
+        if machine.recent is not None or region_id in self._awaited:
+            self.hurry(region_id)
+
+    def _send(self, store_id: StoreId, region_id: RegionId, status: PeerTxnStatusReply) -> None:
+        self._host.effects.to_store(store_id, encode(Kind.PEER_TXN_STATUS_REPLY, 0, region_id, encode_body(status)))
+
+
+def _decided_in(replica: Replica) -> dict[Ts, ResolveLockRequest]:
+    assert isinstance(replica.machine, RegionStateMachine)
+    return replica.machine.decided

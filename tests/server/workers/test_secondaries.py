@@ -1,0 +1,131 @@
+"""Leaders commit the secondaries that a deciding request names, on virtual time."""
+
+import pytest
+
+from nokv.mvcc.key_state import read_lock
+from nokv.proto import errors, kv
+from nokv.proto.control import TransferLeaderRequest
+from nokv.proto.frame import Kind
+from nokv.proto.ids import LATEST
+from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.replication.region_changes import SplitRequest
+from nokv.proto.waiting.changes import AwaitChangeRequest
+from nokv.proto.waiting.reservations import AwaitUnlockRequest
+from tests.server.workers.cluster import TICK_MS, Cluster, region
+
+KEY = b"q:" + kv.name_at(1)
+
+
+def puts(key: bytes) -> tuple[kv.Mutation]:
+    return (kv.Mutation(kv.MutationOp.PUT, key, b"new"),)
+
+
+class Txn:
+    """A transaction that has locked KEY in region 2. Its primary is in region 1."""
+
+    def __init__(self, data_format: int = 5) -> None:
+        self.cluster = Cluster(region(1, b"", b"m"), region(2, b"m", b""))
+        self.cluster.data_format = data_format
+        self.cluster.run(1000)
+        self.ts = self.cluster.timestamp()
+        self.ask(2, Kind.KV_PREWRITE, kv.PrewriteRequest(FIRST_EPOCH, puts(KEY), b"a", self.ts, 60_000))
+
+    def ask(self, region_id, kind, request):
+        cluster = self.cluster
+        answer = cluster.answer(cluster.send(cluster.leader(region_id), kind, request, region_id=region_id))
+        if answer.refused:
+            return answer.detail
+        return kv.REPLY_DECODERS[kind].decode(answer.frame.body) if kind in kv.REPLY_OF else None
+
+    def decide(self, store_id: int = 1, **fields):
+        """Decide just after a tick, so that the next tick comes after the test's next request."""
+        timer = self.cluster.stores[self.cluster.leader(2)].ticking
+        self.cluster.run(timer.due_ms - self.cluster.now_ms)
+        fields["secondaries"] = ((store_id, 2, (KEY,)),)
+        request = kv.ConditionalWriteRequest(FIRST_EPOCH, puts(b"a"), self.ts, **fields)
+        return self.ask(1, Kind.KV_CONDITIONAL_WRITE, request)
+
+    def is_unlocked(self) -> bool:
+        return read_lock(self.cluster.core(self.cluster.leader(2)).engine, KEY) is None
+
+
+def test_the_commit_joins_the_entry_of_the_next_writer_ahead_of_its_write() -> None:
+    txn = Txn()
+    replica = txn.cluster.core(1).host.replicas[2]
+    applied, commit_ts = replica.applied, txn.decide().commit_ts
+
+    reply = txn.ask(2, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, puts(KEY), txn.cluster.timestamp()))
+
+    assert reply.commit_ts > commit_ts
+    assert replica.applied == applied + 1
+    assert txn.ask(2, Kind.KV_GET, kv.GetRequest(FIRST_EPOCH, KEY, commit_ts)) == kv.GetReply(b"new", commit_ts)
+
+
+def test_reads_see_the_commit_before_its_log_entry() -> None:
+    txn = Txn()
+    commit_ts = txn.decide().commit_ts
+
+    assert txn.ask(2, Kind.KV_GET, kv.GetRequest(FIRST_EPOCH, KEY, LATEST)) == kv.GetReply(b"new", commit_ts)
+    assert txn.ask(2, Kind.KV_GET, kv.GetRequest(FIRST_EPOCH, KEY, commit_ts - 1)).value is None
+    assert txn.ask(2, Kind.KV_SCAN, kv.ScanRequest(FIRST_EPOCH, b"m", b"", 9, commit_ts)).pairs == ((KEY, b"new"),)
+    assert txn.ask(2, Kind.KV_LOOKUP, kv.LookupRequest(FIRST_EPOCH, (KEY,), LATEST)).values == {KEY: b"new"}
+    refresh = kv.RefreshRequest(FIRST_EPOCH, ((KEY, None),), txn.ts + 1, commit_ts)
+    assert isinstance(txn.ask(2, Kind.KV_REFRESH, refresh), errors.ReadConflict)
+    assert not txn.is_unlocked()
+
+
+def test_a_claim_takes_an_item_whose_commit_waits() -> None:
+    txn = Txn()
+    txn.decide()
+    pop = kv.Claim(1, (kv.Mark(kv.MutationOp.DELETE, b"q:"),))
+
+    reply = txn.ask(2, Kind.KV_SEQUENCE, kv.SequenceRequest(FIRST_EPOCH, b"r", txn.cluster.timestamp(), b"q:", (), pop))
+
+    assert [item.value for item in reply.claimed] == [b"new"]
+
+
+@pytest.mark.parametrize("waits_before", [False, True])
+@pytest.mark.parametrize("kind", [Kind.KV_AWAIT_UNLOCK, Kind.KV_AWAIT_CHANGE])
+def test_a_waiting_client_does_not_wait_for_the_tick(kind, waits_before) -> None:
+    txn = Txn()
+    request = AwaitUnlockRequest(FIRST_EPOCH, KEY, txn.ts, 1000)
+    if kind is Kind.KV_AWAIT_CHANGE:
+        request = AwaitChangeRequest(FIRST_EPOCH, b"m", b"", txn.ts, 1000)
+    steps = [txn.decide, lambda: txn.cluster.send(1, kind, request, region_id=2)]
+
+    for step in reversed(steps) if waits_before else steps:
+        step()
+    txn.cluster.run(10)
+
+    assert txn.is_unlocked()
+
+
+@pytest.mark.parametrize("change", ["none", "other leader", "outdated leader", "split before", "split after"])
+def test_an_idle_region_commits_the_locks_within_two_ticks(change) -> None:
+    txn, split = Txn(), SplitRequest(FIRST_EPOCH, (b"p",))
+    if "leader" in change:
+        txn.ask(2, Kind.TRANSFER_LEADER, TransferLeaderRequest(3))
+    if change == "split before":
+        txn.ask(2, Kind.SPLIT_REGION, split)
+    txn.cluster.run(200)
+
+    txn.decide(3 if change == "other leader" else 1)
+    if change == "split after":
+        txn.ask(2, Kind.SPLIT_REGION, split)
+    txn.cluster.run(2 * TICK_MS)
+
+    assert txn.is_unlocked()
+
+
+@pytest.mark.parametrize(("data_format", "refusal"), [(5, errors.ReadConflict), (4, errors.ServerIsBusy)])
+def test_a_refused_request_commits_no_secondary(data_format, refusal) -> None:
+    txn = Txn(data_format)
+
+    assert isinstance(txn.decide(conditions=(kv.Condition(b"b", b"missing"),)), refusal)
+    txn.cluster.run(3 * TICK_MS)
+    assert not txn.is_unlocked()
+
+
+def test_a_request_without_secondaries_has_the_fields_of_format_4() -> None:
+    assert kv.encode_request(kv.CommitRequest(FIRST_EPOCH, (b"a",), 1, 2))[0] == 0x90 + 4
+    assert kv.encode_request(kv.ConditionalWriteRequest(FIRST_EPOCH, puts(b"a"), 1))[0] == 0x90 + 8

@@ -22,7 +22,7 @@ Invariants:
 """
 
 from collections.abc import Sequence
-from enum import Enum
+from enum import StrEnum
 from typing import Final
 
 from msgspec.structs import replace
@@ -48,7 +48,7 @@ HEARTBEAT_MS: Final = LOCK_TTL_MS // 3
 """Heartbeat interval: two heartbeats may be lost."""
 
 
-class Phase(Enum):
+class Phase(StrEnum):
     """The state of a commit."""
 
     PREWRITE_OTHERS = "lock the keys outside the primary's region"
@@ -66,7 +66,7 @@ class Phase(Enum):
     UNKNOWN = "the transaction may be committed, and other clients resolve its locks"
 
 
-class Event(Enum):
+class Event(StrEnum):
     """What may end a phase."""
 
     FINISHED = "the work of the phase is complete"
@@ -102,6 +102,7 @@ TRANSITIONS: Final[dict[Phase, dict[Event, Phase]]] = {
 
 _LOCKING: Final = (Phase.PREWRITE_OTHERS, Phase.PREWRITE)
 _SECONDARIES: Final = (Phase.COMMIT_SECONDARIES, Phase.ROLLBACK_SECONDARIES)
+_MAY_BE_EMPTY: Final = (*_LOCKING, *_SECONDARIES, Phase.REFRESH)
 
 KeyGroup = tuple[RegionRoute, Sequence[bytes]]
 """Keys of one region."""
@@ -128,6 +129,7 @@ class CommitMachine:
         self.primary: Final = write.mutations[0].key
         self._mutations: Final = {mutation.key: mutation for mutation in write.mutations}
         self._last_region: Final = last_region
+        self._size_bytes: Final = write.size_bytes
         self._delegates: Final = delegates and len(write.mutations) <= kv.SECONDARIES_MAX
 
         self.phase = Phase.PREWRITE if last_region is None else Phase.PREWRITE_OTHERS
@@ -168,7 +170,9 @@ class CommitMachine:
         """The requests to send now. `groups` are the `keys()` by region, in their order."""
         if self.phase is Phase.REFRESH:
             return self._refresh.requests(groups, self.write.snapshot_ts, self.commit_ts)
-        chunks = [(route, chunk) for route, keys in groups for chunk in chunks_of(self._mutations[key] for key in keys)]
+        chunks = [
+            (route, chunk) for route, keys in groups for chunk in chunks_of(map(self._mutations.__getitem__, keys))
+        ]
         if self.phase in _LOCKING:
             ttl_ms, are_updates = self.lock_ttl_ms(now_s), chunks[0][1][0].op is kv.MutationOp.UPDATE
             return [self._prewrite(*chunk, ttl_ms) for chunk in (chunks[:1] if are_updates else chunks)]
@@ -187,7 +191,7 @@ class CommitMachine:
 
     def lock_ttl_ms(self, now_s: float) -> int:
         """The TTL for a prewrite or heartbeat that is sent now."""
-        return lock_ttl_ms(now_s - self.write.begun_s, self.write.size_bytes)
+        return lock_ttl_ms(now_s - self.write.begun_s, self._size_bytes)
 
     def _prewrite(self, route: RegionRoute, chunk: list[kv.Mutation], ttl_ms: int) -> RegionRequest:
         kind = Kind.KV_PREWRITE_UPDATES if chunk[0].op is kv.MutationOp.UPDATE else Kind.KV_PREWRITE
@@ -350,5 +354,5 @@ class CommitMachine:
         if self.phase is Phase.ROLLBACK_PRIMARY:
             if not self._prewrites and self.write.progress.outcome is not Outcome.BLOCKED:
                 self._move(Event.FINISHED)
-        elif not self.keys():
+        elif self.phase in _MAY_BE_EMPTY and not self.keys():
             self._move(Event.FAILED if self.is_open and self.failure is not None else Event.FINISHED)

@@ -8,6 +8,7 @@ can run schedulers on any cluster.
   old, so the view contains their age.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Final, NamedTuple
@@ -15,6 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import Struct
 
+from nokv.control.work import Work
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
@@ -81,7 +83,7 @@ class StoreView(Struct, frozen=True, dict=True):
         return costs
 
 
-class RegionView(Struct, frozen=True):
+class RegionView(Struct, frozen=True, gc=False):
     """A region with its probable leader (0: unknown) and the load that the leader has reported.
 
     `age_ms`: time since the last report of a leader. `epoch_age_ms`: time since the epoch was first seen. `busy`: an
@@ -169,20 +171,25 @@ class ClusterView(Struct, frozen=True, dict=True):
                 counts[region.leader] += 1
         return counts
 
-    @cached_property
-    def replica_bytes(self) -> Mapping[StoreId, int]:
+    def replica_bytes(self) -> Work[dict[StoreId, int]]:
         """The sum of `replica_weight` of all replicas on each store."""
         sums = dict.fromkeys(self.stores, 0)
         for region in self.regions.values():
+            yield
             weight = replica_weight(region)
             for peer in region.description.peers:
                 if peer.store_id in sums:
                     sums[peer.store_id] += weight
         return sums
 
+    @cached_property
+    def _ordered(self) -> list[RegionView]:
+        return list(self.regions.values())
+
     def at(self, key: bytes) -> RegionView | None:
         """The region that owns a key."""
-        return next((region for region in self.regions.values() if region.description.covers(key)), None)
+        after = bisect_right(self._ordered, key, key=lambda region: region.description.start)
+        return self._ordered[after - 1] if after and self._ordered[after - 1].description.covers(key) else None
 
     def with_changed_region(self, changed: RegionView) -> "ClusterView":
         """Replace one region. The order of the regions stays the same."""

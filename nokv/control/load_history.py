@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.schedulers.worker_loads import WorkerLoads, cool_us_per_s
+from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId
 
 OVERLOAD_COOLDOWNS: Final = 2
@@ -55,14 +56,12 @@ class LoadHistory:
 
     def annotate(
         self, view: ClusterView, pending: Set[RegionId], settings: ScheduleSection, now_ms: int
-    ) -> ClusterView:
+    ) -> Work[ClusterView]:
         """Record a view, and return it with its history. `pending`: the regions that have an operation."""
         before = self._peaks
-        self._update_peaks(view, settings, now_ms)
-        self._update_roles(view, before.keys() & self._peaks.keys() | before.keys() - view.regions.keys(), now_ms)
-        self._changed_ms.update(
-            (worker, now_ms) for worker, roles in self._roles.items() if any(role[0] in pending for role in roles)
-        )
+        view = yield from self._update_peaks(view, settings, now_ms)
+        lasting = yield from select(before, lambda id_: id_ in self._peaks or id_ not in view.regions)
+        yield from self._update_roles(view, set(lasting), pending, now_ms)
         self._changed_ms = {one: at for one, at in self._changed_ms.items() if now_ms - at < settings.cooldown_ms}
         if self._changed_ms:
             self._rests_from_ms = now_ms + REST_COOLDOWNS * settings.cooldown_ms
@@ -71,33 +70,33 @@ class LoadHistory:
         since = {worker: since.get(worker, now_ms) for worker in WorkerLoads(view, settings).overloaded()}
         self._overloaded_since_ms = since
         long_ago_ms = now_ms - OVERLOAD_COOLDOWNS * settings.cooldown_ms
-        regions = {
-            id_: replace(view.regions[id_], peak_us_per_s=peak, follower_peak_us_per_s=self._follower_peaks[id_])
-            for id_, peak in self._peaks.items()
-        }
         return replace(
             view,
-            regions={**view.regions, **regions},
             overloaded=frozenset(worker for worker, since_ms in since.items() if since_ms <= long_ago_ms),
             unmeasured=frozenset(self._changed_ms),
         )
 
-    def _update_peaks(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> None:
+    def _update_peaks(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         fading = 0.5 ** (PEAK_HALVINGS * (now_ms - self._seen_ms) / max(1.0, settings.merge_after_s * 1000))
-        cool, old = cool_us_per_s(settings), self._peaks
-        peaks = ((id_, max(_cost(region), fading * old.get(id_, 0.0))) for id_, region in view.regions.items())
-        self._peaks = {id_: peak for id_, peak in peaks if peak >= cool}
-        self._follower_peaks = {
-            id_: max(_follower_cost(view.regions[id_], view), fading * self._follower_peaks.get(id_, 0.0))
-            for id_ in self._peaks
-        }
-        self._seen_ms = now_ms
+        cool, regions = cool_us_per_s(settings), dict(view.regions)
+        peaks, followers = {}, {}
+        for id_, region in view.regions.items():
+            yield
+            if (peak := max(_cost(region), fading * self._peaks.get(id_, 0.0))) >= cool:
+                peaks[id_] = peak
+                followers[id_] = max(_follower_cost(region, view), fading * self._follower_peaks.get(id_, 0.0))
+                regions[id_] = replace(region, peak_us_per_s=peak, follower_peak_us_per_s=followers[id_])
+        self._peaks, self._follower_peaks, self._seen_ms = peaks, followers, now_ms
+        return replace(view, regions=regions)
 
-    def _update_roles(self, view: ClusterView, lasting: Set[RegionId], now_ms: int) -> None:
+    def _update_roles(
+        self, view: ClusterView, lasting: Set[RegionId], pending: Set[RegionId], now_ms: int
+    ) -> Work[None]:
         """Find the workers whose replicas have changed. `lasting`: the regions that were not cool in the last view, and
         have not become cool since. A region that only warms up or cools down changes no worker."""
         roles: dict[Worker, set[Role]] = {}
         for region_id in self._peaks:
+            yield
             region = view.regions[region_id]
             for store_id in region.stores:
                 load = view.stores[store_id].loads.get(region_id) if store_id in view.stores else None
@@ -105,7 +104,9 @@ class LoadHistory:
                     role = region_id, region.description.epoch.version, load.leads
                     roles.setdefault(Worker(store_id, load.worker_id), set()).add(role)
         for worker in roles.keys() | self._roles.keys():
-            if any(role[0] in lasting for role in roles.get(worker, set()) ^ self._roles.get(worker, set())):
+            yield
+            new, old = roles.get(worker, set()), self._roles.pop(worker, set())
+            if any(role[0] in lasting for role in new ^ old) or any(role[0] in pending for role in new):
                 self._changed_ms[worker] = now_ms
         self._roles = roles
 

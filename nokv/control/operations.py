@@ -33,6 +33,7 @@ from nokv.control.steps import (
     step_fault,
     view_after,
 )
+from nokv.control.work import Work
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind, OperationState, OperationStatus, QueueStatus
 
@@ -154,7 +155,7 @@ class OperationQueue:
         """A running operation."""
         return self._running.get(operation_id)
 
-    def expected_view(self, view: ClusterView) -> ClusterView:
+    def expected_view(self, view: ClusterView) -> Work[ClusterView]:
         """The cluster as it will be when all pending operations are done. The regions of pending operations are marked
         as busy."""
         pending = self.pending()
@@ -162,6 +163,7 @@ class OperationQueue:
             return view
         for operation in pending:
             for step in operation.plan.steps[operation.step_index :]:
+                yield
                 view = view_after(step, operation.plan.region_id, view)
         return view.with_busy_regions(operation.plan.region_id for operation in pending)
 

@@ -1,6 +1,7 @@
 """`python -m nokv.manifest --config FILE`: the manifest process of a node. The supervisor starts it."""
 
 import argparse
+import gc
 import logging
 import os
 import sys
@@ -153,6 +154,7 @@ def run(config: NodeConfig) -> bool:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     status = StatusService(config, started.identity.workers, exchange)
     status.start()
+    gc.freeze()  # a full collection would visit all modules, and stop the timestamps for 20 ms
     try:
         loop.run()
     except OutdatedDataError:

@@ -68,6 +68,7 @@ from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.effects import Effects
 from nokv.workers.metrics.status_report import raft_metrics, totals_of
+from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.region_changes.conf_changes import propose_change
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import PendingRead
@@ -142,7 +143,7 @@ class ManifestCore:
 
         Args:
             host: runs this store's replica of group 0 (`bootstrap.open_group_zero`).
-            stopwatch_us: a clock for measuring round trips. The default is `clock_ms`.
+            stopwatch_us: a clock for round trips and for the passes of the schedulers. The default is `clock_ms`.
             exchange: data that is shared with the status thread, if there is one.
             may_join: returns whether a node with this public key may become a store. None without CURVE.
             is_allowed_client: returns whether `clients.allow` has this public key. None without CURVE.
@@ -210,7 +211,9 @@ class ManifestCore:
         self._grants: Final = Grants(self.store_id, replica, self.host.touch, self._relays, clock_ms)
         self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
         self._clock_mark: Final = ClockMark(engine, state)
-        self._scheduler: Final = SchedulerDriver(config, state, replica, self.heartbeats, self.moves)
+        self._scheduler: Final = SchedulerDriver(
+            config, state, replica, self.heartbeats, self.moves, self._stopwatch_us
+        )
         self._safe_point: Final = SafePointDriver(
             config.gc, self.store_id, incarnation, state, machine.oracle, workers=workers
         )
@@ -242,7 +245,7 @@ class ManifestCore:
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._followed_index = -1
         self._has_control_work = False
-        """Whether this pass has had a tick, or a frame that is no request for timestamps."""
+        """Whether this pass has had a tick, or a frame that is no request for timestamps, or schedulers have paused."""
         self._reconcile_due = False
         self._has_news = False
         """Whether a region of this node has changed its range or its worker, or has got its first leader, or the
@@ -447,7 +450,10 @@ class ManifestCore:
 
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also tell followers about changes at once, and prepare a window of timestamps if a client waits."""
-        self._has_control_work = False
+        if self._scheduler.is_in_pass:
+            self._scheduler.resume(self.host.effects)
+        self._has_control_work = self._scheduler.is_in_pass
+        self.host.requests_due_ms = 0 if self._has_control_work else NOTHING_DUE_MS
         logged = self.host.apply(now_ms)
         if self.host.jobs.active and not self.host.checkpoint.blocks_engine:
             logged |= self.host.jobs.step(self.host.effects, now_ms)

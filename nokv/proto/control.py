@@ -23,7 +23,7 @@ from nokv.proto.stores import StoreInfo as StoreInfo
 # ---- stores and routes ----------------------------------------------------------------------------------------------
 
 
-class RegionRoute(Struct, array_like=True, frozen=True):
+class RegionRoute(Struct, array_like=True, frozen=True, gc=False):
     """A region and its leader, according to the sender. 0: the leader is unknown."""
 
     region: Region

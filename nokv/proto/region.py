@@ -83,7 +83,7 @@ class RegionState(IntEnum):
         return self is not RegionState.TOMBSTONE
 
 
-class Region(Struct, array_like=True, frozen=True):
+class Region(Struct, array_like=True, frozen=True, gc=False):
     """The replicated description of a region."""
 
     id: RegionId

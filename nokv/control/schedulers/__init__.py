@@ -1,13 +1,14 @@
 """Schedulers: pure functions that look at the cluster and return the operations that they want.
 
 Each scheduler follows one simple rule. A scheduler depends only on a `ClusterView`, so tests can run it on any cluster.
-A scheduler is called as `scheduler(view, settings) -> plans`, and must keep to these rules:
+A scheduler is called as `plans = yield from scheduler(view, settings)`, and must keep to these rules:
 
 - The view shows pending operations as done, so a scheduler does not plan them again.
 - A scheduler plans nothing for a region that is busy, has no known leader, or was not reported lately (common.py).
 - A scheduler converges: as its plans are carried out, it plans less, and soon nothing. So it moves load only if the
   target ends up with no more load than the source had, and only if the difference exceeds the measurement error.
 - A scheduler keeps the voters of a region spread over failure domains, and leaders in the preferred zone (zones.py).
+- A scheduler yields for each region that it examines (nokv.control.work).
 - A scheduler returns at most BATCH plans. The next call is only a second later and has newer data.
 
 `tests/server/control/test_schedulers.py` runs the schedulers on model clusters and checks that they converge.
@@ -19,7 +20,7 @@ of each worker. `splits` and `merges` change regions. `bulk_loads` splits and pl
 `missing_replicas` explains why `repair` and `add-replicas` have not given a region its replicas yet.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Any, Final
 
@@ -37,9 +38,10 @@ from nokv.control.schedulers.splits import split_by_load, split_by_size
 from nokv.control.schedulers.worker_balance import balance_workers
 from nokv.control.schedulers.worker_loads import cool_us_per_s
 from nokv.control.schedulers.zones import prefer_zone, spread_replicas
+from nokv.control.work import Work
 from nokv.proto.placement.scheduling import RegionLoad
 
-Scheduler = Callable[[ClusterView, ScheduleSection], Sequence[OperationPlan]]
+Scheduler = Callable[[ClusterView, ScheduleSection], Work[list[OperationPlan]]]
 
 SCHEDULERS: Final[dict[str, Scheduler]] = {
     "repair": repair,

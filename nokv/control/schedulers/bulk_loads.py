@@ -29,6 +29,7 @@ from nokv.control.schedulers.common import (
     spread_of,
 )
 from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step, worker_of
+from nokv.control.work import Work
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
 from nokv.region.split import SPLIT_KEYS_MAX
@@ -57,17 +58,19 @@ def filled_keys(settings: ScheduleSection) -> int:
     return max(1, int(settings.split_keys * FILLED_SHARE))
 
 
-def prepare_loads(view: ClusterView, settings: ScheduleSection, pending: Collection[bytes]) -> Preparation:
+def prepare_loads(view: ClusterView, settings: ScheduleSection, pending: Collection[bytes]) -> Work[Preparation]:
     """Plan the splits and moves for `pending`, the start keys of the announced regions that are not ready."""
     if is_upgrading(view, settings):
         return Preparation([], set(pending))
-    settled = {region.description.start: region for region in settled_regions(view)}
+    settled = {region.description.start: region for region in (yield from settled_regions(view))}
     plans = _splits(settled, pending)
     being_split = {plan.region_id for plan in plans}
     ready: set[bytes] = set()
     placement = _Placement(view, settings)
+    yield from placement.count_bytes()
     plans_max = BATCH - sum(region.busy and region.description.start in pending for region in view.regions.values())
     for start in sorted(pending):
+        yield
         if len(plans) >= plans_max:
             break
         region = settled.get(start)
@@ -113,11 +116,15 @@ class _Placement:
         self._filled_bytes: Final = filled_bytes(settings)
         self._store_bytes: Final = Counter[StoreId]()
         self._worker_bytes: Final = Counter[tuple[StoreId, WorkerId | None]]()
-        for region in view.regions.values():
+
+    def count_bytes(self) -> Work[None]:
+        """Add the bytes of all regions."""
+        for region in self._view.regions.values():
+            yield
             size_bytes = max(region.size_bytes, self._filled_bytes if region.announced else 0)
             for store_id in region.stores:
                 self._store_bytes[store_id] += size_bytes
-                self._worker_bytes[store_id, worker_of(region.id, store_id, view)] += size_bytes
+                self._worker_bytes[store_id, worker_of(region.id, store_id, self._view)] += size_bytes
 
     def plan(self, region: RegionView) -> OperationPlan | None:
         """The next move of an empty, announced region: first to other stores, then to other workers."""

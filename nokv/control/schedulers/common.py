@@ -1,11 +1,11 @@
 """Rules that all schedulers share: which regions may be changed, and which stores accept replicas."""
 
-from collections.abc import Iterator
 from typing import Final
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import FRESH_MS, ClusterView, RegionView, StoreView, copy_bytes
 from nokv.control.operations import TIMEOUT_MS
+from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.spread import Spread
@@ -41,9 +41,9 @@ BYTES_SLACK: Final = 20
 US_PER_S: Final = 1_000_000
 
 
-def settled_regions(view: ClusterView) -> Iterator[RegionView]:
+def settled_regions(view: ClusterView) -> Work[list[RegionView]]:
     """The regions that may be merged or change their replicas, in key order."""
-    return (region for region in view.regions.values() if is_settled(region, view))
+    return select(view.regions.values(), lambda region: is_settled(region, view))
 
 
 def is_settled(region: RegionView, view: ClusterView) -> bool:

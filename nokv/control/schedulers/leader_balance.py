@@ -29,6 +29,7 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import TransferLeader
+from nokv.control.work import Work
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.spread import Spread
@@ -41,14 +42,15 @@ MIN_GAIN: Final = 0.03
 """Smallest improvement that justifies a transfer, as a share of the higher load."""
 
 
-def limit_leaders(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def limit_leaders(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Transfer leaders from stores with more than `max_leaders` to stores with fewer. 0 means no limit."""
     limit = settings.max_leaders
     if limit <= 0:
         return []
     plans: list[OperationPlan] = []
     leads = dict(view.leader_counts)
-    for region in settled_regions(view):
+    for region in (yield from settled_regions(view)):
+        yield
         if leads[region.leader] <= limit or len(plans) >= BATCH:
             continue
         target = _least_loaded_voter(region, region.voters, view, leads)
@@ -58,18 +60,18 @@ def limit_leaders(view: ClusterView, settings: ScheduleSection) -> list[Operatio
     return plans
 
 
-def spread_leaders(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def spread_leaders(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Spread leaders evenly by number, unless `balance_leaders` takes the place of this scheduler."""
-    return [] if settings.balance_leaders else _by_count(view, settings, "spread-leaders")
+    return [] if settings.balance_leaders else (yield from _by_count(view, settings, "spread-leaders"))
 
 
-def balance_leaders(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def balance_leaders(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Spread leaders evenly, by CPU time in a busy cluster and by number in an idle one."""
     costs = {id_: sum(load.cost_us_per_s for load in store.loads.values()) for id_, store in view.stores.items()}
     total = sum(costs.values())
     if total >= settings.worker_busy_min * US_PER_S:
-        return _by_cost(view, costs, settings.max_leaders, spread_of(view, settings))
-    return _by_count(view, settings, "balance-leaders") if _is_idle(total, settings) else []
+        return (yield from _by_cost(view, costs, settings.max_leaders, spread_of(view, settings)))
+    return (yield from _by_count(view, settings, "balance-leaders")) if _is_idle(total, settings) else []
 
 
 def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
@@ -81,7 +83,7 @@ def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
     return cost_us_per_s < settings.worker_busy_min * US_PER_S / 2
 
 
-def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: Spread) -> list[OperationPlan]:
+def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: Spread) -> Work[list[OperationPlan]]:
     """Transfer one leader from the busiest store that can give one. The next plan waits until the new load is measured.
 
     `most`: maximum number of leaders of a store, 0 for no limit.
@@ -90,9 +92,11 @@ def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: 
     moving = any(region.busy for region in view.regions.values())
     if moving or any(store.last_move_age_ms < SETTLE_MS for store in view.stores.values()):
         return []
+    settled = yield from settled_regions(view)
     for source in sorted(costs, key=lambda store_id: (-costs[store_id], store_id)):
         best: tuple[float, RegionView, StoreId] | None = None
-        for region in settled_regions(view):
+        for region in settled:
+            yield
             for target in set(_may_lead(region, spread)) - {source} if region.leader == source else ():
                 if target in full or target not in costs or not accepts_leaders(view.stores[target]):
                     continue
@@ -116,7 +120,7 @@ def _leading_costs(region: RegionView, target: StoreId, view: ClusterView) -> fl
     return 0.0 if here is None or there is None else here.cost_us_per_s - there.cost_us_per_s
 
 
-def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> list[OperationPlan]:
+def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> Work[list[OperationPlan]]:
     """Transfer leaders between stores whose leader counts differ by at least two."""
     leads = dict(view.leader_counts)
     lowest = min((leads[id_] for id_, store in view.stores.items() if accepts_leaders(store)), default=None)
@@ -125,10 +129,11 @@ def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> l
     plans: list[OperationPlan] = []
     led: dict[StoreId, list[RegionView]] = {store_id: [] for store_id in leads}
     for region in view.regions.values():
+        yield
         if region.leader in led:
             led[region.leader].append(region)
     loads = WorkerLoads(view, settings)
-    while len(plans) < BATCH and (best := _best_by_count(led, leads, lowest, view, loads)):
+    while len(plans) < BATCH and (best := (yield from _best_by_count(led, leads, lowest, view, loads))):
         region, target = best
         led[region.leader].remove(region)
         why = f"store {region.leader} leads {leads[region.leader]} regions, store {target} {leads[target]}"
@@ -140,20 +145,21 @@ def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> l
 
 def _best_by_count(
     led: dict[StoreId, list[RegionView]], leads: dict[StoreId, int], lowest: int, view: ClusterView, loads: WorkerLoads
-) -> tuple[RegionView, StoreId] | None:
+) -> Work[tuple[RegionView, StoreId] | None]:
     """The transfer with the largest difference of leader counts, from the store with the most leaders that has one."""
     for source in sorted(leads, key=lambda store_id: (-leads[store_id], store_id)):
         if leads[source] - lowest < 2:
             break
-        targets = (
-            (one, _least_loaded_voter(one, _may_lead(one, loads.spread), view, leads))
-            for one in led[source]
-            if is_settled(one, view)
-        )
-        possible = [(one, to) for one, to in targets if to is not None and leads[source] - leads[to] >= 2]
-        for region, target in sorted(possible, key=lambda transfer: leads[transfer[1]]):
-            if not _disturbs(region, target, view, loads):
-                return region, target
+        possible: dict[int, tuple[RegionView, StoreId]] = {}  # by the number of leaders of the target
+        for one in led[source]:
+            yield
+            to = _least_loaded_voter(one, _may_lead(one, loads.spread), view, leads) if is_settled(one, view) else None
+            if to is None or leads[source] - leads[to] < 2 or leads[to] in possible:
+                continue
+            if not _disturbs(one, to, view, loads):
+                possible[leads[to]] = one, to
+        if possible:
+            return possible[min(possible)]
     return None
 
 

@@ -33,6 +33,7 @@ from nokv.control.schedulers.common import (
     spread_of,
 )
 from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step, worker_of
+from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.proto.region import RegionState
@@ -45,15 +46,16 @@ MERGE_WAIT_MS_MAX: Final = 120_000
 """Longest time for which a coming merge keeps other schedulers from moving a region."""
 
 
-def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Merge adjacent regions whose combined size and load are low."""
-    pairs = unneeded_borders(view, settings)
+    pairs = yield from unneeded_borders(view, settings)
     if not pairs:
         return []
     copies_left = COPIES_MAX // 2 - pending_copies(view)
     spread, taken = spread_of(view, settings), set[RegionId]()
     plans: list[OperationPlan] = []
     for left, right in pairs:
+        yield
         if len(plans) >= BATCH:
             break
         if left.id in taken or min(left.epoch_age_ms, right.epoch_age_ms) < settings.merge_after_s * 1000:
@@ -74,28 +76,28 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> list[OperationP
     return plans
 
 
-def unneeded_borders(view: ClusterView, settings: ScheduleSection) -> list[tuple[RegionView, RegionView]]:
+def unneeded_borders(view: ClusterView, settings: ScheduleSection) -> Work[list[tuple[RegionView, RegionView]]]:
     """The neighbours that are merged as soon as they have not changed for long enough."""
-    return [
-        (left, right)
-        for left, right in pairwise(view.regions.values())
-        if (right.automatic_start or settings.merge_fixed) and _are_small(left, right, settings)
-    ]
+    return select(pairwise(view.regions.values()), lambda pair: _is_unneeded(*pair, settings))
 
 
-def merging_soon(view: ClusterView, settings: ScheduleSection) -> set[RegionId]:
+def merging_soon(view: ClusterView, settings: ScheduleSection) -> Work[set[RegionId]]:
     """The regions that only wait for time to pass, and the small ones whose load has just ended. Moving them would be a
     waste, and delay their merge."""
     if not settings.merge_small:
         return set()
-    pairs, waited_ms = unneeded_borders(view, settings), min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
-    waiting = {one.id for pair in pairs if min(each.epoch_age_ms for each in pair) < waited_ms for one in pair}
-    small = (one for one in view.regions.values() if one.peak_us_per_s and 2 * one.size_bytes <= settings.merge_bytes)
+    waiting, waited_ms = set[RegionId](), min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
+    for left, right in (yield from unneeded_borders(view, settings)):
+        yield
+        if min(left.epoch_age_ms, right.epoch_age_ms) < waited_ms:
+            waiting |= {left.id, right.id}
+    most_bytes = settings.merge_bytes // 2
+    small = yield from select(view.regions.values(), lambda one: one.peak_us_per_s and one.size_bytes <= most_bytes)
     return waiting | {one.id for one in small if one.load is None or 1.5 * one.load.cost_us_per_s < one.peak_us_per_s}
 
 
-def _are_small(left: RegionView, right: RegionView, settings: ScheduleSection) -> bool:
-    if left.announced or right.announced:
+def _is_unneeded(left: RegionView, right: RegionView, settings: ScheduleSection) -> bool:
+    if left.announced or right.announced or not (right.automatic_start or settings.merge_fixed):
         return False
     if min(left.size_bytes, right.size_bytes) < 0 or left.size_bytes + right.size_bytes > settings.merge_bytes:
         return False

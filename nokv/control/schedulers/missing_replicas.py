@@ -27,6 +27,7 @@ from nokv.control.schedulers.common import (
 from nokv.control.schedulers.repair import possible_stores
 from nokv.control.schedulers.replica_count import COOLDOWNS, has_just_changed, next_voters
 from nokv.control.steps import describe
+from nokv.control.work import Work
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import MissingReplicas
 
@@ -43,7 +44,7 @@ class _Reason(NamedTuple):
 
 def explain_missing_replicas(
     view: ClusterView, settings: ScheduleSection, enabled: Mapping[str, bool], pending: Iterable[Operation]
-) -> tuple[MissingReplicas, ...]:
+) -> Work[tuple[MissingReplicas, ...]]:
     """The reasons for all missing replicas, first those that need an administrator.
 
     Args:
@@ -55,6 +56,7 @@ def explain_missing_replicas(
     operations = {operation.plan.region_id: operation for operation in pending}
     found: dict[_Reason, list[RegionId]] = {}
     for region in view.regions.values():
+        yield
         voters = region.voters
         if len(voters) < wanted or not gone.isdisjoint(voters):
             operation = operations.get(region.id)
@@ -88,7 +90,9 @@ def _obstacle(
         has_learner = len(region.voters) < len(region.stores)
         has_target = has_learner or bool(possible_stores(region, dict.fromkeys(gone, "is gone"), stores))
     else:
-        has_target = bool(next_voters(region, stores, view.replica_bytes, settings.replicas, spread_of(view, settings)))
+        has_target = bool(
+            next_voters(region, stores, dict.fromkeys(stores, 0), settings.replicas, spread_of(view, settings))
+        )
     if not has_target:
         return _lack_of_stores(region, stores, vacated)
     if not vacated and has_just_changed(region, settings):

@@ -34,6 +34,7 @@ from nokv.control.schedulers.common import (
     voters_possible,
 )
 from nokv.control.steps import AddLearner, RemovePeer, Replace
+from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.proto.region import PeerRole
@@ -45,16 +46,17 @@ change of group 0's leader. `repair` may complete the replacement even if an adm
 region accepts only one change at a time."""
 
 
-def repair(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Replace replicas on stores that are gone or leaving, and complete interrupted replacements."""
     bad = stores_to_vacate(view, settings)
-    impaired = impaired_regions(view, bad)
+    impaired = yield from impaired_regions(view, bad)
     if not impaired:
         return []
     room = COPIES_MAX - pending_copies(view)
-    weights, stores, spread = dict(view.replica_bytes), dict(view.stores), spread_of(view, settings)
+    weights, stores, spread = (yield from view.replica_bytes()), dict(view.stores), spread_of(view, settings)
     plans: list[OperationPlan] = []
     for region in impaired:
+        yield
         if len(plans) >= min(room, BATCH):
             break
         if not can_change(region, view) or region.description.joint:
@@ -69,10 +71,10 @@ def repair(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
     return plans
 
 
-def impaired_regions(view: ClusterView, bad: Mapping[StoreId, str]) -> list[RegionView]:
+def impaired_regions(view: ClusterView, bad: Mapping[StoreId, str]) -> Work[list[RegionView]]:
     """Regions that have a learner or a replica on a store of `bad`; usually none."""
     sound = view.stores.keys() - bad.keys()
-    return [region for region in view.regions.values() if not _is_sound(region, sound)]
+    return select(view.regions.values(), lambda region: not _is_sound(region, sound))
 
 
 def _is_sound(region: RegionView, sound: Set[StoreId]) -> bool:

@@ -6,7 +6,7 @@ where they are, and so do regions that will soon be merged, and busy replicas th
 No move narrows the spread of a region over failure domains, so the stores of a small zone hold more than the others.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import REPLICA_BYTES, ClusterView, RegionView, StoreView, after_copy, replica_weight
@@ -23,31 +23,33 @@ from nokv.control.schedulers.common import (
 from nokv.control.schedulers.merges import merging_soon
 from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import AddLearner, Replace
+from nokv.control.work import Work, ranked, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 
 
-def balance_replicas(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def balance_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Move replicas from stores with more data to stores with less."""
     plans: list[OperationPlan] = []
-    weights = {id_: score for id_, score in view.replica_bytes.items() if accepts_replicas(view.stores[id_])}
+    held = yield from view.replica_bytes()
+    weights = {id_: score for id_, score in held.items() if accepts_replicas(view.stores[id_])}
     if len(weights) < 2 or not evens_bytes(REPLICA_BYTES, max(weights.values()), min(weights.values())):
         return []  # the usual case, checked before visiting thousands of regions
     room = COPIES_MAX // 2 - pending_copies(view)
     if room <= 0:
         return []
-    staying, loads = merging_soon(view, settings), WorkerLoads(view, settings)
+    staying, loads = (yield from merging_soon(view, settings)), WorkerLoads(view, settings)
     stores = dict(view.stores)
 
-    def movable(source: StoreId) -> Iterator[RegionView]:
-        for region_id in view.stores[source].loads:
-            region = view.regions.get(region_id)
-            if region is None or region_id in staying or source not in region.voters:
-                continue
-            if is_settled(region, view) and may_change_stores(region, view, settings):
-                yield region
+    def movable(source: StoreId) -> Work[Iterator[RegionView]]:
+        regions = yield from select(
+            filter(None, map(view.regions.get, view.stores[source].loads)),
+            lambda one: one.id not in staying and source in one.voters and is_settled(one, view),
+        )
+        regions = yield from select(regions, lambda one: may_change_stores(one, view, settings))
+        return (yield from ranked(regions, lambda one: (one.leader == source, -replica_weight(one), one.id)))
 
-    while len(plans) < room and (move := _best(movable, weights, stores, loads)):
+    while len(plans) < room and (move := (yield from _best(movable, weights, stores, loads))):
         region, source, target = move
         why = f"store {source} holds {weights[source] >> 20} MiB, store {target} {weights[target] >> 20}"
         steps = (AddLearner(target), Replace(target, source))
@@ -60,11 +62,11 @@ def balance_replicas(view: ClusterView, settings: ScheduleSection) -> list[Opera
 
 
 def _best(
-    movable: Callable[[StoreId], Iterable[RegionView]],
+    movable: Callable[[StoreId], Work[Iterator[RegionView]]],
     weights: dict[StoreId, int],
     stores: Mapping[StoreId, StoreView],
     loads: WorkerLoads,
-) -> tuple[RegionView, StoreId, StoreId] | None:
+) -> Work[tuple[RegionView, StoreId, StoreId] | None]:
     """The largest replica that can move from the fullest store, as (region, from, to). Followers move before
     leaders."""
     emptiest = sorted(weights, key=lambda store_id: (weights[store_id], store_id))
@@ -72,7 +74,8 @@ def _best(
         if not evens_bytes(REPLICA_BYTES, weights[source], weights[emptiest[0]]):
             break
         allowed: dict[frozenset[StoreId], list[StoreId]] = {}  # no replica may leave a small zone, so all are tried
-        for region in sorted(movable(source), key=lambda one: (one.leader == source, -replica_weight(one), one.id)):
+        for region in (yield from movable(source)):
+            yield
             voters = frozenset(region.voters)
             if voters not in allowed:
                 allowed[voters] = [

@@ -13,7 +13,7 @@ they get replicas.
 - Regions with a replica on a store that is gone or leaving are left to `repair`.
 """
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from typing import Final
 
 from nokv.config import ScheduleSection
@@ -32,6 +32,7 @@ from nokv.control.schedulers.common import (
     voters_wanted,
 )
 from nokv.control.steps import AddLearner, GiveVotes, Step
+from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.spread import Spread
@@ -41,12 +42,15 @@ COOLDOWNS: Final = 6
 default half a minute."""
 
 
-def add_replicas(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def add_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Add the missing voters, on the stores that spread the region best and have the least data."""
+    if not (regions := (yield from underreplicated_regions(view, settings))):
+        return []
     room = COPIES_MAX - pending_copies(view)
-    weights, stores, spread = dict(view.replica_bytes), dict(view.stores), spread_of(view, settings)
+    weights, stores, spread = (yield from view.replica_bytes()), dict(view.stores), spread_of(view, settings)
     plans: list[OperationPlan] = []
-    for region in underreplicated_regions(view, settings):
+    for region in regions:
+        yield
         if len(plans) >= BATCH or room <= 0:
             break
         if not can_change(region, view) or region.description.joint or has_just_changed(region, settings):
@@ -71,15 +75,11 @@ def has_just_changed(region: RegionView, settings: ScheduleSection) -> bool:
     return region.members_age_ms < COOLDOWNS * settings.cooldown_ms
 
 
-def underreplicated_regions(view: ClusterView, settings: ScheduleSection) -> list[RegionView]:
+def underreplicated_regions(view: ClusterView, settings: ScheduleSection) -> Work[list[RegionView]]:
     """Regions that have fewer voters than possible, and no replica on a store that is gone or leaving."""
     sound = view.stores.keys() - stores_to_vacate(view, settings).keys()
     goal = voters_wanted(len(sound), settings.replicas)
-    return [region for region in view.regions.values() if len(region.voters) < goal and _is_on(region, sound)]
-
-
-def _is_on(region: RegionView, stores: Set[StoreId]) -> bool:
-    return all(store_id in stores for store_id in region.stores)
+    return select(view.regions.values(), lambda region: len(region.voters) < goal and sound.issuperset(region.stores))
 
 
 def next_voters(

@@ -20,6 +20,7 @@ from nokv.control.schedulers.common import BATCH, US_PER_S, format_cores, is_upg
 from nokv.control.schedulers.worker_balance import useful_shifts
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import SplitAt
+from nokv.control.work import Work, ranked, select
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.structures import StructureKind, structure_cut_by
@@ -42,26 +43,29 @@ FIRST_CUT_FACTORS: Final = {
 some calls on a table need more requests, and nearly all calls on a queue, a lock or a collection."""
 
 
-def split_by_size(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def split_by_size(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Split regions of more than `split_bytes` or `split_keys`, the largest first."""
     most_bytes, most_keys = settings.split_bytes, settings.split_keys
-    large = [one for one in view.regions.values() if one.size_bytes > most_bytes or one.keys > most_keys]
+    large = yield from select(view.regions.values(), lambda one: one.size_bytes > most_bytes or one.keys > most_keys)
     plans = []
-    for region in sorted(large, key=lambda region: (-region.size_bytes, region.id)):
+    for region in (yield from ranked(large, lambda region: (-region.size_bytes, region.id))):
+        yield
         key = b"" if region.load is None else region.load.middle_key
         if _cuts(region, key) and may_split(region, view):
             why = f"{region.size_bytes} bytes in {region.keys} keys, the limits are {most_bytes} and {most_keys}"
             plans.append(OperationPlan(OperationKind.SPLIT, region.id, (SplitAt((key,)),), "split-by-size", why))
-    return plans[:BATCH]
+            if len(plans) == BATCH:
+                break
+    return plans
 
 
-def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Split regions of overloaded workers if another worker has room for a part.
 
     If `split_requests_per_s` is set, split the regions with more requests instead, the busiest first.
     """
     if settings.split_requests_per_s:
-        return _split_by_requests(view, settings.split_requests_per_s)
+        return (yield from _split_by_requests(view, settings.split_requests_per_s))
     ready = view.overloaded - view.unmeasured
     if not ready or not (settings.balance_workers or settings.balance_leaders) or is_upgrading(view, settings):
         return []
@@ -70,7 +74,8 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[Operatio
     for source in filter(ready.__contains__, loads.overloaded()):
         if len(plans) >= BATCH:
             break
-        if any(_will_be_made(shift, settings) for shift in useful_shifts(source, loads, taken)):
+        yield
+        if (yield from _is_relieved_by_moves(source, loads, taken, settings)):
             continue
         shifts = _shifts_of_parts(source, loads, taken, settings)
         shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
@@ -82,6 +87,16 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> list[Operatio
             loads.apply(shift)  # the room of the target is taken
             taken.add(shift.region.id)
     return plans
+
+
+def _is_relieved_by_moves(
+    source: Worker, loads: WorkerLoads, taken: set[RegionId], settings: ScheduleSection
+) -> Work[bool]:
+    for shifts in useful_shifts(source, loads, taken):
+        yield
+        if any(_will_be_made(shift, settings) for shift in shifts):
+            return True
+    return False
 
 
 def _shifts_of_parts(
@@ -110,15 +125,18 @@ def _will_be_made(shift: Shift, settings: ScheduleSection) -> bool:
     return settings.balance_workers or shift.kind is OperationKind.TRANSFER_LEADER
 
 
-def _split_by_requests(view: ClusterView, most_per_s: float) -> list[OperationPlan]:
-    hot = [one for one in view.regions.values() if one.requests_per_s > most_per_s and may_split(one, view)]
+def _split_by_requests(view: ClusterView, most_per_s: float) -> Work[list[OperationPlan]]:
+    hot = yield from select(view.regions.values(), lambda one: one.requests_per_s > most_per_s and may_split(one, view))
     plans = []
-    for region in sorted(hot, key=lambda region: (-region.requests_per_s, region.id)):
+    for region in (yield from ranked(hot, lambda region: (-region.requests_per_s, region.id))):
+        yield
         key = b"" if region.load is None else region.load.load_key
         if _cuts(region, key):
             why = f"{region.requests_per_s:.0f} requests/s, the limit is {most_per_s:.0f}"
             plans.append(OperationPlan(OperationKind.SPLIT, region.id, (SplitAt((key,)),), "split-by-load", why))
-    return plans[:BATCH]
+            if len(plans) == BATCH:
+                break
+    return plans
 
 
 def _cuts(region: RegionView, key: bytes) -> bool:

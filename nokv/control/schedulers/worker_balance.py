@@ -10,6 +10,7 @@ One process serves a replica, so a node with one busy worker and three idle ones
 - The parts of a split stay on their worker. So cool replicas are spread by bytes, before any load needs them elsewhere.
 """
 
+from collections.abc import Iterator
 from typing import Final
 
 from nokv.config import MIB, ScheduleSection
@@ -27,6 +28,7 @@ from nokv.control.schedulers.common import (
 )
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import MoveToWorker, TransferLeader
+from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
 
@@ -37,33 +39,32 @@ GAP_BYTES_MIN: Final = 128 * MIB
 """Workers whose data differ by less than this are equal: if load comes, that much is moved within seconds."""
 
 
-def balance_workers(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def balance_workers(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Relieve overloaded workers. On the other nodes, move data from full workers to empty ones."""
     loads = WorkerLoads(view, settings)
-    plans = _by_load(view, settings, loads) if view.overloaded else []
+    plans = (yield from _by_load(view, settings, loads)) if view.overloaded else []
     taken = {plan.region_id for plan in plans}
     busy_stores = {store_id for region_id in taken for store_id in view.regions[region_id].stores}
     for store in view.stores.values():
         if len(plans) >= BATCH:
             break
-        if store.id not in busy_stores and (plan := _by_bytes(store, view, loads, taken)):
+        if store.id not in busy_stores and (plan := (yield from _by_bytes(store, view, loads, taken))):
             plans.append(plan)
             taken.add(plan.region_id)
     return plans
 
 
-def useful_shifts(source: Worker, loads: WorkerLoads, taken: set[RegionId]) -> list[Shift]:
-    """The shifts of whole replicas that relieve a worker, the best first. Regions in `taken` are left out."""
+def useful_shifts(source: Worker, loads: WorkerLoads, taken: set[RegionId]) -> Iterator[list[Shift]]:
+    """For each replica of a worker, the shifts that relieve the worker. Regions in `taken` are left out."""
     least = GAIN_MIN * loads.costs[source]
     replicas = [(region, load) for region, load in loads.replicas(source) if region.id not in taken]
-    shifts = [shift for region, load in replicas for shift in loads.shifts(source, region, load)]
-    useful = [shift for shift in shifts if loads.gain(shift) >= least]
-    if not useful and all(load.cost_us_per_s < least for _region, load in replicas):
-        useful = [shift for shift in shifts if 0 < shift.shed <= loads.gain(shift)]
-    return sorted(useful, key=lambda shift: (-loads.gain(shift) / shift.effort, shift.region.id, shift.target))
+    are_small = all(load.cost_us_per_s < least for _region, load in replicas)
+    for region, load in replicas:
+        shifts = loads.shifts(source, region, load)
+        yield [shift for shift in shifts if loads.gain(shift) >= (shift.shed if are_small else least) > 0]
 
 
-def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -> list[OperationPlan]:
+def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -> Work[list[OperationPlan]]:
     taken: set[RegionId] = set()
     copies_left = COPIES_MAX // 2 - pending_copies(view)
     plans: list[OperationPlan] = []
@@ -73,9 +74,17 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
             return False  # that scheduler chooses the leaders
         return shift.target not in view.unmeasured and (shift.kind != OperationKind.REPLACE_PEER or copies_left > 0)
 
+    def rank(shift: Shift) -> tuple[float, RegionId, Worker]:
+        return -loads.gain(shift) / shift.effort, shift.region.id, shift.target
+
     ready = view.overloaded - view.unmeasured
     while len(plans) < BATCH and (source := next(filter(ready.__contains__, loads.overloaded()), None)):
-        shift = next(filter(is_possible, useful_shifts(source, loads, taken)), None)
+        best = []
+        yield
+        for shifts in useful_shifts(source, loads, taken):
+            yield
+            best += sorted(filter(is_possible, shifts), key=rank)[:1]
+        shift = min(best, key=rank, default=None)
         if shift is None:
             ready -= {source}
             continue
@@ -88,7 +97,9 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
     return plans
 
 
-def _by_bytes(store: StoreView, view: ClusterView, loads: WorkerLoads, taken: set[RegionId]) -> OperationPlan | None:
+def _by_bytes(
+    store: StoreView, view: ClusterView, loads: WorkerLoads, taken: set[RegionId]
+) -> Work[OperationPlan | None]:
     """Move the largest replica that helps from the fullest worker of a node to the emptiest. A node moves one replica
     at a time, and none while it sends or receives one.
 
@@ -97,29 +108,32 @@ def _by_bytes(store: StoreView, view: ClusterView, loads: WorkerLoads, taken: se
     """
     if store.workers < 2 or not is_fresh(store) or store.disk_full:
         return None
-    replicas = [(view.regions[id_], load) for id_, load in store.loads.items() if id_ in view.regions]
+    replicas = yield from select(store.loads.values(), lambda load: load.region_id in view.regions)
     held = dict.fromkeys(store.worker_costs, 0)
-    for region, load in replicas:
-        if region.busy:
+    for load in replicas:
+        yield
+        if (region := view.regions[load.region_id]).busy:
             return None
         if load.worker_id in held:
             held[load.worker_id] += max(0, region.size_bytes)
     source, target = max(held, key=held.__getitem__), min(held, key=held.__getitem__)
     if held[source] - held[target] < GAP_BYTES_MIN or 0 <= store.free_bytes < sum(held.values()) + ROOM_BYTES:
         return None
-    ranked = [
-        (not region.peak_us_per_s, region.size_bytes, -region.id)
-        for region, load in replicas
-        if load.worker_id == source
-        and region.id not in taken
-        and store.id in region.stores
-        and may_split(region, view)
-        and region.size_bytes >= GAP_BYTES_MIN // 8
-        and evens_bytes(region.size_bytes, held[source], held[target])
-        and not loads.disturbs(load.cost_us_per_s, Worker(store.id, source), Worker(store.id, target))
-    ]
-    if not ranked:
+    best: tuple[int, ...] = ()
+    for load in replicas:
+        yield
+        if (
+            load.worker_id == source
+            and (region := view.regions[load.region_id]).id not in taken
+            and store.id in region.stores
+            and may_split(region, view)
+            and region.size_bytes >= GAP_BYTES_MIN // 8
+            and evens_bytes(region.size_bytes, held[source], held[target])
+            and not loads.disturbs(load.cost_us_per_s, Worker(store.id, source), Worker(store.id, target))
+        ):
+            best = max(best, (not region.peak_us_per_s, region.size_bytes, -region.id))
+    if not best:
         return None
     why = f"on store {store.id} worker {source} holds {held[source] >> 20} MiB, worker {target} {held[target] >> 20}"
     step = MoveToWorker(store.id, target)
-    return OperationPlan(OperationKind.MOVE_WORKER, RegionId(-max(ranked)[2]), (step,), "balance-workers", why)
+    return OperationPlan(OperationKind.MOVE_WORKER, RegionId(-best[2]), (step,), "balance-workers", why)

@@ -29,6 +29,7 @@ from nokv.control.schedulers.common import (
     spread_of,
 )
 from nokv.control.steps import AddLearner, Replace, TransferLeader
+from nokv.control.work import Work
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.region.spread import Cost, Spread
@@ -41,16 +42,17 @@ HEARD_MS: Final = 1_500
 only wait in the queue of operations."""
 
 
-def spread_replicas(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def spread_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Move voters that share a failure domain to stores outside of it."""
     spread = spread_of(view, settings)
-    regions = misplaced_regions(view, spread)
+    regions = yield from misplaced_regions(view, spread)
     if not regions:
         return []
     room = min(BATCH, COPIES_MAX - pending_copies(view))
-    weights, stores = dict(view.replica_bytes), dict(view.stores)
+    weights, stores = (yield from view.replica_bytes()), dict(view.stores)
     plans: list[OperationPlan] = []
     for region in regions:
+        yield
         if len(plans) >= room:
             break
         if not is_settled(region, view) or not may_change_stores(region, view, settings):
@@ -68,20 +70,21 @@ def spread_replicas(view: ClusterView, settings: ScheduleSection) -> list[Operat
     return plans
 
 
-def misplaced_regions(view: ClusterView, spread: Spread) -> list[RegionView]:
+def misplaced_regions(view: ClusterView, spread: Spread) -> Work[list[RegionView]]:
     """The regions whose voters would cost less on the stores that accept replicas, the worst first."""
     if not spread:
         return []
     candidates = [store.id for store in view.stores.values() if accepts_replicas(store)]
     lowest: dict[int, Cost] = {}
-    found: list[tuple[Cost, RegionView]] = []
+    found: dict[Cost, list[RegionView]] = {}
     for region in view.regions.values():
+        yield
         voters = region.voters
         if len(voters) not in lowest:
             lowest[len(voters)] = spread.cost(spread.choose((), candidates, len(voters)))
         if (cost := spread.cost(voters)) > lowest[len(voters)]:
-            found.append((cost, region))
-    return [region for _cost, region in sorted(found, key=lambda pair: pair[0], reverse=True)]
+            found.setdefault(cost, []).append(region)
+    return [region for cost in sorted(found, reverse=True) for region in found[cost]]
 
 
 def _best_move(
@@ -101,7 +104,7 @@ def _best_move(
     return min(moves, key=rank, default=None)
 
 
-def prefer_zone(view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+def prefer_zone(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Transfer leaders to the voters in `leader_zone` that lead the fewest regions."""
     preferred = spread_of(view, settings).preferred
     ready = {id_ for id_ in preferred if takes_preferred_leaders(view.stores[id_])}
@@ -110,6 +113,7 @@ def prefer_zone(view: ClusterView, settings: ScheduleSection) -> list[OperationP
     leads = dict(view.leader_counts)
     plans: list[OperationPlan] = []
     for region in view.regions.values():
+        yield
         if len(plans) >= BATCH:
             break
         if region.leader in preferred or not may_split(region, view):
@@ -130,9 +134,9 @@ def takes_preferred_leaders(store: StoreView) -> bool:
     return accepts_leaders(store) and store.age_ms <= HEARD_MS and store.up_ms >= STEADY_MS
 
 
-def waits_for_zones(view: ClusterView, settings: ScheduleSection) -> bool:
+def waits_for_zones(view: ClusterView, settings: ScheduleSection) -> Work[bool]:
     """Whether a region is misplaced, or led outside the preferred zone."""
     spread = spread_of(view, settings)
-    if settings.spread_replicas and misplaced_regions(view, spread):
+    if settings.spread_replicas and (yield from misplaced_regions(view, spread)):
         return True
     return bool(spread.preferred) and any(region.leader not in spread.preferred for region in view.regions.values())

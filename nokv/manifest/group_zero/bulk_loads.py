@@ -15,6 +15,7 @@ from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.bulk_loads import EMPTY_SHARE, filled_bytes, filled_keys, prepare_loads
+from nokv.control.work import Work
 from nokv.proto import errors
 from nokv.proto.placement.scheduling import (
     LOAD_HOLD_MS,
@@ -90,20 +91,18 @@ class BulkLoads:
         starts = filter(user.rights.write.has, (one.description.start for one in empty if one.automatic_start))
         return len({*starts, *(key for key, name in self._users.items() if name == user.user)})
 
-    def annotate(self, view: ClusterView, settings: ScheduleSection) -> ClusterView:
+    def annotate(self, view: ClusterView, settings: ScheduleSection) -> Work[ClusterView]:
         """Mark the announced regions in a view."""
         self._regions = view.regions.values()
         if not self._until_ms:
             return view
-        regions = {id_: self._annotated(region, settings) for id_, region in view.regions.items()}
+        regions = dict(view.regions)
+        for id_, region in view.regions.items():
+            yield
+            if (start := region.description.start) in self._until_ms:
+                expected_bytes = UNKNOWN_BYTES if start in self._pending else filled_bytes(settings)
+                regions[id_] = msgspec.structs.replace(region, announced=True, expected_bytes=expected_bytes)
         return msgspec.structs.replace(view, regions=regions)
-
-    def _annotated(self, region: RegionView, settings: ScheduleSection) -> RegionView:
-        start = region.description.start
-        if start not in self._until_ms:
-            return region
-        expected_bytes = UNKNOWN_BYTES if start in self._pending else filled_bytes(settings)
-        return msgspec.structs.replace(region, announced=True, expected_bytes=expected_bytes)
 
     def begin_pass(self, now_ms: int, *, interval_ms_min: int) -> bool:
         """Forget the announcements that were not renewed. Returns whether `plan` should be called now."""
@@ -115,8 +114,8 @@ class BulkLoads:
         self._pending.intersection_update(self._until_ms)
         return bool(self._pending)
 
-    def plan(self, view: ClusterView, settings: ScheduleSection) -> list[OperationPlan]:
+    def plan(self, view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
         """The next operations. A region that has been ready once is left to the other schedulers."""
-        plans, ready = prepare_loads(view, settings, self._pending)
+        plans, ready = yield from prepare_loads(view, settings, frozenset(self._pending))
         self._pending -= ready
         return plans

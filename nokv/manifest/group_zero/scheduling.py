@@ -3,11 +3,13 @@
 Once a second, the leader makes a `ClusterView` of the directory and the store heartbeats, passes it to each scheduler
 (`nokv.control.schedulers`), and adds their plans to the operation queue (`nokv.control.operations`).
 
+- A pass pauses every SLICE_US, so that the process issues timestamps meanwhile. The pass works on the regions as they
+  were at its beginning. Their leaders refuse a split, merge or change of members with an older epoch.
 - Nothing here is replicated. A new leader begins with an empty queue, and with the schedulers that the settings enable.
 - For a store that has not sent a heartbeat to this leader, the silence counts from the beginning of the leadership.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
@@ -30,6 +32,7 @@ from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
 from nokv.control.state import ControlState
 from nokv.control.steps import AddLearner, MoveToWorker, SplitAt, Step, StepRequest, TransferLeader, new_voters
+from nokv.control.work import Work, select
 from nokv.manifest.group_zero.bulk_loads import BulkLoads
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.stores.labels import StoreLabels
@@ -74,7 +77,9 @@ LEARNER_LIST_MS_MAX: Final = 60_000
 """Age of a heartbeat up to which a new leader takes over its list of learners."""
 INTERVAL_MS_PER_REGION: Final = 1
 """The interval between scheduler passes is at least this value times the number of regions. A pass takes some tens of
-microseconds per region, and no timestamps are issued during a pass."""
+microseconds per region."""
+SLICE_US: Final = 2_000
+"""Time after which a pass pauses at its next yield."""
 
 _move_request: Final = msgspec.msgpack.Decoder(MoveWorkerRequest)
 _move_reply: Final = msgspec.msgpack.Decoder(MoveWorkerReply)
@@ -90,6 +95,7 @@ class SchedulerDriver:
         replica: Replica,
         heartbeats: Heartbeats,
         moves: WorkerMoves,
+        stopwatch_us: Callable[[], int],
     ) -> None:
         self.settings = config.schedule
         """Can be replaced while the node runs."""
@@ -99,11 +105,15 @@ class SchedulerDriver:
         self._heartbeats: Final = heartbeats
         self._labels: Final = StoreLabels(state, heartbeats)
         self._moves: Final = moves
+        self._stopwatch_us: Final = stopwatch_us
         self.learners: Final = AddedLearners()
 
         # State of one leadership
         self._applied_settings = self.settings
         self._queue: OperationQueue | None = None
+        self._pass: Work[None] | None = None
+        self._requests: Final[list[tuple[StoreId, bytes]]] = []
+        """The requests of the current slice of the pass."""
         self._term = Term(0)
         self._since_ms = 0
         self._next_check_ms = 0
@@ -153,7 +163,7 @@ class SchedulerDriver:
         """Run the schedulers if it is time, and send the requests that are due."""
         self.learners.forget_ended(self._state.directory.get, now_ms)
         if not self._replica.serves_reads:
-            self._queue, self.missing = None, ()
+            self._queue, self._pass, self.missing = None, None, ()
             return
         if self._queue is None or self._term != self._replica.term:
             self._begin(now_ms)
@@ -161,53 +171,77 @@ class SchedulerDriver:
         assert queue is not None
         if self._applied_settings is not self.settings:
             self._apply_settings(queue, now_ms)
-        self._prepare_loads(queue, effects, now_ms)
+        if self._pass is None:
+            self._pass = self._run_pass(queue, now_ms)
+            self.resume(effects)
+
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether a pass has paused, and `resume` should be called without delay."""
+        return self._pass is not None and self._replica.serves_reads and self._term == self._replica.term
+
+    def resume(self, effects: Effects) -> None:
+        """Run the next slice of the pass. REQUIRES: `is_in_pass`."""
+        assert self._pass is not None
+        until_us = self._stopwatch_us() + SLICE_US
+        if all(self._stopwatch_us() < until_us for _ in self._pass):
+            self._pass = None
+        while self._requests:
+            self._send(*self._requests.pop(0), effects)
+
+    def _run_pass(self, queue: OperationQueue, now_ms: int) -> Work[None]:
+        yield from self._prepare_loads(queue, now_ms)
         if now_ms < self._next_check_ms:
             return
         settings = with_switches(self._applied_settings, self._enabled)
         self._next_check_ms = now_ms + settings.interval_ms
-        if self._can_skip(queue, settings, now_ms):
+        if (yield from self._can_skip(queue, settings, now_ms)):
             return
         self._next_check_ms = now_ms + max(settings.interval_ms, INTERVAL_MS_PER_REGION * len(self._state.directory))
         pending = {operation.plan.region_id for operation in queue.pending()}
-        view = self._history.annotate(self._view(now_ms), pending, settings, now_ms)
-        self._skip_until_ms = now_ms + self._pause_ms(view, settings)
-        expected = queue.expected_view(view)
+        view = yield from self._history.annotate((yield from self._view(now_ms)), pending, settings, now_ms)
+        self._skip_until_ms = now_ms + (yield from self._pause_ms(view, settings))
+        expected = yield from queue.expected_view(view)
         for name, scheduler in SCHEDULERS.items():
-            plans = scheduler(expected, settings) if self._enabled[name] else ()
+            yield
+            plans = (yield from scheduler(expected, settings)) if self._enabled[name] else ()
             if accepted := sum(queue.offer(plan, now_ms) is not None for plan in plans):
                 self._plan_counts[name] += accepted
-                expected = queue.expected_view(view)
+                expected = yield from queue.expected_view(view)
         for operation, request in queue.tick(view, now_ms):
-            self._send_step(operation, request, effects, now_ms)
-        self.missing = explain_missing_replicas(view, settings, self._enabled, queue.pending())
+            self._request_step(operation, request, now_ms)
+        self.missing = yield from explain_missing_replicas(view, settings, self._enabled, queue.pending())
 
-    def _prepare_loads(self, queue: OperationQueue, effects: Effects, now_ms: int) -> None:
+    def _prepare_loads(self, queue: OperationQueue, now_ms: int) -> Work[None]:
         """Plan and advance operations between the regular passes, while a bulk load waits for its regions."""
         if not self._bulk_loads.begin_pass(now_ms, interval_ms_min=INTERVAL_MS_PER_REGION * len(self._state.directory)):
             return
-        view, settings = self._view(now_ms), with_switches(self._applied_settings, self._enabled)
-        for plan in self._bulk_loads.plan(queue.expected_view(view), settings):
+        view, settings = (yield from self._view(now_ms)), with_switches(self._applied_settings, self._enabled)
+        for plan in (yield from self._bulk_loads.plan((yield from queue.expected_view(view)), settings)):
             if queue.offer(plan, now_ms) is not None:
                 self._plan_counts[plan.scheduler] += 1
         for operation, request in queue.tick(view, now_ms):
-            self._send_step(operation, request, effects, now_ms)
+            self._request_step(operation, request, now_ms)
 
-    def _pause_ms(self, view: ClusterView, settings: ScheduleSection) -> int:
+    def _pause_ms(self, view: ClusterView, settings: ScheduleSection) -> Work[int]:
         """For how long passes may be skipped if no region or store changes and no load needs attention. Some plans
         only wait for time to pass."""
         vacated = stores_to_vacate(view, settings)
         if vacated or self._bulk_loads.announced:
             return 0  # a gone store may return any time
         has_peaks = not self._history.is_cool
-        if has_peaks and any(needs_attention(store.loads.values(), settings) for store in view.stores.values()):
+        loads = (store.loads.values() for store in view.stores.values())
+        if has_peaks and (yield from select(loads, lambda of_store: needs_attention(of_store, settings))):
             return 0
-        waits = has_peaks or impaired_regions(view, vacated) or underreplicated_regions(view, settings)
-        if waits or (settings.merge_small and unneeded_borders(view, settings)) or waits_for_zones(view, settings):
+        waits = (
+            has_peaks or (yield from impaired_regions(view, vacated)) or (yield from waits_for_zones(view, settings))
+        )
+        waits = waits or (yield from underreplicated_regions(view, settings))
+        if waits or (settings.merge_small and (yield from unneeded_borders(view, settings))):
             return min(WAITING_INTERVAL_MS, int(settings.merge_after_s * 1000))
         return HEALTHY_INTERVAL_MS
 
-    def _can_skip(self, queue: OperationQueue, settings: ScheduleSection, now_ms: int) -> bool:
+    def _can_skip(self, queue: OperationQueue, settings: ScheduleSection, now_ms: int) -> Work[bool]:
         """Whether the schedulers would return the same plans as in their last pass. A pass over many regions is
         expensive."""
         lately_ms = now_ms - min(FRESH_MS, int(settings.store_gone_s * 1000))
@@ -224,11 +258,11 @@ class SchedulerDriver:
             return False
         records = (self._state.store_record(info.id) for info in stores)
         are_up = all(one is None or (one.state is StoreState.UP and not one.disk_reverted) for one in records)
-        return are_up and not any(needs_attention(loads, settings) for loads in new)
+        return are_up and not (yield from select(new, lambda loads: needs_attention(loads, settings)))
 
     def _begin(self, now_ms: int) -> None:
         settings, term = self.settings, self._replica.term
-        self._applied_settings = settings
+        self._applied_settings, self._pass = settings, None
         self._queue = OperationQueue(
             queue_max=settings.queue_max,
             burst=settings.burst,
@@ -254,7 +288,7 @@ class SchedulerDriver:
         """Use new settings. If an administrator has switched a scheduler on or off, that choice stays until the
         scheduler's own setting changes."""
         before, settings = self._applied_settings, self.settings
-        self._applied_settings, self._next_check_ms = settings, now_ms
+        self._applied_settings, self._next_check_ms, self._pass = settings, now_ms, None
         queue.set_limits(queue_max=settings.queue_max, burst=settings.burst, cooldown_ms=settings.cooldown_ms)
         for name in SCHEDULERS:
             on = configured_on(name, settings)
@@ -262,7 +296,7 @@ class SchedulerDriver:
                 self._switch(queue, name, now_ms, on=on)
 
     def _switch(self, queue: OperationQueue, name: str, now_ms: int, *, on: bool) -> None:
-        self._enabled[name], self._skip_until_ms = on, now_ms
+        self._enabled[name], self._skip_until_ms, self._pass = on, now_ms, None
         if not on:
             own = [one.id for one in queue.pending() if one.plan.scheduler == name]
             queue.cancel(own, "its scheduler was switched off", now_ms)
@@ -288,25 +322,29 @@ class SchedulerDriver:
             for store_id in store_ids:
                 self._copy_timeout_ms.pop(store_id, None)
         elif operation.state is OperationState.TIMED_OUT and operation.plan.steps[operation.step_index] is step:
-            stores = {info.id: self._store_view(info, now_ms) for info in self._state.stores()}
+            stores = {info.id: self._store_view(info, now_ms) for info in self._state.stores() if info.id in store_ids}
             with_replica = {id_ for id_, store in stores.items() if has_replica(store, operation.plan.region_id)}
             without_replica = [id_ for id_ in store_ids if id_ not in with_replica]
             self._copy_timeout_ms.update(dict.fromkeys(without_replica or store_ids, now_ms))
 
     # ---- the picture ------------------------------------------------------------------------------------------------
 
-    def _view(self, now_ms: int) -> ClusterView:
-        stores = {info.id: self._store_view(info, now_ms) for info in self._state.stores()}
-        directory = self._state.directory
-        before_split = self._regions_before_split()
-        regions = {
-            region.id: self._region_view(before_split.get(region.id, region), stores, now_ms) for region in directory
-        }
+    def _view(self, now_ms: int) -> Work[ClusterView]:
+        listed, before_split = list(self._state.directory), self._regions_before_split()
+        stores, regions = {}, {}
+        for info in sorted(self._state.stores(), key=lambda info: info.id):
+            yield
+            stores[info.id] = self._store_view(info, now_ms)
+        yield from select(stores.values(), lambda store: store.worker_costs)  # fills the caches, one store at a time
+        for region in listed:
+            yield
+            regions[region.id] = self._region_view(before_split.get(region.id, region), stores, now_ms)
         for region_id, store_ids in self.learners.existing().items():
             if region_id in regions:  # if its operation is still pending, the region is busy
                 regions[region_id] = msgspec.structs.replace(regions[region_id], abandoned=store_ids)
-        self._epochs = {id_: seen for id_, seen in self._epochs.items() if id_ in regions}
-        return self._bulk_loads.annotate(ClusterView(dict(sorted(stores.items())), regions), self._applied_settings)
+        for region_id in self._epochs.keys() - regions.keys():
+            del self._epochs[region_id]
+        return (yield from self._bulk_loads.annotate(ClusterView(stores, regions), self._applied_settings))
 
     def _regions_before_split(self) -> dict[RegionId, Region]:
         """The earlier descriptions of regions whose new parts are not listed yet. The parts are reported one after the
@@ -373,12 +411,12 @@ class SchedulerDriver:
 
     # ---- steps ------------------------------------------------------------------------------------------------------
 
-    def _send_step(self, operation: Operation, request: StepRequest, effects: Effects, now_ms: int) -> None:
+    def _request_step(self, operation: Operation, request: StepRequest, now_ms: int) -> None:
         if isinstance(current := operation.plan.steps[operation.step_index], AddLearner):
             self.learners.add([(operation.plan.region_id, current.store)], now_ms)
         number = operation.id << STEP_SHIFT | operation.step_index
         step = OperationStep(self._store_id, number, request.kind, request.body, operation.plan.region_id)
-        self._send(request.store_id, encode(Kind.OPERATION_STEP, 0, request.region_id, encode_body(step)), effects)
+        self._requests.append((request.store_id, encode(Kind.OPERATION_STEP, 0, request.region_id, encode_body(step))))
 
     def _send(self, store_id: StoreId, frame: bytes, effects: Effects) -> None:
         if store_id == self._store_id:

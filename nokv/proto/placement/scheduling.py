@@ -18,7 +18,7 @@ UNKNOWN_BYTES: Final = -1
 """Size of a region that its leader has not reported."""
 
 
-class RegionLoad(Struct, array_like=True, frozen=True):
+class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     """The load of one replica, which its worker measures and averages over a few seconds.
 
     `cost_us_per_s`: CPU time of the worker for this replica. Only leaders fill the fields after `leads`.

@@ -120,10 +120,7 @@ def large_cluster(control: Report, data: Report, idle: Report) -> str:
         ("heartbeats that each node receives, all regions in use", *extrapolated("busy_mb_per_s", "MB/s")),
         ("one pass of the schedulers", *extrapolated("scheduler_pass_ms", "s", 0.001)),
     ]
-    timeout_ms = control["election_timeout_ms"]
-    regions_max = many["regions"] + (timeout_ms - many["scheduler_pass_ms"]) / slope("scheduler_pass_ms")
-    limit = f"A pass takes as long as the election timeout, {timeout_ms / 1000:g} s, at {about(regions_max)} regions."
-    return f"{table(('calculated', 'full regions', 'half-full regions'), rows)}\n\n{paragraph(limit)}"
+    return table(("calculated", "full regions", "half-full regions"), rows)
 
 
 def large_network(control: Report, data: Report) -> str:

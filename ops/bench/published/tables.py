@@ -224,7 +224,9 @@ def control_plane(report: Report) -> str:
         "CPU time, busy": ("busy_ms_per_s", "ms/s"),
         "heartbeats, busy": ("busy_mb_per_s", "MB/s"),
         "one pass of the schedulers": ("scheduler_pass_ms", "ms"),
+        "its longest slice": ("scheduler_slice_ms", "ms"),
     }
+    units = {title: unit for title, unit in units.items() if unit[0] in report["clusters"][0]}
     rows = [
         (one["nodes"], f"{one['regions']:,}", *(f"{number(one[name])} {unit}" for name, unit in units.values()))
         for one in report["clusters"]

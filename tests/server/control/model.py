@@ -31,6 +31,7 @@ from nokv.proto.replication.region_changes import (
 )
 from nokv.region.merge import merged
 from nokv.region.split import ids_needed, split
+from tests.server.control.builders import finish
 
 KEY_BYTES = 8
 TICK_MS = 1000
@@ -267,9 +268,9 @@ class Model:
                 if store.last_move_age_ms < INFINITE_MS:
                     self.stores[id_] = msgspec.structs.replace(store, last_move_age_ms=store.last_move_age_ms + TICK_MS)
             pending = {operation.plan.region_id for operation in queue.pending()}
-            view = self._history.annotate(self._measured(), pending, settings, self.now_ms)
+            view = finish(self._history.annotate(self._measured(), pending, settings, self.now_ms))
             for name in names:
-                for wanted in SCHEDULERS[name](queue.expected_view(view), settings):
+                for wanted in finish(SCHEDULERS[name](finish(queue.expected_view(view)), settings)):
                     assert queue.offer(wanted, self.now_ms) is not None or queue.queue_status(self.now_ms).dropped
                     last = tick
             for _operation, request in queue.tick(view, self.now_ms):

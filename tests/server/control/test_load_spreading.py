@@ -15,6 +15,7 @@ from nokv.control.steps import MoveToWorker, Replace, Step, TransferLeader, requ
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 from nokv.proto.region import PeerRole
+from tests.server.control.builders import finish
 from tests.server.control.model import CORE, Model
 
 DEFAULTS = [name for name in SCHEDULERS if configured_on(name, ScheduleSection())]
@@ -91,8 +92,8 @@ def test_the_first_cut_of_a_structure_needs_a_busier_worker(
     load = replace(region.load, load_key=key)
     region = replace(region, description=replace(region.description, start=start), load=load)
     for now_ms in range(1000, 20_000, 1000):
-        view = history.annotate(replace(model.view(), regions={id_: region}), set(), settings, now_ms)
-    assert len(split_by_load(view, settings)) == splits
+        view = finish(history.annotate(replace(model.view(), regions={id_: region}), set(), settings, now_ms))
+    assert len(finish(split_by_load(view, settings))) == splits
 
 
 def test_a_short_peak_changes_nothing() -> None:
@@ -178,7 +179,7 @@ def test_a_pause_between_two_writes_moves_no_follower_to_a_busy_node() -> None:
     paused = replace(busy, stores={id_: without_writes(store) for id_, store in busy.stores.items()})
 
     plans = [
-        SCHEDULERS["balance-replicas"](history.annotate(view, set(), settings, now_ms), settings)
+        finish(SCHEDULERS["balance-replicas"](finish(history.annotate(view, set(), settings, now_ms)), settings))
         for now_ms, view in ((0, busy), (10_000, paused), (300_000, paused))
     ]
 
@@ -253,7 +254,7 @@ def test_a_large_region_with_a_permanent_learner_is_split() -> None:
     model.regions[region.id], model.bytes_total = replace(region, peers=peers), 2000.0 * MIB
     view = model.view()
     view = view.with_changed_region(replace(view.regions[region.id], epoch_age_ms=0))
-    assert len(SCHEDULERS["split-by-size"](view, ScheduleSection())) == 1
+    assert len(finish(SCHEDULERS["split-by-size"](view, ScheduleSection()))) == 1
 
 
 def test_data_is_spread_over_idle_workers() -> None:
@@ -271,5 +272,5 @@ def test_a_node_that_joins_gets_its_share_under_any_load(regions: int, cores: fl
     model.bytes_total, model.spots = 3000.0 * MIB, [(0.0, 1.0, cores * CORE)]
     model.stores[StoreId(4)] = replace(model.stores[StoreId(1)], id=StoreId(4))
     run(model, 240, rest=60)
-    held = model.view().replica_bytes.values()
+    held = finish(model.view().replica_bytes()).values()
     assert max(held) <= 1.3 * min(held)

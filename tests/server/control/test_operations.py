@@ -21,6 +21,7 @@ from nokv.control.steps import AddLearner, MergeInto, Replace, SplitAt, Transfer
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.region.split import with_fixed_start
+from tests.server.control.builders import finish
 from tests.server.control.model import Model, key_at
 
 
@@ -224,11 +225,11 @@ def test_an_operation_waits_while_its_region_has_no_leader() -> None:
 def test_schedulers_see_pending_operations_as_done() -> None:
     operations, cluster = queue(), model()
     settings = ScheduleSection(max_leaders=2)
-    for plan in limit_leaders(cluster.view(), settings):
+    for plan in finish(limit_leaders(cluster.view(), settings)):
         operations.offer(plan, 0)
-    expected = operations.expected_view(cluster.view())
+    expected = finish(operations.expected_view(cluster.view()))
     assert dict(expected.leader_counts) == {1: 2, 2: 2, 3: 2}
-    assert limit_leaders(expected, settings) == []
+    assert finish(limit_leaders(expected, settings)) == []
 
 
 def test_cancelling_an_operation_does_not_affect_others() -> None:

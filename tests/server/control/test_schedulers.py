@@ -22,6 +22,7 @@ from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace, Step,
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.proto.region import Peer, PeerRole
+from tests.server.control.builders import finish
 from tests.server.control.model import Model
 
 SEEDS = range(5)
@@ -126,14 +127,14 @@ def test_regions_without_a_recent_report_are_not_changed(scheduler: object) -> N
     model.leaders = dict.fromkeys(model.regions, StoreId(1))
     settings = ScheduleSection(max_leaders=1)
     view = model.view()
-    assert SCHEDULERS["limit-leaders"](view, settings)
+    assert finish(SCHEDULERS["limit-leaders"](view, settings))
     stale = ClusterView(
         view.stores, {k: msgspec.structs.replace(v, age_ms=FRESH_MS + 1) for k, v in view.regions.items()}
     )
     busy = view.with_busy_regions(view.regions)
     leaderless = ClusterView(view.stores, {k: msgspec.structs.replace(v, leader=0) for k, v in view.regions.items()})
     for other in (stale, busy, leaderless):
-        assert scheduler(other, settings) == []  # type: ignore[operator]
+        assert finish(scheduler(other, settings)) == []  # type: ignore[operator]
 
 
 @pytest.mark.parametrize("why", [{"age_ms": FRESH_MS + 1}, {"leaving": True}, {"disk_full": True}, {"slow_disk": True}])
@@ -318,7 +319,7 @@ def test_pending_copies_count_as_used_space() -> None:
     lost = next(store for store in model.stores if store != spare)
     lose(model, lost)
     view = model.view()
-    planned = SCHEDULERS["repair"](view, ScheduleSection())
+    planned = finish(SCHEDULERS["repair"](view, ScheduleSection()))
     taken = [one for one in planned if AddLearner(spare) in one.steps]
     assert len(taken) <= 3, "twice 512 MiB each, and 1 GiB stays free"
     after = view
@@ -337,11 +338,11 @@ def test_operations_of_other_schedulers_do_not_delay_repair() -> None:
             step = TransferLeader(model.leaders[region.id])
             queue.offer(OperationPlan(OperationKind.TRANSFER_LEADER, region.id, (step,), "balance-leaders", ""), 0)
     assert len(queue.pending()) > COPIES_MAX
-    for planned in SCHEDULERS["repair"](queue.expected_view(model.view()), ScheduleSection()):
+    for planned in finish(SCHEDULERS["repair"](finish(queue.expected_view(model.view())), ScheduleSection())):
         queue.offer(planned, 0)
     copied = [one for one in queue.pending() if one.plan.kind is OperationKind.REPLACE_PEER]
     assert len(copied) == COPIES_MAX
-    assert SCHEDULERS["repair"](queue.expected_view(model.view()), ScheduleSection()) == []
+    assert finish(SCHEDULERS["repair"](finish(queue.expected_view(model.view())), ScheduleSection())) == []
 
 
 def test_a_learner_on_an_unknown_or_full_store_is_removed_before_a_repair() -> None:
@@ -353,7 +354,7 @@ def test_a_learner_on_an_unknown_or_full_store_is_removed_before_a_repair() -> N
     for store_id in (StoreId(99), spare):
         peers = (*region.peers, Peer(PeerId(9), store_id, PeerRole.LEARNER))
         model.regions[RegionId(1)] = msgspec.structs.replace(region, peers=peers)
-        (plan,) = SCHEDULERS["repair"](model.view(), ScheduleSection())
+        (plan,) = finish(SCHEDULERS["repair"](model.view(), ScheduleSection()))
         assert plan.steps == (RemovePeer(store_id),)
 
 
@@ -396,7 +397,7 @@ def test_an_interrupted_replacement_is_completed_after_ten_seconds() -> None:
 
     def planned(epoch_age_ms: int) -> list[Step]:
         regions = {id_: msgspec.structs.replace(one, epoch_age_ms=epoch_age_ms) for id_, one in view.regions.items()}
-        plan = SCHEDULERS["repair"](ClusterView(view.stores, regions), ScheduleSection())
+        plan = finish(SCHEDULERS["repair"](ClusterView(view.stores, regions), ScheduleSection()))
         return [step for one in plan for step in one.steps]
 
     assert planned(ABANDONED_MS - 1) == []
@@ -417,7 +418,7 @@ def test_a_learner_that_was_never_created_is_removed_and_a_slow_one_stays() -> N
         stores[late] = msgspec.structs.replace(stores[late], copy_timeout_age_ms=copy_timeout_age_ms)
         stores[late] = stores[late] if made else msgspec.structs.replace(stores[late], loads={})
         stores[other] = msgspec.structs.replace(stores[other], disk_full=full)
-        (plan,) = SCHEDULERS["repair"](ClusterView(stores, model.view().regions), ScheduleSection())
+        (plan,) = finish(SCHEDULERS["repair"](ClusterView(stores, model.view().regions), ScheduleSection()))
         return plan.steps
 
     assert planned(COPY_TIMEOUT_PAUSE_MS - 1, made=False) == (RemovePeer(late),)
@@ -438,7 +439,7 @@ def test_a_region_with_an_old_learner_can_be_changed() -> None:
     one = model.view().regions[RegionId(1)]
     for age_ms, planned in ((LEARNER_STAYS_MS - 1, []), (LEARNER_STAYS_MS, [one.id])):
         view = ClusterView(model.view().stores, {one.id: msgspec.structs.replace(one, epoch_age_ms=age_ms)})
-        assert [each.id for each in settled_regions(view)] == planned, "a replacement may be in progress"
+        assert [each.id for each in finish(settled_regions(view))] == planned, "a replacement may be in progress"
     settle(model, "limit-leaders", max_leaders=2)
     assert leads(model) == {1: 2, 2: 2, 3: 2}
     model.bytes_total = 900.0 * MIB
@@ -522,7 +523,7 @@ def test_existing_learners_are_promoted_first_once_a_region_has_not_changed() ->
 
     def planned(**changed: object) -> list[Step]:
         regions = {id_: msgspec.structs.replace(one, **changed) for id_, one in view.regions.items()}
-        plan = SCHEDULERS["add-replicas"](ClusterView(view.stores, regions), settings)
+        plan = finish(SCHEDULERS["add-replicas"](ClusterView(view.stores, regions), settings))
         return [step for one in plan for step in one.steps]
 
     other = next(store for store in model.stores if store != spare and region.peer_on(store) is None)
@@ -602,7 +603,7 @@ def test_regions_with_requests_or_recent_changes_are_not_merged() -> None:
     model.spots = []
     view = model.view()
     young = {id_: msgspec.structs.replace(one, epoch_age_ms=1000) for id_, one in view.regions.items()}
-    assert SCHEDULERS["merge-small"](ClusterView(view.stores, young), ScheduleSection()) == []
+    assert finish(SCHEDULERS["merge-small"](ClusterView(view.stores, young), ScheduleSection())) == []
 
 
 def test_regions_with_a_replica_on_a_silent_store_are_not_merged() -> None:
@@ -613,12 +614,12 @@ def test_regions_with_a_replica_on_a_silent_store_are_not_merged() -> None:
         model.regions[region.id] = msgspec.structs.replace(region, peers=model.regions[RegionId(1)].peers)
         model.leaders[region.id] = model.leaders[RegionId(1)]
         model.workers.update({(region.id, store): WorkerId(0) for store in model.stores})
-    assert SCHEDULERS["merge-small"](model.view(), ScheduleSection())
+    assert finish(SCHEDULERS["merge-small"](model.view(), ScheduleSection()))
     silent = next(
         peer.store_id for peer in model.regions[RegionId(1)].peers if peer.store_id != model.leaders[RegionId(1)]
     )
     model.stores[silent] = msgspec.structs.replace(model.stores[silent], age_ms=FRESH_MS + 1)
-    assert SCHEDULERS["merge-small"](model.view(), ScheduleSection()) == []
+    assert finish(SCHEDULERS["merge-small"](model.view(), ScheduleSection())) == []
 
 
 # ---- all together ---------------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from nokv.control.steps import StepRequest, view_after
 from nokv.proto.ids import StoreId
 from nokv.proto.region import Region
 from nokv.region.spread import Spread
-from tests.server.control.builders import labelled
+from tests.server.control.builders import finish, labelled
 from tests.server.control.model import CORE, Model
 
 QUIET_TICKS = 25
@@ -190,7 +190,7 @@ def test_the_regions_of_a_bulk_load_stay_spread() -> None:
     model.label("a b c a a a")
     view = model.view()
     view = replace(view, regions={id_: replace(region, announced=True) for id_, region in view.regions.items()})
-    plans, _ready = prepare_loads(view, ScheduleSection(), {region.start for region in model.regions.values()})
+    plans, _ready = finish(prepare_loads(view, ScheduleSection(), {region.start for region in model.regions.values()}))
     assert plans
     for plan in plans:
         for step in plan.steps:
@@ -225,7 +225,7 @@ def test_leaders_are_spread_while_the_preferred_zone_is_down_and_return_when_it_
 def test_a_store_that_is_not_healthy_gets_no_preferred_leaders(why: dict[str, object]) -> None:
     model = Zones(1, "a b c")
     model.change(2, **why)
-    assert SCHEDULERS["prefer-zone"](model.view(), ScheduleSection(leader_zone="b")) == []
+    assert finish(SCHEDULERS["prefer-zone"](model.view(), ScheduleSection(leader_zone="b"))) == []
 
 
 def test_a_zone_that_does_not_exist_has_no_effect() -> None:

@@ -8,9 +8,11 @@ every replica changes each second, which is the worst case.
 """
 
 import argparse
+import gc
 import time
 import tracemalloc
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from random import Random
 from typing import Final
 
@@ -56,6 +58,8 @@ class Costs(Struct, frozen=True):
     busy_mb_per_s: float
     """Size of the heartbeats that arrive."""
     scheduler_pass_ms: float
+    scheduler_slice_ms: float
+    """The longest part of that pass, in which no timestamp is issued."""
 
 
 class OtherNode:
@@ -124,17 +128,24 @@ def run_tick(cores: Cores, frames: Iterable[bytes] = ()) -> None:
     cores.run(3)
 
 
-def run_scheduler_pass(cores: Cores) -> float:
-    """Make the schedulers run now, and then not for an hour. Returns the CPU time in milliseconds."""
-    cores.core(LEADER).apply_settings(NodeConfig(schedule=ScheduleSection(interval_ms=3_600_000)))
-    began = time.process_time()
-    run_tick(cores)
-    return (time.process_time() - began) * 1000
+def run_scheduler_pass(cores: Cores) -> tuple[float, float]:
+    """Make the schedulers run now, and then not for an hour. Returns the CPU time of the pass and of its longest slice,
+    in milliseconds."""
+    core = cores.core(LEADER)
+    core.apply_settings(NodeConfig(schedule=ScheduleSection(interval_ms=3_600_000)))
+    times = [time.process_time()]
+    core.tick(cores.now_ms, cores.wall_ms(LEADER), 1)
+    while len(times) == 1 or not core.host.requests_due_ms:
+        core.propose(cores.now_ms)
+        core.apply(cores.now_ms)
+        times.append(time.process_time())
+    slices = [(end - start) * 1000 for start, end in pairwise(times)]
+    return sum(slices), max(slices)
 
 
 def measure(nodes: int, regions: int) -> Costs:
     """Build a cluster, and measure it idle and busy."""
-    cores = Cores(1, voters_max=1)
+    cores = Cores(1, voters_max=1, stopwatch_us=lambda: time.monotonic_ns() // 1000)
     core = cores.core(LEADER)
     stores = [store(store_id) for store_id in range(1, nodes + 1)]
     ControlState.seed(seeded := MemoryEngine(), stores=stores, regions=regions_of(nodes, regions), next_id=1 << 32)
@@ -168,7 +179,7 @@ def measure(nodes: int, regions: int) -> Costs:
         changed = frames()
         busy_ms += run_second(cores, changed)
         busy_bytes += sum(map(len, changed))
-    results = memory_mib, idle_ms / SECONDS, busy_ms / SECONDS, busy_bytes / SECONDS / 1e6, run_scheduler_pass(cores)
+    results = memory_mib, idle_ms / SECONDS, busy_ms / SECONDS, busy_bytes / SECONDS / 1e6, *run_scheduler_pass(cores)
     return Costs(nodes, regions, *(round(result, 2) for result in results))
 
 
@@ -198,6 +209,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("sizes", nargs="+", type=size, metavar="NODESxREGIONS", help="for example 10x4000 100x40000")
     parser.add_argument("--json", dest="as_json", action="store_true", help="print one JSON object")
     options = parser.parse_args(arguments)
+    gc.freeze()  # as a manifest process does
     clusters = [measure(nodes, regions) for nodes, regions in options.sizes]
     if options.as_json:
         emit_json("nokv.control-plane-bench.v1", {"clusters": clusters, **defaults()})

@@ -87,6 +87,7 @@ class Cores:
         labels: Mapping[StoreId, Labels] | None = None,
         data_format: int = FIRST_FORMAT,
         waits: bool = False,
+        stopwatch_us: Callable[[], int] | None = None,
         **manifest: int,
     ) -> None:
         """Found the cluster. `latency_ms` is the shortest delay of a message. `waits`: the founders wait for each other
@@ -96,6 +97,7 @@ class Cores:
         self.proposals_max = proposals_max
         self.latency_ms = latency_ms
         self.leases = leases
+        self.stopwatch_us = stopwatch_us
         self.may_join = may_join
         self.labels: dict[int, Labels] = {**(labels or {})}
         """The labels of stores from their next start on."""
@@ -169,6 +171,7 @@ class Cores:
             clock_ms=lambda: self.now_ms,
             raise_directory=node.raise_directory,
             may_join=self.may_join,
+            stopwatch_us=self.stopwatch_us,
         )
         node.inbox.clear()
         node.next_tick_ms, node.sync_at_ms = self.now_ms, -1

@@ -25,6 +25,7 @@ from nokv.proto.placement.scheduling import (
     RegionLoad,
 )
 from nokv.proto.region import FIRST_EPOCH, KEY_BYTES_MAX, Region
+from tests.server.control.builders import finish
 from tests.server.control.model import Model, key_at
 
 SETTINGS = ScheduleSection()
@@ -46,8 +47,8 @@ def prepare(model: Model, starts: Sequence[bytes], settings: ScheduleSection = S
             assert not reply.pending and not queue.pending()
             assert all(operation.state is OperationState.DONE for operation in ended)
             return ended
-        view = loads.annotate(model.view(), settings)
-        for plan in loads.plan(queue.expected_view(view), settings):
+        view = finish(loads.annotate(model.view(), settings))
+        for plan in finish(loads.plan(finish(queue.expected_view(view)), settings)):
             queue.offer(plan, now_ms)
         for _operation, request in queue.tick(view, now_ms):
             model.do(request)
@@ -115,7 +116,7 @@ def test_an_announced_region_is_not_merged_until_the_load_stops_renewing_it(merg
 
     def is_merged(now_ms: int) -> bool:
         loads.begin_pass(now_ms, interval_ms_min=0)
-        return bool(SCHEDULERS["merge-small"](loads.annotate(model.view(), settings), settings))
+        return bool(finish(SCHEDULERS["merge-small"](finish(loads.annotate(model.view(), settings)), settings)))
 
     for now_ms in (0, LOAD_HOLD_MS // 2):
         loads.announce(PrepareLoadRequest((key_at(0.5),)), settings, now_ms)
@@ -127,14 +128,14 @@ def test_no_data_is_moved_to_a_worker_that_a_restore_is_going_to_fill() -> None:
     model, loads = Model(1, stores=1, regions=1, replicas=1, workers=2), BulkLoads()
     prepare(model, starts_of(4))
     loads.announce(PrepareLoadRequest(tuple(starts_of(4))), SETTINGS, 0)
-    assert loads.plan(loads.annotate(model.view(), SETTINGS), SETTINGS) == []
+    assert finish(loads.plan(finish(loads.annotate(model.view(), SETTINGS)), SETTINGS)) == []
     view = model.view()
     for region in view.regions.values():
         if region.load is not None and region.load.worker_id == 0:
             filled = msgspec.structs.replace(region.load, size_bytes=192 * MIB)
             view = view.with_changed_region(msgspec.structs.replace(region, load=filled))
-    assert SCHEDULERS["balance-workers"](view, SETTINGS)
-    assert SCHEDULERS["balance-workers"](loads.annotate(view, SETTINGS), SETTINGS) == []
+    assert finish(SCHEDULERS["balance-workers"](view, SETTINGS))
+    assert finish(SCHEDULERS["balance-workers"](finish(loads.annotate(view, SETTINGS)), SETTINGS)) == []
 
 
 def test_too_many_or_too_long_keys_are_refused() -> None:
@@ -162,7 +163,7 @@ def test_a_user_gets_further_regions_only_for_those_that_it_has_filled(filled: i
         region = Region(id_, b"shop/%03d" % id_, b"shop/%03d" % (id_ + 1), FIRST_EPOCH, (), automatic_start=True)
         load = RegionLoad(id_, WorkerId(0), leads=True, size_bytes=SETTINGS.split_bytes // 2 if id_ < filled else 0)
         regions[id_] = RegionView(region, StoreId(1), load=load)
-    loads.annotate(ClusterView({}, regions), SETTINGS)
+    finish(loads.annotate(ClusterView({}, regions), SETTINGS))
     more = PrepareLoadRequest(tuple(b"shop/new%d" % number for number in range(50)))
     assert loads.announce(more, SETTINGS, 0, caller("shop")).pending == filled
 

@@ -1,5 +1,6 @@
 """The schedulers of a manifest: when they run, the requests that they send, and how they handle refusals."""
 
+import itertools
 from collections import Counter
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from nokv.control.heartbeats import Heartbeats
 from nokv.control.operations import REPORT_TIMEOUT_MS
 from nokv.control.schedulers.common import COPIES_MAX
 from nokv.control.state import ControlState
-from nokv.manifest.group_zero.scheduling import STEP_SHIFT, SchedulerDriver, is_final
+from nokv.manifest.group_zero.scheduling import SLICE_US, STEP_SHIFT, SchedulerDriver, is_final
 from nokv.proto import errors
 from nokv.proto.control import PutRegion, RegionRoute, StoreHeartbeat, TransferLeaderRequest
 from nokv.proto.frame import Kind, encode, encode_body, split
@@ -80,7 +81,9 @@ class SchedulingManifest:
         self.moves = SimpleNamespace(
             request=lambda wanted, _now: MoveWorkerReply(done=False, worker_id=wanted.worker_id)
         )
-        self.scheduling = SchedulerDriver(config, self.listed, self.replica, self.heartbeats, self.moves)  # type: ignore[arg-type]
+        self.stopwatch: Iterator[int] = itertools.repeat(0)
+        parts: tuple[Any, ...] = config, self.listed, self.replica, self.heartbeats, self.moves
+        self.scheduling = SchedulerDriver(*parts, lambda: next(self.stopwatch))
         self.directory = state.directory
         self.now_ms = 1_000
         self.lead = dict.fromkeys((one.id for one in self.regions), StoreId(1))
@@ -120,6 +123,16 @@ class SchedulingManifest:
             self.directory.note_leader(region_id, leader, Term(self.now_ms))
         effects = Effects({})
         self.scheduling.tick(effects, self.now_ms)
+        return self._sent(effects)
+
+    def finish_pass(self) -> list[tuple[int, int, OperationStep]]:
+        """Run the rest of a pass that has paused. Returns the same as `tick`."""
+        effects = Effects({})
+        while self.scheduling.is_in_pass:
+            self.scheduling.resume(effects)
+        return self._sent(effects)
+
+    def _sent(self, effects: Effects) -> list[tuple[int, int, OperationStep]]:
         sent = [(int(to), frame) for to, frames in effects.peers.items() for frame in frames]
         sent += [(int(OWN), frame) for _address, frame in effects.local]
         return [(to, one.region_id, decode_step(one.body)) for to, frame in sent for one in split(frame)]
@@ -306,7 +319,7 @@ def test_a_new_leader_removes_the_learners_of_lost_operations_but_not_those_of_a
     manifest.tick()
     config = NodeConfig(schedule=ScheduleSection(**dict.fromkeys(OFF, False)))
     manifest.scheduling = SchedulerDriver(
-        config, manifest.listed, manifest.replica, manifest.heartbeats, manifest.moves
+        config, manifest.listed, manifest.replica, manifest.heartbeats, manifest.moves, lambda: 0
     )
     manifest.scheduling.tick(Effects({}), manifest.now_ms)
     manifest.repair(15)
@@ -420,3 +433,29 @@ def test_changed_settings_apply_in_the_next_pass() -> None:
     assert manifest.tick() == []
     assert [one.name for one in manifest.switches() if one.on or one.configured] == ["repair"]
     assert {one.state for one in manifest.operations().operations} == {OperationState.CANCELLED}
+
+
+def paused_after(yields: int) -> SchedulingManifest:
+    manifest = SchedulingManifest()
+    manifest.stopwatch = itertools.count(step=SLICE_US // yields)
+    assert manifest.tick() == []
+    assert manifest.scheduling.is_in_pass
+    return manifest
+
+
+def test_a_pass_with_pauses_sends_the_same_steps() -> None:
+    assert paused_after(1).finish_pass() == SchedulingManifest().tick() != []
+
+
+@pytest.mark.parametrize("yields", [1, 10, 40])
+def test_a_scheduler_that_is_switched_off_in_a_pause_sends_nothing(yields: int) -> None:
+    manifest = paused_after(yields)
+    manifest.scheduling.answer(SchedulersRequest("limit-leaders", on=False), manifest.now_ms)
+    assert manifest.finish_pass() + manifest.tick() + manifest.finish_pass() == []
+
+
+def test_a_pass_ends_with_its_leadership() -> None:
+    manifest = paused_after(10)
+    manifest.replica.term += 1
+    assert manifest.finish_pass() == []
+    assert manifest.tick() + manifest.finish_pass() != []

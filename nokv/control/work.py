@@ -1,0 +1,31 @@
+"""Computations over all regions that can be interrupted, because their process also issues the timestamps.
+
+Such a computation is a generator that yields for each region, and returns its result. Its caller decides at which yield
+to pause. Other code runs in a pause, so the generator must not iterate over a collection that can change.
+"""
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from heapq import heappop, heappush
+from typing import TypeVar
+
+T = TypeVar("T")
+Work = Generator[None, None, T]
+
+
+def select(items: Iterable[T], is_wanted: Callable[[T], object]) -> Work[list[T]]:
+    """The wanted items, in their order."""
+    found = []
+    for item in items:
+        yield
+        if is_wanted(item):
+            found.append(item)
+    return found
+
+
+def ranked(items: Iterable[T], rank: Callable[[T], tuple[float, ...]]) -> Work[Iterator[T]]:
+    """Like `sorted`. Most of the sorting is done while the result is read."""
+    heap: list[tuple[tuple[float, ...], int, T]] = []
+    for item in items:
+        yield
+        heappush(heap, (rank(item), len(heap), item))
+    return (heappop(heap)[2] for _ in range(len(heap)))

@@ -12,7 +12,7 @@ NO_RANGE: Final = KeyRange(b"\0", b"\0")
 
 
 class Query(NamedTuple):
-    """What to read from one snapshot. Within one region, this takes one round trip."""
+    """What to read from one snapshot. Within one worker, this takes one round trip."""
 
     keys: Sequence[bytes] = ()
     """Distinct keys."""

@@ -61,8 +61,8 @@ class Footprint(Struct, gc=False):
     def is_within(self, region_start: bytes, region_end: bytes) -> bool:
         """Whether everything that the request names lies in the region. `region_end` b"": the region has no end."""
         for key in self.keys:
-            if key < region_start or (region_end and key >= region_end):
-                return False
+            if (key < region_start or b"" < region_end <= key) and type(self.request) is not kv.LookupRequest:
+                return False  # a lookup reads such a key in its own region, or leaves it out
         if self.bounds is not None:
             start, end = self.bounds
             if start < region_start or (region_end and (start >= region_end or end > region_end)):

@@ -1,11 +1,11 @@
 """Reads keys, a page of a range, and the keys that the values of the page name, in one step. An index lookup then needs
 one request. FoundationDB calls this a mapped range.
 
-At LATEST the result is the newest state of the region, which equals a snapshot only if time and locks do not matter. So
-such a lookup has no result if it meets a lock or a value that expires, or if the client would have to continue it.
+At LATEST the result is the newest state, which equals a snapshot only if time and locks do not matter. So
+such a lookup has no result if it meets a lock or a value that expires, or if the client could not continue it.
 """
 
-from typing import Final
+from typing import Final, Protocol
 
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.reader import get
@@ -15,13 +15,23 @@ from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import GetReply, LookupReply, LookupRequest, ScanReply
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import encode_bounds
 
 NEWEST_KEYS_MAX: Final = 128
 NEWEST_VISITED_MAX: Final = 512
 """Keys and records of a lookup at LATEST. A leader evaluates it on arrival, so it must take less than a millisecond."""
+
+
+class Leaders(Protocol):
+    """The other regions whose data the reader has. `group`, `issued_ts`: see LookupReply."""
+
+    group: int
+
+    def issued_ts(self) -> Ts: ...
+    def join(self, key: bytes, ts: Ts) -> Region | None:
+        """Begin a read at `ts` in the region of a key, and return the region. None: it cannot be read here and now."""
 
 
 def lookup(
@@ -31,13 +41,14 @@ def lookup(
     region_end: bytes,
     limits: Limits,
     index: RangeIndex | None = None,
+    leaders: Leaders | None = None,
     issued_ts: Ts = NO_TS,
 ) -> LookupReply | KeyIsLocked:
-    """The reply at `request.ts`. It lacks the keys of other regions, and those after `limits.scan_bytes_max`.
+    """The reply at `request.ts`. It lacks the keys that `leaders` cannot read, and those after `limits.scan_bytes_max`.
 
     `issued_ts`: for a read at LATEST, a timestamp that the oracle has issued. Keys that were dead then are skipped.
 
-    REQUIRES: validate(request, limits) found nothing; the keys and the range lie in the region.
+    REQUIRES: validate(request, limits) found nothing; the range lies in the region.
     """
     ts, keys, page = request.ts, request.keys, ScanReply(())
     if request.limit:
@@ -60,22 +71,34 @@ def lookup(
             keys += tuple(request.follow.keys_of(page.pairs))
     values: dict[bytes, bytes | None] = {}
     expiries: dict[bytes, int] = {}
-    size_bytes = 0
+    size_bytes, changed_ts = 0, NO_TS
+    ranges = [(region_start, region_end)]
     for key in keys:
         if size_bytes >= limits.scan_bytes_max:
             break
-        if key < region_start or (region_end and key >= region_end) or len(key) > KEY_BYTES_MAX:
+        if len(key) > KEY_BYTES_MAX:
             continue
+        for start, end in ranges:
+            if start <= key and (not end or key < end):
+                break
+        else:
+            if leaders is None or (region := leaders.join(key, ts)) is None:
+                continue
+            ranges.append((start := region.start, region.end))
         found = get(reader, key, ts)
         if not isinstance(found, GetReply):
-            return found
+            if start == region_start or ts == LATEST:
+                return found
+            continue  # only the region of a lock reports it, because that hurries its cleanup
         if found.passed_ts:
             continue
-        values[key] = found.value
+        values[key], changed_ts = found.value, max(changed_ts, found.commit_ts or LATEST)
         size_bytes += len(key) + len(found.value or b"")
         if found.expire_ms:
             expiries[key] = found.expire_ms
-    return LookupReply(ts, values, expiries, page, is_complete=len(values) == len(set(keys)))
+    is_complete = len(values) == len(set(keys))
+    passed_ts = NO_TS if is_complete or leaders is None else leaders.issued_ts()
+    return LookupReply(ts, values, expiries, page, is_complete, changed_ts, passed_ts, leaders.group if leaders else 0)
 
 
 def newest_lookup(
@@ -85,6 +108,7 @@ def newest_lookup(
     region_end: bytes,
     limits: Limits,
     index: RangeIndex | None,
+    leaders: Leaders | None,
     issued_ts: Ts,
 ) -> LookupReply | None:
     """The reply to a lookup at LATEST. None: the lookup needs a timestamp. The arguments are those of `lookup`."""
@@ -95,7 +119,8 @@ def newest_lookup(
         locks = reader.scan(ColumnFamily.LOCK, *encode_bounds(request.start, request.end or region_end))
         if next(locks, None) is not None:
             return None
-    reply = lookup(reader, request, region_start, region_end, limits, index, issued_ts)
-    if isinstance(reply, KeyIsLocked) or not reply.is_complete or reply.expiries or reply.page.expiries:
+    reply = lookup(reader, request, region_start, region_end, limits, index, leaders, issued_ts)
+    if isinstance(reply, KeyIsLocked) or reply.expiries or reply.page.expiries:
         return None
-    return None if reply.page.more and len(reply.page.pairs) < request.limit else reply
+    has_page = not reply.page.more or len(reply.page.pairs) >= request.limit
+    return reply if has_page and (reply.is_complete or request.may_continue) else None

@@ -22,6 +22,7 @@ FIRST_FORMAT: Final = 1
 """The default in all messages, because the versions that know only this format do not send it."""
 EXPIRY_FORMAT: Final = 5
 SECONDARIES_FORMAT: Final = 5
+WIDE_LOOKUP_FORMAT: Final = 5
 NEWEST_FORMAT: Final = 5
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 
 from nokv.proto.errors import AlreadyExists, InvalidArgument, KeyIsLocked, LimitExceeded, WriteConflict
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import RegionId, StoreId, Ts
+from nokv.proto.ids import LATEST, RegionId, StoreId, Ts
 from nokv.proto.region import RegionEpoch, prefix_end
 
 # ---- reads ----------------------------------------------------------------------------------------------------------
@@ -139,7 +139,8 @@ class LookupRequest(Struct, array_like=True, frozen=True):
     """Read `keys`, up to `limit` pairs of `start <= key < end`, and the keys that these pairs name, from one snapshot.
 
     `ts` 0: the leader takes a timestamp after the request has arrived, and nobody else gets this timestamp. LATEST: the
-    same, but the leader may answer without a timestamp if the reply is complete.
+    same, but the leader may answer without a timestamp if the reply is complete, or if `may_continue` is set and it
+    lacks only keys. From data format 5 on, `keys` may lie in any region.
     """
 
     epoch: RegionEpoch
@@ -150,6 +151,7 @@ class LookupRequest(Struct, array_like=True, frozen=True):
     limit: int = 0
     reverse: bool = False
     follow: Follow | None = None
+    may_continue: bool = False
 
 
 class LookupReply(Struct, array_like=True, frozen=True):
@@ -161,6 +163,12 @@ class LookupReply(Struct, array_like=True, frozen=True):
     expiries: dict[bytes, int]
     page: ScanReply
     is_complete: bool
+    changed_ts: Ts = LATEST
+    """The last commit of `values`. LATEST: unknown, as for a key without a value."""
+    issued_ts: Ts = Ts(0)
+    """In an incomplete reply: the oracle had passed this timestamp before the read."""
+    group: int = 0
+    """One lookup can probably read all regions of a node that reply with the same number. 0: only this region."""
 
 
 class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):

@@ -13,7 +13,7 @@ from nokv.mvcc.limits import Limits
 from nokv.proto.control import PeerTsoGrant
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
-from nokv.proto.ids import Incarnation, RegionId, StoreId, WorkerId
+from nokv.proto.ids import Incarnation, RegionId, StoreId, Ts, WorkerId
 from nokv.proto.kv import ReadRequest
 from nokv.proto.raft import Message
 from nokv.proto.region import Region
@@ -27,6 +27,7 @@ from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
+from nokv.workers.replica.local_leaders import LocalLeaders
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import Activity, State
@@ -64,6 +65,7 @@ class RegionHost(ReplicaHost):
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), worker_id, incarnation, self.replicas, self.touch
         )
+        self._leaders: Final = LocalLeaders(self, worker_id + 1 if config.raft.leases else 0, self.issued, self._join)
 
     def set_limits(self, limits: Limits) -> None:
         """Answer reads within other limits from now on."""
@@ -87,7 +89,7 @@ class RegionHost(ReplicaHost):
         region = stored_region(self._engine, region_id)
         assert region is not None
         log = RaftLog(self._wal, region_id)
-        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns)
+        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns, self._leaders)
         # Each start has its own incarnation, because a move can start the same region in this worker again.
         incarnation, rng = Incarnation(self._rng.getrandbits(63)), Random(self._rng.getrandbits(64))
         replica = self.start(
@@ -113,11 +115,19 @@ class RegionHost(ReplicaHost):
         now_ms = self._clock_ms()
         if self.checkpoint.blocks_engine or now_ms >= began_ms + READS_PASS_MS:
             return None
+        self._prepare_read(replica, began_ms)
+        return replica.read_at_once(read, now_ms, self._clock_ms, read.ts)
+
+    def _join(self, replica: Replica, ts: Ts) -> bool:
+        """The clock is read during the lookup's evaluation, in which no data changes. So a later pause does no harm."""
+        self._prepare_read(replica, now_ms := self._clock_ms())
+        return replica.begin_leased_read(ts, now_ms)
+
+    def _prepare_read(self, replica: Replica, now_ms: int) -> None:
         # Raft may have ended the leadership of a touched replica. Such a replica renews its lease in its visit.
         if replica.region_id not in self._touched:
-            self.hibernation.renew_lease(replica, began_ms)
+            self.hibernation.renew_lease(replica, now_ms)
         self.tracker.note(Change.READ, {replica.region_id: replica})
-        return replica.read_at_once(read, now_ms, self._clock_ms, read.ts)
 
     @property
     def awake(self) -> Mapping[RegionId, Replica]:
@@ -187,6 +197,7 @@ class RegionHost(ReplicaHost):
         self.leader_eviction.lossy_network = self.hibernation.lossy_network
         super().tick(now_ms, ticks)
         self.changes.tick(now_ms)
+        self._leaders.update()  # releases the stopped replicas
         self.write_timestamps.tick(self.effects, now_ms)
         self.issued.tick(self.effects, now_ms)
 

@@ -386,12 +386,15 @@ class Replica:
                 return self.log.last_index()
         return self.commit if self.leads else LogIndex(0)
 
-    def read_at_once(self, request: object, now_ms: int, clock_ms: Callable[[], int], ts: Ts = LATEST) -> object:
-        """Evaluate a read at `ts` under the lease. None: the read must be offered, because it has to wait or the lease
-        needs a renewal. As in reads.py, the lease is checked after the evaluation."""
+    def begin_leased_read(self, ts: Ts, now_ms: int) -> bool:
+        """Begin a read at `ts` under the lease. False: it has to wait, or the lease needs a renewal."""
         if not self.serves_reads or not self.accepts_requests or self.lease.wants_renewal(self.term, now_ms):
-            return None
-        if self.applied < self._begin_read(ts):
+            return False
+        return self.applied >= self._begin_read(ts)
+
+    def read_at_once(self, request: object, now_ms: int, clock_ms: Callable[[], int], ts: Ts = LATEST) -> object:
+        """Evaluate a read at `ts`. None: it must be offered. As in reads.py, the lease is checked again afterwards."""
+        if not self.begin_leased_read(ts, now_ms):
             return None
         outcome = self.machine.read(request)
         return outcome if self.lease.valid(self.term, clock_ms()) else None

@@ -16,7 +16,7 @@ import msgspec
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
 from nokv.mvcc.limits import Limits
-from nokv.mvcc.lookup import newest_lookup
+from nokv.mvcc.lookup import Leaders, newest_lookup
 from nokv.mvcc.scan_index.range_index import RangeIndex, index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
@@ -136,7 +136,10 @@ class RegionStateMachine:
 
     needs_timestamp_floor: Final = True
 
-    def __init__(self, engine: Engine, region: Region, limits: Limits, txns: TxnStatistics) -> None:
+    def __init__(
+        self, engine: Engine, region: Region, limits: Limits, txns: TxnStatistics, leaders: Leaders | None = None
+    ) -> None:
+        self._leaders: Final = leaders
         self._engine: Final = engine
         self.limits = limits
         self._index: Final = index_of(engine)
@@ -191,6 +194,11 @@ class RegionStateMachine:
     def record_changes(self, recent: RecentChanges | None) -> None:
         """Record all further changes in `recent`. None stops the recording."""
         self.recent, self._writer = recent, self._engine if recent is None else recent.writer
+
+    @property
+    def safe_point(self) -> Ts:
+        """The lowest timestamp of a read."""
+        return max(self.gc_state.safe_point, self.promised_safe_point)
 
     @property
     def frozen(self) -> bool:
@@ -317,7 +325,7 @@ class RegionStateMachine:
         if type(request) is LookupRequest and request.ts == LATEST:
             region = self.region
             return newest_lookup(
-                self._engine, request, region.start, region.end, self.limits, self._index, self.issued_ts
+                self._engine, request, region.start, region.end, self.limits, self._index, self._leaders, self.issued_ts
             )
         if self.recent is not None and isinstance(request, ChangesRequest) and request.recorder == self.recent.id:
             self.recent.known_at(request.ts)
@@ -338,12 +346,13 @@ class RegionStateMachine:
         return evaluate_read(
             reader,
             request,
-            safe_point=max(self.gc_state.safe_point, self.promised_safe_point),
+            safe_point=self.safe_point,
             region_start=self.region.start,
             region_end=self.region.end,
             limits=self.limits,
             index=index,
             recent=self.recent,
+            leaders=self._leaders,
         )
 
     def with_free_items(self, request: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]) -> SequenceRequest:

@@ -1,12 +1,18 @@
 """`lookup` returns what a dict returns, wherever the borders of the regions lie."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv.client.lookup import Query
+from nokv.client.lookup import Found, Query
 from nokv.client.routing.key_range import KeyRange
-from nokv.proto.kv import Follow
+from nokv.proto.errors import ServerIsBusy
+from nokv.proto.frame import Kind
+from nokv.proto.ids import LATEST
+from nokv.proto.kv import ORACLE_IS_SILENT, Follow, LookupReply, ScanReply
 from nokv.testing import MemoryClient
+from tests.client.fakes.fake_cluster import FakeCluster
+from tests.client.fakes.simulation import Simulation
 
 KEYS = st.sampled_from([prefix + bytes([letter]) for prefix in (b"i", b"r") for letter in b"abcd"])
 VALUES = st.sampled_from([b"-a", b"-b", b"-c", b"-x"])
@@ -38,3 +44,66 @@ def test_a_lookup_agrees_with_a_dict(stored, own, splits, keys, bounds, limit, r
         with db.snapshot() as snapshot:
             db.run(lambda tx: (check(tx, stored), tx.write_many(own), check(tx, stored | own)))
             check(snapshot, stored)
+
+
+STORED = {b"i": b"1", b"r1": b"record", b"z": b"definition"}
+
+
+def three_regions(data_format: int = 5) -> FakeCluster:
+    cluster = FakeCluster(store_count=1, cuts=(b"m", b"t"), limits={"data_format": data_format})
+    cluster.put(STORED.items())
+    return cluster
+
+
+def find(cluster: FakeCluster, times: int = 1) -> Found:
+    """The cluster keeps only the requests of the last lookup."""
+    sim = Simulation(cluster)
+
+    async def scenario() -> Found:
+        async with sim.client() as db:
+            for _ in range(times):
+                cluster.received.clear()
+                found = await db.lookup(Query((b"z",), KeyRange(b"i", b"j"), 1, follow=Follow(b"r")))
+            return found
+
+    return sim.run(scenario())
+
+
+@pytest.mark.parametrize("event", ["nothing", "change", "missing record", "silent oracle"])
+def test_a_lookup_without_a_timestamp_begins_again_unless_the_other_values_are_older(event: str) -> None:
+    cluster = three_regions()
+    page = ScanReply(((b"i", b"2" if event == "missing record" else b"1"),))
+    replies = [LookupReply(LATEST, {}, {}, page, False, issued_ts=cluster.next_ts())]
+    cluster.fail_next(Kind.KV_LOOKUP, *replies, *[ServerIsBusy(ORACLE_IS_SILENT)] * (event == "silent oracle"))
+    if event == "change":
+        cluster.put([(b"r1", b"record")])
+
+    found = find(cluster)
+
+    assert dict(found.pairs) | found.values == STORED
+    assert (found.ts == LATEST) == (event == "nothing")
+
+
+@pytest.mark.parametrize(("keys_read", "regions"), [(2, [1, 3]), (1, [1, 3, 2])], ids=["both", "one is left out"])
+def test_the_regions_of_a_worker_share_a_request(keys_read: int, regions: list[int]) -> None:
+    cluster = three_regions()
+
+    @cluster.rule
+    def second_worker(one) -> LookupReply | None:
+        if one.kind != Kind.KV_LOOKUP or one.region_id == 1:
+            return None
+        request = one.decoded()
+        values = {key: STORED[key] for key in request.keys[:keys_read]}
+        return LookupReply(request.ts, values, {}, ScanReply(()), len(values) == len(request.keys), group=2)
+
+    found = find(cluster, times=2)
+
+    assert dict(found.pairs) | found.values == STORED
+    assert [one.region_id for one in cluster.received] == regions
+
+
+def test_older_nodes_get_only_the_keys_of_the_region() -> None:
+    found = find(cluster := three_regions(data_format=4), times=2)
+
+    assert dict(found.pairs) | found.values == STORED
+    assert [(one.keys, one.may_continue) for one in cluster.requests(Kind.KV_LOOKUP)] == [((), False)]

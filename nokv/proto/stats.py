@@ -18,6 +18,8 @@ SERVING: Final = frozenset({"up", "disk_full"})
 
 RECLAIMABLE_BYTES_NOTED: Final = 128 << 20
 """Status and doctor mention disk space that a compaction would return from this size on."""
+COLD_WAIT_PERCENT: Final = 20
+"""Top and doctor mention a worker's `disk_wait_percent` from this value on."""
 
 
 class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
@@ -83,6 +85,8 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """Disk space that a compaction of the data file would return."""
     free_bytes_min: int = 0
     """The free space below which the worker refuses writes."""
+    disk_wait_percent: int = 0
+    """Share of the last seconds in which the worker waited for data that was not in memory."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

@@ -158,6 +158,9 @@ class Registry:
     data_keys: int = gauge("nokv_data_keys", "Keys in a worker's replicas, including deleted keys that have versions.")
     readers: int = gauge("nokv_lmdb_readers", "Open read transactions of LMDB.")
     free_bytes: int = gauge("nokv_disk_free_bytes", "Free space of the file system.")
+    disk_read_bytes: int = counter("nokv_disk_read_bytes", "Data that a worker has read from the disk.")
+    disk_wait_us: int = counter("nokv_disk_wait_seconds", "Estimated time in which a worker waited for disk reads.")
+    disk_wait_percent: int = 0
 
     # The loop. Maxima cover the time since the last heartbeat to the manifest.
     passes: int = 0

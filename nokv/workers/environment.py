@@ -6,6 +6,7 @@ never goes back and includes suspension. The wall clock can jump.
 
 import os
 import queue
+import resource
 import threading
 import time
 from collections.abc import Sequence
@@ -143,8 +144,8 @@ class Environment(Protocol):
     def wake_up(self) -> WakeUp: ...
     def syncer(self, wal: Wal, *, sync: bool) -> Syncer: ...
 
-    def used(self) -> tuple[int, int]:
-        """CPU time in microseconds and resident memory in bytes of this process."""
+    def used(self) -> tuple[int, int, int]:
+        """CPU microseconds and resident bytes of this process, and bytes that this thread has read from disks."""
         ...
 
     def cpu_times(self) -> tuple[int, int]:
@@ -184,11 +185,12 @@ class RealEnvironment:
         """Start the sync thread of `wal`."""
         return LogSyncer(wal, sync=sync)
 
-    def used(self) -> tuple[int, int]:
+    def used(self) -> tuple[int, int, int]:
         """See Environment."""
         with open("/proc/self/statm", "rb") as statm:
             pages = int(statm.read().split()[1])
-        return time.process_time_ns() // 1000, pages * PAGE_BYTES
+        blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+        return time.process_time_ns() // 1000, pages * PAGE_BYTES, blocks * 512
 
     def cpu_times(self) -> tuple[int, int]:
         """See Environment."""

@@ -211,6 +211,7 @@ class Loop:
         self._next_disk_check_ms = 0
         self._disk_full = False
         self._checkpoint_began_ns = 0
+        self._blocked_us = 0
         self._next_checkpoint_ms = environment.boot_ms() + config.storage.checkpoint_ms
         self._next_collect_ms = 0
         """Time of the next step of log collection, see COLLECT_PAUSE_FACTOR."""
@@ -438,9 +439,12 @@ class Loop:
     def _publish_usage(self) -> None:
         """Update the resource usage of this process, write its status file and log slow requests."""
         meter = self._core.host.meter
-        meter.cpu_us_total, meter.rss_bytes = self._environment.used()
-        meter.cpu_read_ms = self._boot_ms()
-        self._core.host.pacer.note_cpu(*self._environment.cpu_times())
+        meter.cpu_us_total, meter.rss_bytes, read_bytes = self._environment.used()
+        running_us, waiting_us = self._environment.cpu_times()
+        blocked_us = meter.loop_busy_us_total - (running_us + waiting_us or meter.cpu_us_total)
+        meter.note_usage(self._boot_ms(), blocked_us - self._blocked_us, read_bytes)
+        self._blocked_us = blocked_us
+        self._core.host.pacer.note_cpu(running_us, waiting_us)
         lags = self._lag_tracker.update(self._core.host.awake.values(), self._boot_ms())
         meter.dials = structs.replace(self._transport.update(), lags=lags)
         if self._publish is not None:

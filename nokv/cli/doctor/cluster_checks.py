@@ -11,7 +11,7 @@ from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
 from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region, printable
-from nokv.proto.stats import ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
+from nokv.proto.stats import COLD_WAIT_PERCENT, ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
 from nokv.status.answers import Unasked, heard_stores
 from nokv.status.data_format import format_state
 from nokv.status.health import CONTROL_LEADER, assess_health, liveness_of
@@ -263,6 +263,9 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
                 )
                 fix = f"nokv-node start --map-size {2 * stats.map_bytes >> 20}MiB at the next restart"
                 found.append(warn("map", text, fix))
+            if stats.disk_wait_percent >= COLD_WAIT_PERCENT:
+                text = f"{name} waits {stats.disk_wait_percent}% of the time for data that is not in memory"
+                found.append(warn("disk-reads", text, "nokv-node top   # if DISK% stays high, add memory or nodes"))
             if stats.wal_bytes > LOG_BYTES_MAX:
                 size = f"{stats.wal_bytes >> 20:,} MiB"
                 text = f"{name}: its log has {size}, because replicas are behind or very many regions are busy"

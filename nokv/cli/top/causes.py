@@ -8,6 +8,7 @@ from typing import Final
 
 from nokv.cli.top.rows import RegionRow, WorkerRow
 from nokv.config import ScheduleSection
+from nokv.proto.stats import COLD_WAIT_PERCENT
 
 SILENT_MS: Final = 2_500
 """The worker has missed two heartbeats. Its process is stuck or stopped, or gets no CPU."""
@@ -73,6 +74,12 @@ def _disk_full(row: WorkerRow) -> str:
     return f"refuses writes: {free} free, less than storage.free_bytes_resume; deleting keys frees no space"
 
 
+def _cold(row: WorkerRow) -> str:
+    if row.disk_wait_percent < COLD_WAIT_PERCENT:
+        return ""
+    return f"waits {row.disk_wait_percent}% of the time for disk reads: if this lasts, add memory or nodes"
+
+
 def _blocked(row: WorkerRow) -> str:
     if row.loop_lag_us_max < LAG_US:
         return ""
@@ -118,6 +125,7 @@ RULES: Final[tuple[Callable[[WorkerRow], str], ...]] = (
     _stopped,
     _silent,
     _disk_full,
+    _cold,
     _blocked,
     _full,
     _slow_disk,

@@ -123,6 +123,7 @@ class WorkerRow(Struct, frozen=True):
     """The reason why the worker is slow, in one sentence, or "". nokv.cli.top.causes finds it."""
     watchers: int = 0
     watch_lag_ms: int = 0
+    disk_wait_percent: int = 0
 
 
 class RegionRow(Struct, frozen=True):
@@ -356,6 +357,7 @@ def _worker_row(store_id: int, worker: WorkerStatus, old: WorkerStats, seconds: 
         index_reads_per_s=rate("index_reads"),
         watchers=new.watchers,
         watch_lag_ms=new.watch_lag_ms,
+        disk_wait_percent=new.disk_wait_percent,
     )
 
 

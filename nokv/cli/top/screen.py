@@ -44,6 +44,7 @@ HELP: Final = """\
 [b]q[/b]        quit
 
 LOOP% is the share of time in which a worker's loop was not waiting for work: near 100 the worker is full.
+DISK% is the share of time in which it waited for data that was not in memory.
 BLOCKms is the longest time in the last second in which the loop did not run its timers.
 """
 

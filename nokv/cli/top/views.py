@@ -121,6 +121,7 @@ WORKERS: Final = View(
         Column("rss", "RSSMiB", lambda row: row.rss_bytes / MIB),
         Column("watch", "WATCH", lambda row: row.watchers, 0, big=True),
         Column("wlag", "WLAGs", lambda row: row.watch_lag_ms / 1000, 1),
+        Column("disk", "DISK%", lambda row: row.disk_wait_percent),
     ),
     "node",
     lambda board: board.workers,

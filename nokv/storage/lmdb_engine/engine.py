@@ -54,8 +54,9 @@ from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of,
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.holes import HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
+from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
 from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, seal, seal_all, translate
-from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, sample_tree
+from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, prefetch_value, sample_tree
 
 MIB: Final = 1 << 20
 MAP_BYTES_INITIAL: Final = 256 * MIB
@@ -76,7 +77,6 @@ PREALLOCATE_BYTES: Final = 16 * MIB
 READERS_MAX: Final = 64
 """Reader slots of the environment."""
 DATA_FILE: Final = "data.mdb"
-LONG_VALUE_BYTES: Final = 16 << 10
 LONG_READ_BYTES_MAX: Final = 8 * MIB
 """LMDB tells the size of a value only by reading it. A transaction reads at most this many bytes of values of at least
 LONG_VALUE_BYTES in order to count their removal. After that, sizes are estimated from the number of freed pages."""
@@ -93,7 +93,7 @@ class LmdbSnapshot(LmdbReads):
     __slots__ = ("_engine", "_expired")
 
     def __init__(self, engine: "LmdbEngine", txn: Any, dbs: tuple[Any, ...]) -> None:
-        super().__init__(dbs)
+        super().__init__(dbs, engine._ahead)
         self._engine = engine
         self._expired = False
         self._use(txn)
@@ -208,7 +208,7 @@ class LmdbEngine(LmdbReads):
         preallocate_bytes: int = PREALLOCATE_BYTES,
         readers_max: int = READERS_MAX,
     ) -> None:
-        super().__init__(())
+        super().__init__((), ReadAhead())
         assert map_bytes_initial >= 2 * map_margin_bytes
         assert map_bytes_step >= 2 * map_margin_bytes
         # Constant.
@@ -264,6 +264,11 @@ class LmdbEngine(LmdbReads):
         if isinstance(failure, CorruptionError):
             record_damage(self._path, str(failure))
         return failure
+
+    def _prefetch(self, cf: ColumnFamily, key: bytes) -> None:
+        self._ahead.check()
+        if self._txn.stat(self._dbs[cf])["overflow_pages"] and self._cursors[cf].set_key(key):
+            prefetch_value(self._data_fd, self._txn.get(_database_name(cf)), self._page_bytes, key)
 
     # ---- writes ----
 
@@ -326,10 +331,13 @@ class LmdbEngine(LmdbReads):
             pages -= self._txn.stat(self._dbs[cf])["overflow_pages"]
             value_bytes = max(pages * self._page_bytes - self._page_bytes // 2, 0)
         else:
+            if cf is not _WRITE and self._ahead.cold_checks and not self._ahead.is_on:
+                self._prefetch(cf, key)
             value_bytes = len(cursor.value()) - CHECKSUM_BYTES
             cursor.delete()
             if value_bytes >= LONG_VALUE_BYTES:
                 self._long_read_bytes += value_bytes
+                self._ahead.check()
         encoded = key[:-TS_BYTES]
         was_last = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
         tally.removed(key, len(key) + value_bytes, was_last=was_last, estimated=estimated)
@@ -369,6 +377,7 @@ class LmdbEngine(LmdbReads):
         keys: list[bytes] = []
         sizes: list[int] = []
         has_short_values = cf is _WRITE
+        self._ahead.switch(on=True)
         try:
             cursor, before = self._cursors[cf], self._txn.stat(self._dbs[cf])
             cursor.set_range(start)
@@ -454,6 +463,7 @@ class LmdbEngine(LmdbReads):
         """The sizes of the first records of a range, and the next key."""
         sizes: list[tuple[bytes, int]] = []
         cursor, left_bytes = self._cursors[cf], cost * SCAN_COST_BYTES
+        self._ahead.switch(on=True)
         try:
             # Look at the key first: iterating reads the value, which may be long.
             if cursor.set_range(start) and (not end or cursor.key() < end):
@@ -483,7 +493,7 @@ class LmdbEngine(LmdbReads):
     def checkpoint(self) -> None:
         """Commit and sync the open transaction, and open the next one. It blocks. Raises as described in the
         interface."""
-        self.begin_checkpoint(_nothing)
+        self.begin_checkpoint(lambda: None)
         self.finish_checkpoint()
 
     def begin_checkpoint(self, on_done: Callable[[], None], on_written: Callable[[], None] | None = None) -> None:
@@ -599,6 +609,7 @@ class LmdbEngine(LmdbReads):
         """Take one short step, and return the new file."""
         self._assert_open()
         assert self.copy is not None
+        self._ahead.switch(on=True)
         self.copy.step(self._cursors)
         return self.copy
 
@@ -665,6 +676,7 @@ class LmdbEngine(LmdbReads):
         self.copy, self._puncher, self.has_holes, self._synced = None, None, False, False
         self._env, self._dbs, self._data_fd, self._file_bytes = copy.env, copy.dbs, copy.fd, copy.file_bytes
         self._map_bytes = self._mapped_bytes = copy.env.info()["map_size"] - MAP_BYTES_SPARE - self._reserve_bytes
+        self._ahead = ReadAhead(copy.fd, copy.env.info()["map_size"])
         return self._thread.submit(self._switch, txn, copy, written, on_written)
 
     def _switch(self, txn: Any, copy: FileCopy, written: "Future[Any]", on_written: Callable[[], None] | None) -> None:
@@ -717,6 +729,7 @@ class LmdbEngine(LmdbReads):
         self._mapped_bytes = map_bytes
         """The nominal size when the file was last mapped. Since then, the map has grown into the reserve."""
         self._page_bytes = int(self._env.stat()["psize"])
+        self._ahead = ReadAhead(self._data_fd, self._env.info()["map_size"])
         # Allocate the whole file, not only its end: LMDB leaves holes for pages that were never written.
         self._file_bytes = 0
         file_bytes = os.fstat(self._data_fd).st_size
@@ -784,6 +797,7 @@ class LmdbEngine(LmdbReads):
             if remap:
                 self._env.set_mapsize(map_bytes + MAP_BYTES_SPARE + self._reserve_bytes)
                 self._mapped_bytes = map_bytes
+                self._ahead = ReadAhead(self._data_fd, self._env.info()["map_size"])
         except lmdb.Error as error:
             raise translate(error, "committing a checkpoint") from error
         written.set_result(self._begin())
@@ -875,7 +889,8 @@ class LmdbEngine(LmdbReads):
         """Discard the open transaction and close the files; idempotent. Waits for a running checkpoint."""
         if _REGISTRY.holds(self._path, self):
             if self._running is not None:
-                self._await_and_forget_checkpoint()
+                with suppress(StorageError):  # only its transaction is needed
+                    self.finish_checkpoint()
             self._closing.set()
             self.cancel_compaction()
             for snapshot in self._snapshots:
@@ -885,11 +900,6 @@ class LmdbEngine(LmdbReads):
             if not isinstance(txn, Closed):
                 self._thread.submit(txn.abort).result()
             self._release()
-
-    def _await_and_forget_checkpoint(self) -> None:
-        """Wait for a running checkpoint and take its transaction back. Its result is ignored."""
-        with suppress(StorageError):
-            self.finish_checkpoint()
 
     def _assert_open(self) -> None:
         txn = self._txn
@@ -921,10 +931,6 @@ class _NotCommittedError(Exception):
 
 def _database_name(cf: ColumnFamily) -> bytes:
     return cf.name.lower().encode()
-
-
-def _nothing() -> None:
-    """Nothing to do, because the caller waits."""
 
 
 def _allocated_bytes(handle: int) -> int:

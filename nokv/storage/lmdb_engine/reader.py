@@ -26,6 +26,7 @@ from nokv.storage.engine import ColumnFamily, StorageError, UnfinishedError
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.file_check import check_file
 from nokv.storage.lmdb_engine.head import head_to_restore
+from nokv.storage.lmdb_engine.read_ahead import ReadAhead
 from nokv.storage.lmdb_engine.reads import LmdbReads, translate
 
 _SLOT: Final = re.compile(r"^\s*(\d+)\s+[0-9a-f]+\s+(-|\d+)\s*$")
@@ -58,7 +59,7 @@ class LmdbReader(LmdbReads):
     __slots__ = ("_env", "_file_bytes", "_resources")
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        super().__init__(())
+        super().__init__((), ReadAhead())
         where = Path(path)
         data_file = where / DATA_FILE
         head = head_to_restore(where, data_file)

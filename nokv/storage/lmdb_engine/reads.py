@@ -14,9 +14,12 @@ from google_crc32c import extend
 
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, StorageError
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX
+from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_RECORDS, ReadAhead
 
 CHECKSUM_BYTES: Final = 4
 
+_DEFAULT: Final = ColumnFamily.DEFAULT
+_LOCK: Final = ColumnFamily.LOCK
 _SEEDS: Final = tuple(
     tuple(extend(0, bytes([cf]) + length.to_bytes(2, "little")) for length in range(ENGINE_KEY_BYTES_MAX + 1))
     for cf in ColumnFamily
@@ -70,14 +73,15 @@ class Closed:
 
 
 class LmdbReads:
-    """Reads of one LMDB transaction, with one reused cursor for each column family."""
+    """Reads of one LMDB transaction, with one reused cursor for each column family. The methods count runs
+    (read_ahead.py) without a call, because every request uses them."""
 
-    __slots__ = ("_cursors", "_dbs", "_empty", "_txn")
+    __slots__ = ("_ahead", "_cursors", "_dbs", "_empty", "_txn")
     _txn: Any
     _cursors: list[Any]
 
-    def __init__(self, dbs: tuple[Any, ...]) -> None:
-        self._dbs = dbs
+    def __init__(self, dbs: tuple[Any, ...], ahead: ReadAhead) -> None:
+        self._dbs, self._ahead = dbs, ahead
         self._take(AssertionError("not open"))
 
     def _use(self, txn: Any) -> None:
@@ -99,12 +103,26 @@ class LmdbReads:
         """The exception to raise for a failed read."""
         return error if isinstance(error, CorruptionError) else translate(error, "reading")
 
+    def _prefetch(self, cf: ColumnFamily, key: bytes) -> None:
+        """Request all pages of a value from the disk at once. Only the engine does so, because other readers scan."""
+
     def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:
         """The value of `key`, or None."""
+        ahead = self._ahead
+        if cf is _LOCK:
+            ahead.records_left = RUN_RECORDS
+            if ahead.is_on:
+                ahead.switch(on=False)
         if self._empty[cf]:
             return None
         try:
+            if cf is not _LOCK and ahead.cold_checks and not ahead.is_on:
+                self._prefetch(cf, key)
             stored = self._txn.get(key, None, self._dbs[cf])
+            if stored is not None and cf is not _LOCK:
+                ahead.records_left -= 4 + (size_bytes := len(stored)) // 1024  # a value counts as several records
+                if size_bytes >= LONG_VALUE_BYTES:
+                    ahead.check()
             return None if stored is None else unseal(cf, key, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
@@ -113,6 +131,10 @@ class LmdbReads:
         """The first pair whose key is >= `key`, or None."""
         if self._empty[cf]:
             return None
+        ahead = self._ahead
+        ahead.records_left -= 1
+        if ahead.records_left < 0 and not ahead.is_on:
+            ahead.switch(on=True)
         try:
             cursor = self._cursors[cf]
             if not cursor.set_range(key):
@@ -150,6 +172,13 @@ class LmdbReads:
         self, cf: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Pairs with start <= key < end (b"" as end: no bound), in key order or its reverse."""
+        ahead = self._ahead
+        if cf is _LOCK or reverse:  # garbage collection reads the versions of scattered keys in reverse
+            ahead.records_left = RUN_RECORDS
+            if ahead.is_on:
+                ahead.switch(on=False)
+        elif cf is _DEFAULT:  # a copy, whose chunks may have few records
+            ahead.switch(on=True)
         if self._empty[cf]:
             return
         try:
@@ -159,6 +188,9 @@ class LmdbReads:
             for key, stored in cursor.iterprev() if reverse else cursor.iternext():
                 if key < start if reverse else end and key >= end:
                     return
+                ahead.records_left -= 1
+                if ahead.records_left < 0 and not ahead.is_on:
+                    ahead.switch(on=True)
                 yield key, unseal(cf, key, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None

@@ -1,5 +1,5 @@
 """Estimates how the records of an LMDB database are distributed over its keys, from a few thousand pages of its B+tree.
-LMDB has no call for this, and a scan of a large database takes minutes.
+LMDB has no call for this, and a scan of a large database takes minutes. Nor does it tell where a long value is.
 
 All subtrees of one level have about the same number of leaves, whatever the keys look like. So the nodes of a level are
 divided into groups, and the path from one node of each group to a leaf gives the size of the group.
@@ -10,11 +10,13 @@ little-endian integers::
     tree := u32 u16(flags) u16(depth) u64(branch pages) u64(leaf pages) u64(overflow pages) u64(records) u64(root)
     page := u64(number) u16 u16(flags) u16(end of offsets) u16 u16(offset of node)* ... node*
     node := u48(child page) u16(length of key) key                           in a branch; the first key is not valid
-          | u32(length of value) u16(flags) u16(length of key) key value     in a leaf
+          | u32(length of value) u16(flags) u16(length of key) key value     in a leaf; a long value is u64(its page)
 """
 
 import os
 import struct
+from bisect import bisect_right
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nokv.storage.engine import ESTIMATE_BUCKETS_MAX, Bucket
@@ -30,6 +32,8 @@ _PAGE: Final = struct.Struct("<Q2xHH2x")
 _NODE: Final = struct.Struct("<IHH")
 _BRANCH: Final = 1
 _LEAF: Final = 2
+_IN_OVERFLOW: Final = 1
+_ADVICE_BYTES: Final = 128 << 10  # the kernel may shorten a longer request
 
 
 class _Node(NamedTuple):
@@ -53,6 +57,26 @@ def sample_tree(fd: int, tree: bytes, page_bytes: int) -> list[Bucket]:
         return _Tree(fd, page_bytes).sample(root, depth)
     except (ValueError, OverflowError, struct.error):
         return [Bucket(b"", int((leaf_pages * PAGE_FILL + overflow_pages) * page_bytes), records, records, True)]
+
+
+def prefetch_value(fd: int, tree: bytes, page_bytes: int, key: bytes) -> None:
+    """Begin to read the pages of a long value of the last checkpoint. LMDB would wait for one page after the other."""
+
+    def key_at(offset: int) -> bytes:
+        return page[offset + _NODE.size : offset + _NODE.size + _NODE.unpack_from(page, offset)[2]]
+
+    with suppress(OSError, IndexError, OverflowError, struct.error):  # LMDB's own read reports damage
+        depth, _leaves, _overflows, _records, number = _TREE.unpack(tree)
+        for height in range(depth, 0, -1):
+            page = os.pread(fd, page_bytes, number * page_bytes)
+            offsets = struct.unpack_from(f"<{(_PAGE.unpack_from(page)[2] - _PAGE.size) // 2}H", page, _PAGE.size)
+            offset = offsets[bisect_right(offsets, key, 1, key=key_at) - 1]
+            low, high, key_bytes = _NODE.unpack_from(page, offset)
+            number = high << 32 | low
+            if height == 1 and high & _IN_OVERFLOW and key_at(offset) == key:
+                start = struct.unpack_from("<Q", page, offset + _NODE.size + key_bytes)[0] * page_bytes
+                for at in range(start, end := start + _PAGE.size + low, _ADVICE_BYTES):
+                    os.posix_fadvise(fd, at, min(end - at, _ADVICE_BYTES), os.POSIX_FADV_WILLNEED)
 
 
 class _Tree:

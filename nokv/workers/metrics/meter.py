@@ -49,6 +49,8 @@ SLOW_KEPT_MAX: Final = 16
 """Maximum number of slow requests that are logged per second. Further slow requests are only counted, because logging
 would make a slow process even slower."""
 NEVER_SLOW_US: Final = 1 << 62
+WAIT_US_PER_BYTE_MAX: Final = 3
+"""12 ms for a page, as on a rotating disk. A longer wait has another cause than reads."""
 
 
 CONFLICTS: Final = frozenset({tag_of(KeyIsLocked), tag_of(WriteConflict)})
@@ -117,6 +119,15 @@ class Meter(Registry):
         """Count a checkpoint."""
         self.checkpoint.add(us)
         self.checkpoint_us_max = max(self.checkpoint_us_max, us)
+
+    def note_usage(self, now_ms: int, blocked_us: int, read_bytes: int) -> None:
+        """Estimate the wait for disk reads. `blocked_us`: the time of passes since the last call in which the thread
+        neither ran nor waited for a CPU. The kernel's own count (delay accounting) is off by default."""
+        wait_us = max(min(blocked_us, (read_bytes - self.disk_read_bytes) * WAIT_US_PER_BYTE_MAX), 0)
+        self.disk_wait_us += wait_us
+        percent = min(wait_us // (10 * max(now_ms - self.cpu_read_ms, 1)), 100)
+        self.disk_wait_percent = (self.disk_wait_percent + percent) // 2
+        self.cpu_read_ms, self.disk_read_bytes = now_ms, read_bytes
 
     def half_done(self, ended: Sequence[Ended], now_us: int) -> None:
         """Count the requests that are answered at the end of half a pass."""

@@ -243,6 +243,7 @@ def test_an_oracle_that_is_ahead_of_all_clocks_is_not_a_wrong_clock_of_this_mach
         (cluster(node(1, worker(0, age_ms=9000)), node(2), node(3)), "workers", Level.FAIL, "not reported for 9.0"),
         (cluster(node(1, worker(0, state="disk_full")), node(2), node(3)), "disk-space", Level.FAIL, "refuses writes"),
         (cluster(node(1, worker(0, map_bytes=100, map_used_bytes=95))), "map", Level.WARN, "map 95% full"),
+        (cluster(node(1, worker(0, disk_wait_percent=60))), "disk-reads", Level.WARN, "waits 60% of the time"),
         (cluster(*GOOD, clock_offset_ms=None), "clock-offset", Level.UNKNOWN, "no timestamp"),
         (cluster(*GOOD, clock_offset_ms=-CLOCK_SLACK_MS - 1), "clock-offset", Level.FAIL, "ahead of"),
         (cluster(*GOOD, clock_offset_ms=60_000), "clock-offset", Level.FAIL, "60.0 s behind"),

@@ -183,6 +183,7 @@ def test_a_region_is_shown_with_its_busiest_key() -> None:
         ("up", 0, {"loop_busy_us_total": 980_000, "cpu_us_total": 950_000, "requests": 5000}, "this core is full"),
         ("up", 0, {"loop_busy_us_total": 980_000, "cpu_us_total": 200_000}, "its core is shared or its disk slow"),
         ("up", 0, {"wal_syncs": 10, "wal_sync_us_total": 10 * SYNC_SLOW_US}, "commits wait for the disk"),
+        ("up", 0, {"disk_wait_percent": 70, "loop_busy_us_total": 980_000}, "waits 70% of the time for disk reads"),
         ("up", 0, {"apply_backlog": 5000}, "5,000 committed entries wait"),
         ("up", 0, {"map_bytes": 100, "map_used_bytes": 95}, "map 95% full"),
     ],

@@ -46,10 +46,11 @@ class Still:
     def stopwatch_ns(self) -> int:
         return self.now_ms * 1_000_000
 
-    def used(self) -> tuple[int, int]:
-        return 0, 0
+    def used(self) -> tuple[int, int, int]:
+        return 0, 0, 0
 
-    cpu_times = used
+    def cpu_times(self) -> tuple[int, int]:
+        return 0, 0
 
     def wake_up(self) -> "Still":
         return self

@@ -212,12 +212,12 @@ class SimSurroundings:
         self.last_syncer.guard = self.guard
         return self.last_syncer
 
-    def used(self) -> tuple[int, int]:
+    def used(self) -> tuple[int, int, int]:
         """The CPU time for the work so far, but at most one CPU, and no memory. The work takes no virtual time."""
         work, now_us = self._work(), self._loop.now_us
         self._cpu_us += min((work - self._charged) * self._call_us(), now_us - self._read_us)
         self._charged, self._read_us = work, now_us
-        return self._cpu_us, 0
+        return self._cpu_us, 0, 0
 
     def cpu_times(self) -> tuple[int, int]:
         """No process waits for a CPU."""

@@ -78,3 +78,12 @@ def test_slow_requests_are_recorded_up_to_a_limit_and_counted_beyond_it() -> Non
     assert len(told) == SLOW_KEPT_MAX
     assert (told[3].request_id, told[3].us, told[3].client, told[3].trace) == (3, 1000, b"Cx", 53)
     assert meter.take_slow() == []
+
+
+def test_only_blocked_time_with_reads_counts_as_waiting_for_the_disk() -> None:
+    meter, seen = Meter(), []
+    cold, blocked_without_reads, computing = (800_000, 1 << 24), (800_000, 1 << 24), (-100_000, 1 << 25)
+    for second, (blocked_us, read_bytes) in enumerate([cold, blocked_without_reads, computing], 1):
+        meter.note_usage(second * 1000, blocked_us, read_bytes)
+        seen.append((meter.disk_wait_us, meter.disk_wait_percent))
+    assert seen == [(800_000, 40), (800_000, 20), (800_000, 10)]

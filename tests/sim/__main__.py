@@ -41,6 +41,7 @@ def main() -> int:
     )
     parser.add_argument("--recover", action="store_true", help="lose a majority of the nodes, and recover the others")
     parser.add_argument("--short", action="store_true", help="small clusters and few operations, for many seeds")
+    parser.add_argument("--dying", action="store_true", help="short runs whose clients die at each step of a commit")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="virtual seconds until the faults end")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     parser.add_argument("--hash-seed", type=int, default=0, help="PYTHONHASHSEED of these processes")
@@ -64,6 +65,7 @@ def main() -> int:
         arguments.load,
         arguments.recover,
         arguments.short,
+        arguments.dying,
     )
     if arguments.mutants:
         return find_mutants(arguments.jobs)
@@ -116,11 +118,25 @@ def replay(seed: int, job: Job) -> str:
         words.append("--recover")
     if job.short:
         words.append("--short")
+    if job.dying:
+        words.append("--dying")
     if job.mutant:
         words.append(f"--mutant {job.mutant}")
     if job.seconds != SECONDS:
         words.append(f"--seconds {job.seconds}")
     return " ".join(words)
+
+
+def deaths_by_step(reports: list[Report]) -> list[str]:
+    """One line for each request of a commit, with the deaths at its steps. 0: all clients have survived the step."""
+    deaths: Counter[str] = Counter()
+    for report in reports:
+        deaths.update(report.deaths)
+    requests: dict[str, list[str]] = {}
+    for step, count in sorted(deaths.items()):
+        request, _, moment = step.partition(": ")
+        requests.setdefault(request, []).append(f"{moment}={count}")
+    return [f"deaths in {request}: {' '.join(counts)}" for request, counts in requests.items()]
 
 
 def summary(reports: list[Report], wall_s: float) -> str:
@@ -138,6 +154,7 @@ def summary(reports: list[Report], wall_s: float) -> str:
         f"{succeeded} succeeded, {sum(faults.values())} faults, {sum(report.compared for report in reports)} replicas "
         f"compared",
         "faults: " + " ".join(f"{name}={count}" for name, count in sorted(faults.items())),
+        *deaths_by_step(reports),
         f"{len(failed)} failed {failed[:20]}, {len(void)} void {void[:20]}",
     ]
     return "\n".join(lines)

@@ -10,12 +10,13 @@ nokv.testing.workloads has the operations of each workload and the checks of its
 
 import asyncio
 import math
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
 from nokv import AsyncClient, NokvError
+from nokv.client.connections.connection import Dial
 from nokv.config import GcSection
 from nokv.proto.frame import Kind
 from nokv.testing.checkers.history import History
@@ -52,6 +53,8 @@ class Clients:
         self.last_ts = 0
         self.stopping = False
         self.killed = 0
+        self.wrap_dial: Callable[[int, Dial], Dial] = lambda _seat, dial: dial
+        """Lets a world intercept the messages of each new client."""
 
     # ---- coming and going ------------------------------------------------------------------------------------------
 
@@ -76,7 +79,7 @@ class Clients:
         self._numbers += 1
         client = AsyncClient(
             f"nokv://{','.join(addresses)}",
-            dial=self._cluster.net.dialer(FIRST_CLIENT + seat, addresses),  # type: ignore[arg-type]
+            dial=self.wrap_dial(seat, self._cluster.net.dialer(FIRST_CLIENT + seat, addresses)),  # type: ignore[arg-type]
             random=self._random("client"),
             timeout=TIMEOUT_S,
         )

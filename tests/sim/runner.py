@@ -20,6 +20,7 @@ from random import Random
 import msgspec
 from msgspec import Struct
 
+from tests.sim.dying import DyingWorld, draw_dying
 from tests.sim.faults import kinds_of
 from tests.sim.impairments.availability import ImpairedWorld, draw_healthy
 from tests.sim.impairments.kinds import impairments_of
@@ -48,6 +49,8 @@ class Job(Struct, frozen=True):
     """Whether the faults end with the loss of a majority, and a recovery (recovery.py)."""
     short: bool = False
     """Whether the cluster is small, and the run ends after few operations (short.py)."""
+    dying: bool = False
+    """Whether clients die at the steps of their commits (dying.py)."""
 
 
 def one(seed: int, job: Job, *, trace: bool = False) -> Report:
@@ -72,6 +75,8 @@ def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
         impairment = Random(f"draw {seed}").choice(impairments_of(job.impaired))
         return ImpairedWorld(draw_healthy(seed, job.workload), impairment, out)
     kinds = kinds_of(job.faults)
+    if job.dying:
+        return DyingWorld(draw_dying(seed, kinds, job.workload), out)
     if job.short:
         return ShortWorld(draw_short(seed, kinds, job.workload), out)
     always = frozenset(job.faults.split(",")) & frozenset(kinds)

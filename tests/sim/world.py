@@ -81,6 +81,8 @@ class Report(Struct, frozen=True):
     """The longest time without an accepted write to some region during an impairment."""
     results: tuple[str, ...] = ()
     """What a run under load has measured (scaling.py)."""
+    deaths: dict[str, int] = {}
+    """The steps of commits that clients have reached, and how many clients died at each (dying.py)."""
 
     def describe(self) -> str:
         """The result in one line."""
@@ -122,6 +124,7 @@ class World:
         """The longest time without an accepted write to some region. Only runs with an impairment measure it
         (impairments/availability.py)."""
         self.results: Final[list[str]] = []
+        self.deaths: Final[dict[str, int]] = {}
         self._waits_for = "nothing"
 
     def run(self) -> Report:
@@ -247,6 +250,7 @@ class World:
             anomalies=anomalies,
             outage_us=self.outage_us,
             results=tuple(self.results),
+            deaths=self.deaths,
         )
 
     def _void(self, operations: int, succeeded: int) -> str:

@@ -94,6 +94,7 @@ def strict(rng: Random) -> Iterator[Command]:
     while True:
         first = rng.randrange(SEED_MAX)
         yield "./run", "sim", "--short", "--seeds", f"{first}:{first + 60}", "--jobs", "1", "--quiet"
+        yield "./run", "sim", "--dying", "--seeds", f"{first}:{first + 30}", "--jobs", "1", "--quiet"
 
 
 def layers(rng: Random) -> Iterator[Command]:
@@ -161,6 +162,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("redis-types", "--seconds", "30", *seed),
             ("orders", "--rollout", *seed),
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
+            ("table-versions", *seed),
             ("recovery-paths",),
             ("access", "--seconds", "12"),
             ("access-cost", "--rounds", "6", "--seconds", "0.5"),

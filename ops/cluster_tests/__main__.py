@@ -26,6 +26,7 @@ PROGRAMS: Final = {
     "cached-space": "a CachedSpace equals the store after each of many faults",
     "orders": "the rules of the example order service hold with many processes, while a node is killed",
     "index-build": "an index is added to a large table under writes, and its builder is killed",
+    "table-versions": "clients of 0.3, 0.4 and this checkout share tables in several regions, and are killed",
     "point-in-time": "restores to random moments equal snapshots, while the follower and nodes are killed",
     "redis-types": "histories of Redis lists, sorted sets and scripts are checked, while gateways and nodes are killed",
     "access": "two applications with access rights share a cluster while it changes and processes are killed",
@@ -41,6 +42,7 @@ MODULES: Final = {
     "access-cost": "access.cost",
     "orders": "tables.orders",
     "index-build": "tables.index_build",
+    "table-versions": "tables.versions",
     "upgrade": "upgrade.rolling",
     "growth": "growth.joins",
 }

@@ -12,6 +12,7 @@
 A case is named after the call, the clients and the nodes: "find-8b-1n" has 8 blocking processes and one node, and
 "find-8c-3n" has 8 processes with 8 asyncio tasks each and three nodes. With three nodes, PostgreSQL has two standbys
 and waits for one. Both systems have default settings, sync every commit, and are measured in interleaved rounds.
+With "-8r", the tables of NoKV are cut into eight fixed regions, and with "-4w" these are spread over four workers.
 
 The columns "rate", "p50" and "CPU" are medians of the ratios to PostgreSQL in the same round. CPU time is that of one
 call, summed over the clients and all processes of all nodes.
@@ -26,7 +27,7 @@ from typing import Final
 
 from nokv.runtime.exit_codes import EXIT_USAGE
 from ops.bench.comparison import command, results
-from ops.bench.comparison.cases import APPLICATION_CATALOG, Case
+from ops.bench.comparison.cases import APPLICATION_CATALOG, Case, Layout
 from ops.bench.comparison.options import add_options, finish
 from ops.bench.comparison.rounds import MissingError, Samples
 from ops.bench.nokv_peer import NokvPeer, add_versions, chosen_versions
@@ -43,6 +44,10 @@ RATE_RATIO_MIN: Final = {
     "lock": 0.25,
 }
 """The limits for blocking processes: the ratios to PostgreSQL that follow from the round trips which a call needs."""
+SHARDED_RATE_RATIO_MIN: Final = {"find": 0.2, "page": 0.15, "insert": 0.13, "update": 0.14, "order": 0.17}
+"""The same for eight regions on one node with one worker."""
+SPREAD_CPU_RATIO_MAX: Final = {"find": 2.0, "insert": 2.2}
+"""The limits for the CPU time of the workers: eight regions on four workers, as a ratio to one region."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -54,7 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_USAGE
     samples = command.measure([postgres, *map(NokvPeer, options.versions)], options)
-    missed = low_rates(options.cases, samples)
+    missed = low_rates(options.cases, samples) + high_costs(samples)
     return command.report("nokv.compare-postgres.v1", options, samples, postgres.name, postgres.about(), missed)
 
 
@@ -63,10 +68,30 @@ def low_rates(cases: Sequence[Case], samples: Samples) -> list[str]:
     return [
         f"{case.name}: {name} has {ratios.rate:.3f} times the rate of PostgreSQL, less than {limit:g}"
         for case in cases
-        if case.blocking and (limit := RATE_RATIO_MIN.get(case.workload))
+        if case.blocking and (limit := _rate_limits(case.layout).get(case.workload))
         for name, ratios in results.compare(case, samples, PostgresPeer.name).items()
         if ratios.rate < limit
     ]
+
+
+def _rate_limits(layout: Layout) -> dict[str, float]:
+    if layout.regions == 1:
+        return RATE_RATIO_MIN
+    return SHARDED_RATE_RATIO_MIN if layout.nodes == layout.workers == 1 else {}
+
+
+def high_costs(samples: Samples) -> list[str]:
+    """One line for each call that costs four workers too much, if it was also measured with one region."""
+    found = []
+    for call, limit in SPREAD_CPU_RATIO_MAX.items():
+        one, spread = samples.get(f"{call}-8b-1n", {}), samples.get(case := f"{call}-8b-1n-8r-4w", {})
+        for name in sorted((one.keys() & spread.keys()) - {PostgresPeer.name}):
+            ratio = results.median(spread[name]).cpu_us["worker"] / results.median(one[name]).cpu_us["worker"]
+            if ratio > limit:
+                found.append(
+                    f"{case}: {name} has {ratio:.2f} times the workers' CPU time of one region, above {limit:g}"
+                )
+    return found
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:

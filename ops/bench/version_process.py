@@ -73,7 +73,8 @@ def serve(spec: ClusterSpec) -> None:
     can_choose = "fixed_layout" in inspect.signature(LocalCluster).parameters
     fixed: dict[str, Any] = {"fixed_layout": layout.regions > 1} if can_choose else {}
     folder = Path(spec.folder)
-    with LocalCluster(layout.nodes, layout.workers, regions=layout.regions, data_dir=folder, **fixed) as cluster:
+    regions = 1 if layout.application else layout.regions  # tables are cut after they are filled
+    with LocalCluster(layout.nodes, layout.workers, regions=regions, data_dir=folder, **fixed) as cluster:
         with nokv.Client(cluster.url, timeout=30.0) as db:
             if layout.application:
                 importlib.import_module("ops.bench.calls.nokv_shop").fill(db, layout)

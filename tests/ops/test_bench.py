@@ -261,7 +261,25 @@ def test_each_application_call_is_measured_with_both_kinds_of_clients_on_one_nod
     cases = compare_postgres.parse(["--cases", "job-*"]).cases
     found = [(case.layout.nodes, case.processes, case.in_flight, case.blocking) for case in cases]
     assert found == [(1, 8, 8, True), (1, 8, 64, False), (3, 8, 8, True), (3, 8, 64, False)]
-    assert len(compare_postgres.parse([]).cases) == 4 * len(APPLICATION_CALLS)
+    assert sum(case.layout.regions == 1 for case in compare_postgres.parse([]).cases) == 4 * len(APPLICATION_CALLS)
+
+
+def test_eight_regions_have_limits_for_the_rate_of_one_worker_and_the_cpu_time_of_four() -> None:
+    cases = compare_postgres.parse(["--cases", "find-8b-1n*"]).cases
+    samples = {
+        case.name: {"postgres": [sample(100)], "nokv": [Sample(per_s, 1, 1, 0, {"worker": cpu_us})]}
+        for case, (per_s, cpu_us) in zip(cases, [(40, 100), (19, 300), (10, 210)], strict=True)
+    }
+
+    assert compare_postgres.low_rates(cases, samples) + compare_postgres.high_costs(samples) == [
+        "find-8b-1n-8r: nokv has 0.190 times the rate of PostgreSQL, less than 0.2",
+        "find-8b-1n-8r-4w: nokv has 2.10 times the workers' CPU time of one region, above 2",
+    ]
+
+
+def test_the_data_are_cut_into_regions_of_equal_size(nokv_memory: nokv.Client) -> None:
+    nokv_memory.put_many({b"a": bytes(19), b"b": bytes(9), b"c": bytes(9), b"d": bytes(19)})
+    assert nokv_shop.equal_borders(nokv_memory, 3) == [b"b", b"d"]
 
 
 def test_low_rates_of_blocking_calls_and_failed_calls_are_missed_limits(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,7 +1,9 @@
 """The application calls with NoKV's tables, transactions, queues and locks. `compare_postgres` describes each call."""
 
+from bisect import bisect
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from itertools import accumulate
 from random import Random
 from typing import Final
 
@@ -145,7 +147,7 @@ async def tasks(url: str, case: Case, random: Random, count: int) -> AsyncIterat
 
 
 def fill(db: Client, layout: Layout) -> None:
-    """Create the tables, and write the initial users and the stock."""
+    """Create the tables, write the initial users and the stock, and cut them into the regions of the layout."""
     shop = Shop(layout, Random(0))
     calls, users = Blocking(db, shop), shop.initial_users()
     calls.users.create()
@@ -153,6 +155,18 @@ def fill(db: Client, layout: Layout) -> None:
     for begin in range(0, len(users), FILL_RECORDS):
         calls.users.put_many(users[begin : begin + FILL_RECORDS])
     db.put_many({STOCK_KEY % item: b"%d" % STOCK for item in range(ITEMS)})
+    if layout.regions > 1:
+        db.cluster.split(*equal_borders(db, layout.regions))
+        for at, route in enumerate(db.cluster.regions()):
+            for store in db.cluster.stores():
+                db.cluster.move_worker(route.region.id, store.info.id, at % layout.workers)
+
+
+def equal_borders(db: Client, regions: int) -> list[bytes]:
+    """The keys that cut the data into regions of equal size, as splits do when a table grows."""
+    pairs = list(db.scan())
+    ends = list(accumulate(len(key) + len(value) for key, value in pairs))
+    return [pairs[bisect(ends, ends[-1] * at // regions)][0] for at in range(1, regions)]
 
 
 def damage(db: Client, layout: Layout) -> list[str]:

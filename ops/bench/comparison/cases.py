@@ -104,11 +104,19 @@ APPLICATION: Final = tuple(
     for kind, in_flight in (("b", 8), ("c", IN_FLIGHT))
 )
 """Named after the call, the number of blocking (b) or asyncio (c) processes, and the number of nodes (n)."""
+TABLE_CALLS: Final = APPLICATION_CALLS[:6]
+SPREAD_CALLS: Final = ("find", "insert")
+SHARDED: Final = tuple(
+    Case(f"{call}-8b-{nodes}n-8r{suffix}", call, 8, Layout(8, workers, 100, 20_000, nodes, True), 8, blocking=True)
+    for nodes, workers, suffix, calls in ((1, 1, "", TABLE_CALLS), (1, 4, "-4w", SPREAD_CALLS), (3, 1, "", TABLE_CALLS))
+    for call in calls
+)
+"""The tables are cut into eight regions (r) of equal size, which are spread evenly over the workers (w)."""
 
 CATALOG: Final = Catalog(
-    CASES, ("put-8c-1r", "get-8c-1r", "put-1b-1r", "put-16b-1r", "get-16b-1r"), (*LARGE, *APPLICATION)
+    CASES, ("put-8c-1r", "get-8c-1r", "put-1b-1r", "put-16b-1r", "get-16b-1r"), (*LARGE, *APPLICATION, *SHARDED)
 )
-APPLICATION_CATALOG: Final = Catalog(APPLICATION, ("*-8b-1n",))
+APPLICATION_CATALOG: Final = Catalog((*APPLICATION, *SHARDED), ("*-8b-1n",))
 
 
 def choose(patterns: Sequence[str], catalog: Catalog = CATALOG) -> tuple[Case, ...]:

@@ -20,7 +20,7 @@ def calls(report: Report) -> str:
             (call, *(cell(report, f"{call}-{suffix}", system) for suffix, system in columns))
             for call in APPLICATION_CALLS
         ]
-        for cell in (rate, _cpu_time)
+        for cell in (rate, cpu_time)
     )
     tables = table(("per second", *titles), rates), table(("CPU µs, clients + nodes", *titles), times)
     return "\n\n".join([*tables, failures(report)])
@@ -43,7 +43,8 @@ def _nodes(report: Report) -> int:
     return int(report["cases"][0]["layout"]["nodes"])
 
 
-def _cpu_time(report: Report, case: str, system: str) -> str:
+def cpu_time(report: Report, case: str, system: str) -> str:
+    """The CPU time of a call in the clients and in the nodes."""
     cpu_us = report["medians"][case][system]["cpu_us"]
     return f"{number(cpu_us['client'])} + {number(sum(cpu_us.values()) - cpu_us['client'])}"
 

@@ -31,8 +31,19 @@ from ops.bench.etcd_load import BUILD, Benchmark, find_generator
 from ops.bench.nokv_peer import parse_version
 from ops.bench.postgres_peer import PostgresPeer
 from ops.bench.published import conditions, render
-from ops.bench.published.parts import PARTS, WITH_ETCD, WITH_POSTGRES
-from ops.bench.published.run import OTHER_CORES_MAX, RESULTS, ROOT, ROUNDS_MIN, Measurement, Report, Run, load, save
+from ops.bench.published.parts import PARTS, REGION_PARTS, WITH_ETCD, WITH_POSTGRES
+from ops.bench.published.run import (
+    OTHER_CORES_MAX,
+    REGION_RESULTS,
+    RESULTS,
+    ROOT,
+    ROUNDS_MIN,
+    Measurement,
+    Report,
+    Run,
+    load,
+    save,
+)
 from ops.cluster_tests.program import log_to_stderr as log
 
 STOP_S: Final = 20.0
@@ -149,11 +160,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--output",
         type=Path,
-        default=RESULTS,
         help="another file than docs/performance.json; the pages stay as they are",
     )
     parser.add_argument("--minutes", type=float, default=60.0, help="time limit of all parts together: default 60")
-    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=list(PARTS), help="default: all")
+    chosen = parser.add_mutually_exclusive_group()
+    chosen.add_argument("--parts", nargs="+", choices=list(PARTS), help="default: all")
+    chosen.add_argument(
+        "--regions",
+        action="store_true",
+        help="instead measure tables in several regions: docs/performance-regions.json",
+    )
     earlier = parser.add_mutually_exclusive_group()
     earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has")
     earlier.add_argument("--new", action="store_true", help="drop all earlier results")
@@ -164,6 +180,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="also compare this environment or checkout with etcd; it has this commit with compiled modules",
     )
     options = parser.parse_args(arguments)
+    published, needed = (REGION_RESULTS, REGION_PARTS) if options.regions else (RESULTS, PARTS)
+    options.output = options.output or published
     machine, commit = conditions.this_machine(), conditions.present_commit()
     if faults := code_faults(commit):
         parser.error(faults[0])
@@ -173,7 +191,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if others := [one for one in run.commits if one != commit]:
         parser.error(f"{options.output} has results of commit {others[0]}, but this is {commit}: drop them with --new")
     done = run.parts.keys() if options.resume else ()
-    parts = {name: text for name, text in PARTS.items() if name in options.parts and name not in done}
+    parts = {name: text for name, text in needed.items() if name in (options.parts or needed) and name not in done}
     try:
         _check_installed(parts)
     except MissingError as error:
@@ -187,11 +205,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for name, part in run.parts.items():
         for line in part.missed:
             log(f"missed limit in {name}: {line}")
-    if missing := [name for name in PARTS if name in failed or name not in run.parts]:
+    if missing := [name for name in needed if name in failed or name not in run.parts]:
         log(f"not measured: {', '.join(missing)}; continue with --resume. The pages are not changed.")
         return EXIT_DEGRADED
-    if options.output == RESULTS:
-        render.main([])
+    if options.output == published:
+        render.main(["--regions"] if options.regions else [])
     return EXIT_FINE
 
 

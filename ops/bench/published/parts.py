@@ -27,6 +27,12 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 1",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-WITH_POSTGRES: Final = {"application-1", "application-3"}
+REGION_PARTS: Final = {
+    "application-regions": "ops.bench.compare_postgres "
+    "--cases 'get-8b-1n,find-8b-1n,page-8b-1n,insert-8b-1n,update-8b-1n,order-8b-1n,*-8r*' "
+    f"--json --dir {DATA} --rounds 3 --seconds 1 --warmup 0.5"
+}
+"""The parts of the second file of results, which compares tables in one region and in several."""
+WITH_POSTGRES: Final = {*REGION_PARTS, "application-1", "application-3"}
 WITH_ETCD: Final = {"etcd-1", "etcd-8"}
 """The parts that need these systems. Those with etcd can also measure compiled modules."""

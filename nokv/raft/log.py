@@ -51,20 +51,11 @@ class Unstable:
             return snapshot.metadata.term
         return None
 
-    def next_entries(self) -> list[Entry]:
-        """Unstable entries that were not handed out yet."""
-        return self.entries[self.in_progress - self.offset :]
-
-    def next_snapshot(self) -> Snapshot | None:
-        """The unstable snapshot, if it was not handed out yet."""
-        return None if self.snapshot_in_progress else self.snapshot
-
-    def accept(self) -> None:
-        """Record that all unstable entries and the snapshot were handed out."""
-        if self.entries:
-            self.in_progress = self.offset + len(self.entries)
-        if self.snapshot is not None:
-            self.snapshot_in_progress = True
+    def take(self) -> tuple[list[Entry], Snapshot | None]:
+        """Hand out the entries and the snapshot that were not handed out yet."""
+        new = self.entries[self.in_progress - self.offset :], None if self.snapshot_in_progress else self.snapshot
+        self.in_progress, self.snapshot_in_progress = self.offset + len(self.entries), self.snapshot is not None
+        return new
 
     def stable_to(self, term: Term, index: LogIndex) -> None:
         """Remove unstable entries, because the storage has the entry (term, index) and all entries before it.
@@ -288,6 +279,7 @@ class Log:
         if entries:
             assert entries[0].index > self.committed, "a committed entry is never replaced"
             self.unstable.append(entries)
+            return entries[-1].index
         return self.last_index()
 
     def find_conflict(self, entries: Sequence[Entry]) -> int | None:
@@ -331,27 +323,22 @@ class Log:
         return self.unstable.snapshot is not None
 
     def has_next_committed(self, allow_unstable: bool) -> bool:
-        """Whether `next_committed` returns any entries."""
+        """Whether `take_committed` returns any entries."""
         return not self._applying_paused and self.applying < self._appliable(allow_unstable)
 
-    def next_committed(self, allow_unstable: bool) -> list[Entry]:
-        """Entries to hand out to be applied, within the limit of bytes. If no entry is being applied, at least one is
-        returned."""
+    def take_committed(self, allow_unstable: bool) -> list[Entry]:
+        """Hand out entries to be applied, within the limit of bytes. If no entry is being applied, at least one is
+        returned. If the limit was reached, further entries are handed out only after some of these are applied."""
         last = self._appliable(allow_unstable)
         if self._applying_paused or last <= self.applying:
             return []
         room = self._max_applying_bytes - self._applying_bytes
         assert room > 0 or self._max_applying_bytes == 0
-        return self.slice(self.applying + 1, last + 1, room)
-
-    def accept_applying(self, last: LogIndex, size_bytes: int, allow_unstable: bool) -> None:
-        """Record that entries up to `last` were handed out. If the byte limit was reached, further entries are handed
-        out only after some of these are applied."""
-        assert self.applying < last <= self.committed
-        self.applying = last
-        self._applying_bytes += size_bytes
-        full = self._applying_bytes >= self._max_applying_bytes
-        self._applying_paused = full or last < self._appliable(allow_unstable)
+        entries = self.slice(self.applying + 1, last + 1, room)
+        self.applying = entries[-1].index
+        self._applying_bytes += entries_bytes(entries)
+        self._applying_paused = self._applying_bytes >= self._max_applying_bytes or self.applying < last
+        return entries
 
     def applied_to(self, index: LogIndex, size_bytes: int) -> None:
         """Record that the owner has applied all entries up to `index`. `size_bytes` is the size of the newly applied

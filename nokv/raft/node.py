@@ -32,7 +32,6 @@ from nokv.raft.messages import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, LOCAL_TH
 from nokv.raft.peers.progress import Flow
 from nokv.raft.ready import BasicStatus, Ready, SoftState, Status, basic_status, status
 from nokv.raft.roles import Leader, Role
-from nokv.raft.storage import entries_bytes
 
 _EMPTY_HARD_STATE: Final = HardState()
 
@@ -212,31 +211,27 @@ class RawNode:
     def ready(self) -> Ready:
         """Return the work for the owner. Each call returns only new work. Without async_storage_writes, advance() must
         follow."""
-        ready = self.ready_without_accept()
-        self._accept(ready)
-        return ready
-
-    def ready_without_accept(self) -> Ready:
-        """Return the work for the owner, but keep it for the next call."""
-        raft = self._raft
-        log = raft.log
-        known = self._last_soft_state
-        hard_state, last = self._new_hard_state(), self._last_hard_state
-        entries = log.unstable.next_entries()
-        ready = Ready(
-            soft_state=None if raft.lead == known.lead and raft.role is known.role else SoftState(raft.lead, raft.role),
-            hard_state=hard_state,
-            read_states=list(raft.read_states),
-            entries=entries,
-            snapshot=log.unstable.next_snapshot(),
-            committed_entries=log.next_committed(self._allow_unstable),
-            messages=list(raft.outbox),
-            must_sync=bool(entries) or raft.term != last.term or raft.vote != last.vote,
-        )
+        raft, known, last = self._raft, self._last_soft_state, self._last_hard_state
+        log, soft_state, promises = raft.log, None, raft.promises
+        if raft.lead != known.lead or raft.role is not known.role:
+            soft_state = self._last_soft_state = SoftState(raft.lead, raft.role)
+        hard_state = self._new_hard_state()
+        self._last_hard_state = hard_state or last
+        entries, pending = log.unstable.take()
+        committed = log.take_committed(self._allow_unstable) if log.applying < log.committed else []
+        must_sync = bool(entries) or raft.term != last.term or raft.vote != last.vote
+        ready = Ready(soft_state, hard_state, raft.read_states, entries, pending, committed, raft.outbox, must_sync)
+        raft.read_states, raft.outbox, raft.promises = [], [], []
         if self._async:
-            self._add_storage_messages(ready)
-        else:
-            ready.messages.extend(promise for promise in raft.promises if promise.to != raft.id)
+            self._add_storage_messages(ready, promises)
+            return ready
+        assert not self._on_advance, "a Ready was accepted without advance()"
+        for promise in promises:
+            (self._on_advance if promise.to == raft.id else ready.messages).append(promise)
+        if log.unstable.entries or pending is not None:
+            self._on_advance.append(self._stored(ready))
+        if committed:
+            self._on_advance.append(self._applied(committed))
         return ready
 
     def advance(self) -> None:
@@ -250,37 +245,17 @@ class RawNode:
         raft, last = self._raft, self._last_hard_state
         if raft.term == last.term and raft.vote == last.vote and raft.log.committed == last.commit:
             return None
-        return raft.hard_state()
-
-    def _accept(self, ready: Ready) -> None:
-        raft = self._raft
-        if ready.soft_state is not None:
-            self._last_soft_state = ready.soft_state
-        if ready.hard_state is not None:
-            self._last_hard_state = ready.hard_state
-        committed = ready.committed_entries
-        if not self._async:
-            assert not self._on_advance, "a Ready was accepted without advance()"
-            self._on_advance.extend(promise for promise in raft.promises if promise.to == raft.id)
-            if self._wants_stored(ready):
-                self._on_advance.append(self._stored(ready))
-            if committed:
-                self._on_advance.append(self._applied(committed))
-        raft.read_states.clear()
-        raft.outbox.clear()
-        raft.promises.clear()
-        raft.log.unstable.accept()
-        if committed:
-            raft.log.accept_applying(committed[-1].index, entries_bytes(committed), self._allow_unstable)
+        return HardState(raft.term, raft.vote, raft.log.committed)
 
     # ---- storage ---------------------------------------------------------------------------------------------------
 
-    def _add_storage_messages(self, ready: Ready) -> None:
+    def _add_storage_messages(self, ready: Ready, promises: list[Message]) -> None:
         raft, hard_state = self._raft, ready.hard_state or _EMPTY_HARD_STATE
-        if ready.entries or ready.hard_state is not None or ready.snapshot is not None or raft.promises:
+        if ready.entries or ready.hard_state is not None or ready.snapshot is not None or promises:
             # The promises come before the storage's own response. So a leader counts its own copy while the terms of
             # these entries are still in the unstable log.
-            responses = (*raft.promises, self._stored(ready)) if self._wants_stored(ready) else tuple(raft.promises)
+            if raft.log.unstable.entries or ready.snapshot is not None:
+                promises.append(self._stored(ready))
             ready.messages.append(
                 Message(
                     type=MessageType.STORAGE_APPEND,
@@ -291,7 +266,7 @@ class RawNode:
                     commit=hard_state.commit,
                     entries=tuple(ready.entries),
                     snapshot=ready.snapshot,
-                    responses=responses,
+                    responses=tuple(promises),
                 )
             )
         if ready.committed_entries:
@@ -304,10 +279,6 @@ class RawNode:
                     responses=(self._applied(ready.committed_entries),),
                 )
             )
-
-    def _wants_stored(self, ready: Ready) -> bool:
-        """Whether the core waits for something to become durable."""
-        return bool(self._raft.log.unstable.entries) or ready.snapshot is not None
 
     def _stored(self, ready: Ready) -> Message:
         """The response that the append thread returns when all data that was handed out so far is durable.

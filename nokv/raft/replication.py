@@ -234,7 +234,7 @@ def _on_ack(raft: "Raft", message: Message, progress: Progress) -> None:
         progress.become_probe()
         progress.become_replicate()
     own = peer == raft.id
-    if maybe_commit(raft):
+    if progress.match > log.committed and maybe_commit(raft):
         reads.release_early(raft)
         broadcast(raft)
     elif not own and progress.wants_commit(log.committed):

@@ -66,7 +66,7 @@ def payload_bytes(entries: Iterable[Entry]) -> int:
 
 def limit_entries(entries: list[Entry], max_bytes: int) -> list[Entry]:
     """The longest prefix within `max_bytes`, but at least one entry if there is any."""
-    if entries_bytes(entries) <= max_bytes:
+    if len(entries) == 1 or entries_bytes(entries) <= max_bytes:
         return entries
     total = 0
     for count, entry in enumerate(entries):

@@ -103,8 +103,10 @@ class RaftLog:
         if not group.terms:
             raise Unavailable
         assert lo <= hi <= group.last_index + 1
+        cached = group.cached.get
+        if hi == lo + 1 and (entry := cached(lo)) is not None:
+            return [entry]
         found: list[Entry] = []
-        cached = self._group.cached.get
         used_bytes = 0
         index = lo
         while index < hi:

@@ -192,6 +192,8 @@ class GroupIndex:
         del self.terms[start:end], self.segments[start:end], self.offsets[start:end], self.lengths[start:end]
 
     def _replace(self, old: Place | None, new: Place | None) -> Place | None:
+        if old is not None and new is not None and old.segment == new.segment and old.length == new.length:
+            return new
         if new is not None:
             self._table.pin(self.region_id, new.segment, new.length)
         if old is not None:

@@ -93,27 +93,25 @@ def test_only_stored_entries_are_applied_and_in_limited_batches() -> None:
     log = Log(stored([1, 1, 1, 1]), entries_bytes(entries([1, 1])), None)
     log.append(entries([1], 5))
     log.commit_to(5)
-    first = log.next_committed(allow_unstable=False)
+    first = log.take_committed(allow_unstable=False)
     assert [entry.index for entry in first] == [1, 2]
-    log.accept_applying(first[-1].index, entries_bytes(first), allow_unstable=False)
     assert not log.has_next_committed(allow_unstable=False)
     log.applied_to(LogIndex(2), entries_bytes(first))
-    second = log.next_committed(allow_unstable=False)
+    second = log.take_committed(allow_unstable=False)
     assert [entry.index for entry in second] == [3, 4]
-    log.accept_applying(second[-1].index, entries_bytes(second), allow_unstable=False)
     log.applied_to(LogIndex(4), entries_bytes(second))
     assert not log.has_next_committed(allow_unstable=False)
-    assert [entry.index for entry in log.next_committed(allow_unstable=True)] == [5]
+    assert [entry.index for entry in log.take_committed(allow_unstable=True)] == [5]
 
 
 def test_an_entry_leaves_the_memory_only_when_it_is_stored_itself() -> None:
     """A report about entries that have been replaced since is ignored."""
     unstable = Unstable(5, None)
     unstable.append(entries([1, 1, 1], 5))
-    unstable.accept()
-    assert unstable.next_entries() == []
+    unstable.take()
+    assert unstable.take()[0] == []
     unstable.append(entries([2], 6))
-    assert [entry.term for entry in unstable.next_entries()] == [2]
+    assert [entry.term for entry in unstable.take()[0]] == [2]
     unstable.stable_to(Term(1), LogIndex(7))
     unstable.stable_to(Term(1), LogIndex(6))
     assert len(unstable.entries) == 2
@@ -131,9 +129,8 @@ def test_a_snapshot_replaces_entries_that_are_not_stored() -> None:
     unstable.append(entries([1], 2))
     unstable.restore(snapshot(8, 3, ConfState()))
     assert (unstable.offset, unstable.term(8), unstable.entries) == (9, 3, [])
-    assert unstable.next_snapshot() is not None
-    unstable.accept()
-    assert unstable.next_snapshot() is None
+    assert unstable.take()[1] is not None
+    assert unstable.take()[1] is None
     unstable.append(entries([3], 9))
     unstable.stable_to(Term(3), LogIndex(8))
     assert len(unstable.entries) == 1
@@ -149,10 +146,10 @@ def test_entries_stored_before_the_snapshot_they_follow_stay_in_the_log() -> Non
     storage = stored([1])
     log = Log(storage, LOTS, None)
     log.restore(snapshot(8, 3, ConfState()))
-    log.unstable.accept()
+    log.unstable.take()
     storage.apply_snapshot(snapshot(8, 3, ConfState()))
     log.append(entries([3, 4], 9))
-    log.unstable.accept()
+    log.unstable.take()
     storage.append(entries([3, 4], 9))
     log.unstable.stable_to(Term(4), LogIndex(10))
     assert log.has_snapshot()

@@ -125,7 +125,7 @@ def test_a_lone_leader_waits_for_the_first_commit_of_the_term_as_well() -> None:
     member.node.step(message(T.VOTE_RESP, 1, 2))
     assert member.role is Role.LEADER
     member.node.read_index(b"r")
-    assert member.node.ready_without_accept().read_states == []
+    assert member.node._raft.read_states == []
     member.process_ready()
     assert [read.index for read in member.reads] == [3]
 

@@ -4,6 +4,8 @@ The cores make all decisions and perform no I/O. Only the loop uses sockets, fil
 accesses them through an Environment, so that a simulator can run the same loop.
 
 - A pass reads a bounded number of messages, runs the core, writes its log records and sends its messages.
+- The log is written once for each sync, so the records of all regions share both. Records stay in the buffer during a
+  sync, and until the end of a pass whose second half proposes further entries.
 - Sending never blocks. Log syncs and checkpoints run on helper threads.
 - Time is CLOCK_BOOTTIME, which includes suspension.
 """
@@ -125,7 +127,7 @@ class Core(Protocol):
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
         """Run the first half of a pass. Returns the messages to send, and whether the log has new records.
 
-        The loop flushes the records and sends the messages before the second half, because applying entries would
+        The loop sends the messages and usually flushes before the second half, because applying entries would
         delay other stores and clients.
         """
         ...
@@ -210,6 +212,7 @@ class Loop:
         self._tick_timer: Final = TickTimer(config.raft.tick_ms)
         self._next_disk_check_ms = 0
         self._disk_full = False
+        self._needs_flush = False
         self._checkpoint_began_ns = 0
         self._blocked_us = 0
         self._next_checkpoint_ms = environment.boot_ms() + config.storage.checkpoint_ms
@@ -238,14 +241,14 @@ class Loop:
         Raises:
             StorageError: the disk failed or has bytes that were never written. The process must end.
         """
-        # Waking up is the most expensive part of a pass. So the end of a sync wakes the loop only if a message waits
-        # for the sync.
+        # Waking up is the most expensive part of a pass. So the end of a sync wakes the loop only if a message or a
+        # record waits for the sync.
         link, syncer, host = self._link, self._syncer, self._core.host
         for fd in (syncer.fd, self._checkpoint_written.fd, self._checkpoint_ended.fd, self._stop_requested.fd):
             link.watch(fd)
         sync_wakes = True
         while not self._core.stopped:
-            if sync_wakes != (not syncer.busy or host.wants_sync):
+            if sync_wakes != (not syncer.busy or self._needs_flush or host.wants_sync):
                 sync_wakes = not sync_wakes
                 link.watch(syncer.fd, wakes=sync_wakes)
             ready = link.wait(self.wait_ms())
@@ -293,7 +296,7 @@ class Loop:
             self._tick(now_ms)
         elif self._tick_timer.ticks > 1 and core.idle_ticks == 1:
             self._tick_timer.shorten(now_ms)
-        self._end_half(*core.propose(now_ms))
+        self._end_half(*core.propose(now_ms), is_first=True)
         if core.wants_apply or now_ms >= core.host.pacer.checkpoint_due_ms:
             self._end_half(*core.apply(now_ms))
             if self._compactor is not None and self._compactor.has_swept_logs:
@@ -342,7 +345,7 @@ class Loop:
     def _flush(self) -> None:
         """Write the log's buffer to its file and request a sync. If the disk is full, the next pass tries to write
         again."""
-        core = self._core
+        core, self._needs_flush = self._core, False
         try:
             position = core.wal.flush()
         except OutOfSpaceError as error:
@@ -360,11 +363,12 @@ class Loop:
         else:
             self._syncer.request(position)
 
-    def _end_half(self, effects: Effects, logged: bool) -> None:
-        """Write the records of half a pass, and send its messages."""
+    def _end_half(self, effects: Effects, logged: bool, *, is_first: bool = False) -> None:
+        """Write the records if their sync can begin now, and send the messages of half a pass."""
         host = self._core.host
         host.meter.half_done(effects.answered, self._stopwatch_ns() // 1000)
-        if logged or host.log_full:
+        self._needs_flush |= logged or host.log_full
+        if self._needs_flush and not self._syncer.busy and not (is_first and host.proposes_after_apply):
             self._flush()
         if effects is NO_EFFECTS:
             return

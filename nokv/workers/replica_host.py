@@ -40,6 +40,9 @@ from nokv.workers.snapshots.service import Snapshots
 
 READS_PASS_MS: Final = 20
 """Time for reads in one pass. The remaining reads wait for the next pass, so that heartbeats are sent in time."""
+DEFERRING_MAX: Final = 16
+"""Followers that may leave entries unapplied until the next tick. If more regions are written, each seldom gets a
+further entry in this time, and the later visit only adds work."""
 
 
 class NoNeighbours:
@@ -288,7 +291,8 @@ class ReplicaHost:
         for job in self.jobs.active:
             job.propose(effects, now_ms)
         for replica in tuple(self._touched.values()):
-            replica.propose(effects, now_ms)
+            if replica.leads:
+                replica.propose(effects, now_ms)
             if self._collect(replica, effects):
                 logged = True
                 if not self._has_ticked and replica.only_replicates:
@@ -299,6 +303,11 @@ class ReplicaHost:
     def wants_apply(self) -> bool:
         """Whether a replica, a job, a sync or a tick needs the second half of this pass."""
         return bool(self._touched or self.jobs.active or self._sync_ended or self._has_ticked)
+
+    @property
+    def proposes_after_apply(self) -> bool:
+        """Whether the second half of this pass is going to add entries to the log."""
+        return bool(self._touched) and any(one.proposes_after_apply for one in self._touched.values())
 
     def apply(self, now_ms: int) -> bool:
         """Run the second half of a pass: apply committed entries and answer reads. Returns whether the log has new
@@ -338,7 +347,8 @@ class ReplicaHost:
             may_wait = not (replica.leads or has_ticked or replica.has_backlog or replica.reads.has_stale)
             if may_wait and not sync_ended and replica.pending_sync:
                 continue
-            if may_wait and replica.may_defer_apply():
+            has_room = len(self._awaiting_tick) < DEFERRING_MAX or replica.region_id in self._awaiting_tick
+            if may_wait and has_room and replica.may_defer_apply():
                 self._awaiting_tick[replica.region_id] = replica
                 continue
             while not checkpoint.transaction_full and replica.apply(effects):

@@ -10,6 +10,9 @@ commit index, and SLEEP_READY repeats this index.
 Leaders. A leader needs ticks while it has waiting requests, a follower that lacks entries, or a follower that does not
 hibernate. A hibernating leader answers reads as long as group heartbeats renew its lease (see "Leases").
 
+Commit indexes. While many regions are written, a leader may hibernate before its followers know that its last writes
+are committed. The next append tells them. Otherwise the leader wakes up after ANNOUNCE_TICKS, or when a follower reads.
+
 Waking up. After each pass, each replica that was visited gets ticks again if it needs them (`update`).
 
 - A follower wakes up and sends WAKE to its leader when it gets a message for the region, such as a vote request, from
@@ -48,6 +51,7 @@ Raft: missing ticks are like those of a slow machine. With `hibernate_ticks` 0, 
 """
 
 from collections.abc import Callable, Mapping
+from itertools import takewhile
 from typing import Final
 
 from nokv.config import NodeConfig
@@ -63,6 +67,12 @@ from nokv.workers.replica.states import Activity, State
 IN_USE_TICKS: Final = 10
 """After a read under a lease from group heartbeats, these heartbeats stay as frequent as Raft heartbeats for this many
 ticks."""
+
+ANNOUNCE_TICKS: Final = 10
+"""Longest time for which a hibernating leader keeps its commit index from its followers. To announce it after each
+write takes a fifth of the workers' time in `python -m ops.bench.many_regions`."""
+MANY_REGIONS: Final = 32
+"""Number of recently used replicas from which a worker postpones these announcements."""
 
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""
@@ -136,14 +146,8 @@ class LedGroup:
 
 
 def has_work(replica: Replica) -> bool:
-    """Whether a follower needs ticks, for a deadline or because something is in progress."""
-    return bool(
-        replica.reads
-        or len(replica.pipeline)
-        or len(replica.proposals)
-        or replica.state is not State.RUNNING
-        or replica.activity is Activity.NEW
-    )
+    """Whether a follower needs ticks, for a deadline or because something is in progress. It has no writes."""
+    return bool(replica.reads) or replica.state is not State.RUNNING or replica.activity is Activity.NEW
 
 
 class Hibernation:
@@ -173,6 +177,8 @@ class Hibernation:
         self._hibernating: Final[dict[RegionId, Replica]] = {}
         self._followed: Final[dict[RegionId, FollowedLeader]] = {}
         self._groups: Final[dict[RegionId, LedGroup]] = {}
+        self._announce_at: Final[dict[RegionId, int]] = {}
+        """Leader that has postponed its commit index -> tick at which the index is sent. The earliest comes first."""
         self._now_ms = 0
         self._ticks = 0
         self._lease_used_at = -IN_USE_TICKS
@@ -211,6 +217,7 @@ class Hibernation:
         self.awake.pop(region_id, None)
         self._hibernating.pop(region_id, None)
         self._groups.pop(region_id, None)
+        self._announce_at.pop(region_id, None)
         self._peers.pop(region_id, None)
         self._stores = None
 
@@ -242,12 +249,14 @@ class Hibernation:
         return not has_work(replica)
 
     def _leader_can_hibernate(self, replica: Replica, group: LedGroup) -> bool:
-        last, votes, absent = replica.applied, 0, list[PeerId]()
-        if group.ticked_at != last or not replica.idle:
-            return False
+        return group.ticked_at == replica.applied and self._is_settled(replica, group, replica.applied)
+
+    def _is_settled(self, replica: Replica, group: LedGroup, commit: LogIndex) -> bool:
+        """Whether a leader has no work, and its followers hibernate with all entries and know at least `commit`."""
+        votes, absent = 0, []
         for other in group.others:
             follower = group.hibernating.get(other.id)
-            if follower is not None and follower.commit >= last:
+            if follower is not None and follower.commit >= commit:
                 votes += follower.votes
             elif follower is None and self._is_absent(replica, other):
                 absent.append(other.id)
@@ -255,6 +264,7 @@ class Hibernation:
                 return False
         return (
             votes >= group.quorum
+            and replica.idle
             and replica.has_timestamp_floor
             and replica.serves_reads
             and replica.node.settled(absent)
@@ -309,6 +319,8 @@ class Hibernation:
                 self._stop_following(replica)
         elif group is not None and message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
             group.hibernating.pop(message.sender, None)  # the sender is awake: its WAKE message was lost or will follow
+        elif message.type is MessageType.READ_INDEX:
+            replica.awaited_commit = replica.log.last_index()
 
     def _stop_following(self, replica: Replica, *, notify: bool = True, pending_ticks: int = 0) -> None:
         """Wake a follower, so that it gets ticks and its election timer runs again.
@@ -452,7 +464,7 @@ class Hibernation:
     @property
     def idle_ticks(self) -> int:
         """Number of ticks that may pass at once. While any replica is awake, only one tick may pass at once."""
-        if self.awake or self._ticks - self._lease_used_at < IN_USE_TICKS:
+        if self.awake or self._announce_at or self._ticks - self._lease_used_at < IN_USE_TICKS:
             return 1
         return min(self._idle_ticks_max, self._heartbeats.idle_ticks)
 
@@ -465,10 +477,15 @@ class Hibernation:
             self._worker_lost(remote, pending_ticks=1)
         if self._stores is None:
             self._stores = self._other_stores()
-        for replica in list(self.awake.values()):
+        due = dict(takewhile(lambda item: item[1] <= self._ticks, self._announce_at.items()))
+        for region_id in due:
+            del self._announce_at[region_id]
+            self._wake(self._replicas[region_id])
+        are_many = len(self.awake) + len(self._announce_at) >= MANY_REGIONS
+        for region_id, replica in list(self.awake.items()):
             if replica.leads:
                 if self._config.hibernate_ticks:
-                    self._prepare_hibernation(replica)
+                    self._prepare_hibernation(replica, may_postpone=are_many and region_id not in due)
             elif (followed := self._followed.get(replica.region_id)) is not None:
                 replica.node.resume(max(0, self._silent_ticks(followed) - 1))  # not counting the tick that follows
             elif not replica.leader and (group := self._groups.get(replica.region_id)) and self._ticks >= group.wake_at:
@@ -480,12 +497,16 @@ class Hibernation:
         stores = {other.store_id for peers in self._peers.values() for other in peers}
         return tuple(sorted(stores - {self._store_id}))
 
-    def _prepare_hibernation(self, replica: Replica) -> None:
+    def _prepare_hibernation(self, replica: Replica, *, may_postpone: bool) -> None:
         """Let the followers of a leader hibernate, and then the leader itself. Called in each tick of the leader."""
         group = self._groups.get(replica.region_id)
         if group is None or not group.is_of(replica):
             group = self._groups[replica.region_id] = LedGroup(replica)
         if self._leader_can_hibernate(replica, group):
+            self._hibernate(replica)
+            return
+        if may_postpone and self._is_settled(replica, group, replica.awaited_commit):
+            self._announce_at.setdefault(replica.region_id, self._ticks + ANNOUNCE_TICKS)
             self._hibernate(replica)
             return
         group.ticked_at = replica.applied

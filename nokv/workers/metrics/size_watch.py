@@ -10,6 +10,7 @@ work, short scans, a limited share of the worker's time:
 """
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final, NamedTuple
 
 from nokv.proto.access import Role
@@ -42,6 +43,8 @@ PAUSE_FACTOR: Final = 10
 """The next step begins this many times the duration of a step later, within the two limits above."""
 SEARCH_INTERVAL_MS: Final = 1000
 """Time between two searches for replicas that have changed."""
+REVISITS_MAX: Final = 64
+"""Replicas that one search chooses only because they have applied entries. The others take turns in later searches."""
 
 
 class _Visit(NamedTuple):
@@ -67,6 +70,7 @@ class SizeWatch(Job):
         self._visits: Final[dict[RegionId, _Visit]] = {}
         self._waiting: Final[dict[RegionId, Replica]] = {}
         """Replicas that need a visit, in the order of their turns."""
+        self._written: Final[dict[RegionId, Replica]] = {}  # replicas that wait for their turn, see REVISITS_MAX
         self._changed: dict[RegionId, Replica] = {}
         self._report_budget: Final = Budget(REPORT_COST)
         self._next_search_ms = 0
@@ -131,8 +135,13 @@ class SizeWatch(Job):
     def _find_changed(self) -> None:
         for region_id, replica in self._used.take().items():
             last = self._visits.get(region_id)
-            if last is None or last.applied != replica.applied or last.region is not replica.region:
+            if last is None or last.region is not replica.region:
                 self._waiting[region_id] = replica
+            elif last.applied != replica.applied:
+                self._written[region_id] = replica
+                self.roles.note_change(replica.region)  # quotas do not wait for the turn
+        for region_id in tuple(islice(self._written, REVISITS_MAX)):
+            self._waiting.setdefault(region_id, self._written.pop(region_id))
         if len(self._visits) > len(self._replicas):
             for region_id in [region_id for region_id in self._visits if region_id not in self._replicas]:
                 self._forget(region_id)

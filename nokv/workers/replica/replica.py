@@ -185,6 +185,8 @@ class Replica:
         self.leader = PeerId(0)
         self.leads = False
         self.commit = applied
+        self.awaited_commit = applied
+        """Followers must learn soon that this index is committed, for a read or because its entry has no writes."""
         self._to_apply: list[Message] = []
         self.sender: Final = RaftSender(
             peer_id, store_id, node, partial(host.begin_snapshot, self), lazy_appends=config.raft.lazy_appends
@@ -286,6 +288,11 @@ class Replica:
     def only_replicates(self) -> bool:
         """Whether this replica is an awake leader that has neither entries to apply nor reads."""
         return self.leads and self.activity is Activity.AWAKE and not (self._to_apply or self.reads)
+
+    @property
+    def proposes_after_apply(self) -> bool:
+        """Whether writes wait for an entry that this replica is about to apply."""
+        return bool(self._to_apply) and self.proposals.has_gathered
 
     def not_leader(self) -> errors.NotLeader:
         """The refusal that names the leader, if it is known."""
@@ -788,6 +795,8 @@ class Replica:
                 self._apply_data(entry.data, entry.index, effects)
             except command.EntryError:
                 self.machine.refused += 1  # all replicas refuse the entry in the same way and continue
+        if entry.type is not EntryType.NORMAL or not entry.data or entry.data[0] != command.COMMANDS:
+            self.awaited_commit = max(self.awaited_commit, entry.index)
         if self.leads and entry.term != self.applied_term:
             self.note_status_change()  # the replica now counts as leader (region_reports.py)
         self.applied, self.applied_term = entry.index, entry.term

@@ -2,14 +2,15 @@
 replies to clients."""
 
 import select
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.config import NodeConfig, StorageSection
-from nokv.proto.control import Stores
+from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Stores, TransferLeaderRequest
+from nokv.proto.frame import Kind
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import HardState
 from nokv.status.process_status import DialMetrics
@@ -22,6 +23,7 @@ from nokv.workers.environment import LogSyncer
 from nokv.workers.loop import DISK_CHECK_MS, Loop, TickTimer, join_frames
 from tests.server.storage.logs import entries, region, small_wal
 from tests.server.workers.cluster import Cluster
+from tests.server.workers.cluster import region as new_region
 from tests.sim.environment.memory_disk import MemoryDisk
 
 CONFIG = NodeConfig(storage=StorageSection(checkpoint_bytes=80_000, segment_bytes=SEGMENT_BYTES_MIN))
@@ -74,6 +76,69 @@ class Still:
 
     def send(self, *message: StoreId | Sequence[bytes]) -> bool:
         return True
+
+
+class Recording(Still):
+    """A machine that records syncs and messages to other stores. A sync lasts until the test ends it."""
+
+    def __init__(self, now_ms: int) -> None:
+        self.now_ms = now_ms
+        self.syncs: list[int] = []
+        self.receivers: list[int] = []
+
+    def request(self, position: int) -> None:
+        self.syncs.append(position)
+        self.busy = True
+
+    def send(self, *message: StoreId | Sequence[bytes]) -> bool:
+        self.receivers += [part for part in message if isinstance(part, int)]
+        return True
+
+
+def two_regions(stores: int) -> tuple[Cluster, Recording, Callable[..., None]]:
+    """A cluster whose first store leads two regions, and a function that runs its loop once with puts of some keys."""
+    cluster = Cluster(new_region(1, b"", b"m", stores), new_region(2, b"m", b"", stores), stores=stores)
+    for region_id in (1, 2):
+        cluster.send(
+            cluster.leader(region_id), Kind.TRANSFER_LEADER, TransferLeaderRequest(StoreId(1)), region_id=region_id
+        )
+    cluster.run(1000)
+    core, inbox, here = cluster.core(1), cluster.stores[StoreId(1)].inbox, Recording(cluster.now_ms)
+    loop = Loop(core, core.host.config, here, here, lambda: 1 << 40, here)  # type: ignore[arg-type]
+    loop.run_once(())
+    here.receivers.clear()
+
+    def run_pass(*keys: bytes) -> None:
+        for key in keys:
+            cluster.put(1, key, b"v", region_id=1 + (key >= b"m"))
+        core.host.issued.receive(PeerTsoGrant(cluster.timestamp(), CONFIRMATION_TERM), core.host.effects, here.now_ms)
+        while inbox:
+            core.receive(*inbox.pop(), here.now_ms)
+        loop.run_once(())
+
+    return cluster, here, run_pass
+
+
+@pytest.mark.pure_python
+def test_writes_of_several_regions_share_a_sync_and_a_message_to_each_store() -> None:
+    cluster, here, run_pass = two_regions(stores=3)
+    before = cluster.core(1).wal.position
+    run_pass(b"a", b"z")
+    assert (here.syncs, sorted(here.receivers)) == ([before + 2], [2, 3])
+
+
+@pytest.mark.pure_python
+def test_all_writes_that_arrive_during_a_sync_share_the_next_one() -> None:
+    """This includes the write that waits for the previous entry of its region."""
+    cluster, here, run_pass = two_regions(stores=1)
+    core = cluster.core(1)
+    run_pass(b"a")
+    run_pass(b"b", b"z")
+    here.busy = False
+    core.host.synced(core.wal.sync())
+    run_pass()
+    assert here.syncs[1:] == [core.wal.position]
+    assert [len(replica.pipeline) for replica in core.host.replicas.values()] == [1, 1]
 
 
 @pytest.mark.pure_python

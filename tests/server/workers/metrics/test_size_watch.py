@@ -17,7 +17,7 @@ from nokv.storage.keys import versioned_key
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.sizes.size_map import Budget, SizeMap
 from nokv.workers.effects import Effects
-from nokv.workers.metrics import role_sizes
+from nokv.workers.metrics import role_sizes, size_watch
 from nokv.workers.metrics.size_watch import PAUSE_FACTOR, SizeWatch
 from nokv.workers.replica.replica import Replica
 from tests.server.storage.read_engine import ReadEngine
@@ -217,3 +217,16 @@ def test_a_role_has_the_same_size_while_others_hold_its_garbage_as_after_the_col
     held = role_bytes()
     cluster.push_safe_points(own_ts, own_ts)
     assert whole / 2 > held == role_bytes() == cluster.loads[-1].size_bytes
+
+
+@pytest.mark.pure_python
+def test_many_written_regions_are_measured_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(size_watch, "REVISITS_MAX", 1)
+    cluster = Cluster(region(1, b"", b"m", stores=1), region(2, b"m", b"", stores=1), stores=1)
+    cluster.run(2500)
+    cluster.put(1, b"a", b"v")
+    cluster.put(1, b"z", b"v", region_id=2)
+    meter = cluster.core(1).host.meter
+    cluster.until(lambda: meter.data_keys == 1)
+    cluster.run(2 * size_watch.SEARCH_INTERVAL_MS)
+    assert meter.data_keys == 2

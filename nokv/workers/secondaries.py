@@ -3,11 +3,11 @@ decides a transaction names its locks in other regions, and its leader sends the
 
 - The commit of the locks joins the next log entry of their region, ahead of its writes. So no later write meets them.
 - Until then, the leader answers reads as if the locks were committed (`RegionStateMachine.decided`).
-- The commit gets an entry of its own if a client watches the region or waits in it, and otherwise at the next tick.
+- The commit gets an entry of its own if a client watches the region or waits for a lock, and else at the next tick.
 - Nothing here is durable or repeated. If a message is lost, the locks are resolved like those of a client that died.
 """
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -20,6 +20,7 @@ from nokv.proto.kv import SECONDARIES_MAX, DecidingRequest, OnePhaseReply, Resol
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.replica.waiters import PendingWrite
 
 WAIT_MS: Final = 3000
@@ -31,10 +32,9 @@ _decode_reply: Final = msgspec.msgpack.Decoder(OnePhaseReply).decode  # CommitRe
 class Secondaries:
     """The locks of committed transactions in the regions that one worker leads."""
 
-    def __init__(self, host: RegionHost, awaited: Container[RegionId], clock_ms: Callable[[], int]) -> None:
-        """`awaited`: the regions in which requests wait for locks or reservations."""
+    def __init__(self, host: RegionHost, wait_queues: WaitQueues, clock_ms: Callable[[], int]) -> None:
         self._host: Final = host
-        self._awaited: Final = awaited
+        self._wait_queues: Final = wait_queues
         self._clock_ms: Final = clock_ms
         self.deferred: Final[dict[RegionId, Replica]] = {}
         """The leaders that have got such locks since the last tick."""
@@ -99,7 +99,7 @@ class Secondaries:
         if len(decided) >= SECONDARIES_MAX:
             del decided[next(iter(decided))]
         decided[request.start_ts] = request
-        if machine.recent is not None or region_id in self._awaited:
+        if self._wait_queues.note_decision(region_id) or machine.recent is not None:
             self.hurry(region_id)
 
     def _send(self, store_id: StoreId, region_id: RegionId, status: PeerTxnStatusReply) -> None:

@@ -121,7 +121,7 @@ class Worker:
         self.users: Final = LimitedUsers()
         self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
         self.change_waits: Final = ChangeWaits(engine, host.replicas, host.tracker, incarnation, self.users)
-        self._secondaries: Final = Secondaries(host, self.wait_queues.regions, clock_ms)
+        self._secondaries: Final = Secondaries(host, self.wait_queues, clock_ms)
         self.admission: Final = Admission(
             config,
             limits,
@@ -400,7 +400,8 @@ class Worker:
     def _other_request(self, address: bytes, frame: Frame, now_ms: int) -> None:
         """Handle a request that neither reads nor writes keys."""
         host, kind = self.host, frame.kind
-        self._secondaries.hurry(RegionId(frame.region_id))  # the request waits in the region, or changes it
+        if kind != Kind.KV_RESERVE:
+            self._secondaries.hurry(RegionId(frame.region_id))  # the request waits in the region, or changes it
         if kind == Kind.KV_AWAIT_CHANGE:
             return self.change_waits.request(address, frame, host.effects, now_ms)
         if kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):

@@ -4,8 +4,8 @@ abort each other again and again, and a client that waits for a lock has to poll
 A call that has lost a conflict *reserves* its keys before the next attempt. The priority of a reservation is the first
 timestamp of the call, so all regions serve the calls in the same order, and no calls wait for each other in a cycle.
 
-- A reservation is granted when it is the oldest on all its keys, and the keys have no locks or the request that removes
-  them has arrived. An older reservation goes ahead of a granted one (wound-wait).
+- A reservation is granted when it is the oldest on all its keys, and the keys have no locks or the request or decision
+  that removes them has arrived. An older reservation goes ahead of a granted one (wound-wait).
 - A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too.
   The start_ts of a prefetched write does not say when it began. Its age is the priority with which it has waited.
 - Older clients and transactions with a single attempt do not queue, but repeat the refused write. The repeated write is
@@ -58,6 +58,7 @@ from nokv.storage.engine import Engine
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
 
 WAITING_MAX: Final = 4096
 """Reservations and waits for locks in one region. Each takes about 500 bytes."""
@@ -271,6 +272,11 @@ class _RegionQueues:
         self._has_requests = True
         self._unlocks[address, frame.request_id] = start_ts, frozenset(keys)
 
+    def note_decision(self) -> bool:
+        """See WaitQueues."""
+        self._has_requests = True
+        return bool(self._lock_waits)
+
     def _note_refusal(self, address: bytes, trace: int, keys: tuple[bytes, ...]) -> None:
         self._refused.setdefault((address, trace), set()).add((keys[:1], len(keys)))
         if len(self._refused) > REFUSED_MAX:
@@ -355,6 +361,10 @@ class _RegionQueues:
         return None
 
     def _is_being_removed(self, lock: errors.KeyIsLocked) -> bool:
+        machine = self._replica.machine
+        assert isinstance(machine, RegionStateMachine)
+        if (decided := machine.decided.get(lock.start_ts)) is not None and lock.key in decided.keys:
+            return True  # its commit joins the entry of the next holder
         return any(ts == lock.start_ts and (not keys or lock.key in keys) for ts, keys in self._unlocks.values())
 
     def _answer(self, reservation: _Reservation, reply: ReserveReply, effects: Effects, now_ms: int) -> None:
@@ -461,6 +471,10 @@ class WaitQueues:
         """Whether the call of a write has waited in a queue of the write's region."""
         queues = self.regions.get(RegionId(frame.region_id))
         return queues is not None and queues.priority_of(address, frame) != LATEST
+
+    def note_decision(self, region_id: RegionId) -> bool:
+        """Record that the owner of some locks has committed. Returns whether a request waits until a lock is gone."""
+        return region_id in self.regions and self.regions[region_id].note_decision()
 
     def note_refused(self, address: bytes, frame: Frame) -> None:
         """Record that the replica has refused an admitted write. Its call keeps the reservation for the repetition."""

@@ -10,7 +10,7 @@ from nokv.proto.ids import LATEST
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication.region_changes import SplitRequest
 from nokv.proto.waiting.changes import AwaitChangeRequest
-from nokv.proto.waiting.reservations import AwaitUnlockRequest
+from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest, decode_reserve_reply
 from tests.server.workers.cluster import TICK_MS, Cluster, region
 
 KEY = b"q:" + kv.name_at(1)
@@ -129,3 +129,20 @@ def test_a_refused_request_commits_no_secondary(data_format, refusal) -> None:
 def test_a_request_without_secondaries_has_the_fields_of_format_4() -> None:
     assert kv.encode_request(kv.CommitRequest(FIRST_EPOCH, (b"a",), 1, 2))[0] == 0x90 + 4
     assert kv.encode_request(kv.ConditionalWriteRequest(FIRST_EPOCH, puts(b"a"), 1))[0] == 0x90 + 8
+
+
+@pytest.mark.parametrize("waits_before", [False, True])
+def test_the_next_reservation_is_granted_by_the_decision_without_a_log_entry(waits_before) -> None:
+    txn = Txn()
+    cluster, log = txn.cluster, txn.cluster.core(1).host.replicas[2].log
+    last, request = log.last_index(), ReserveRequest(FIRST_EPOCH, (KEY,), cluster.timestamp(), 1000, 1000)
+    cluster.run(cluster.stores[1].ticking.due_ms - cluster.now_ms - 1)
+
+    if not waits_before:
+        txn.decide()
+    sent = cluster.send(1, Kind.KV_RESERVE, request, region_id=2)
+    if waits_before:
+        txn.decide()
+
+    assert decode_reserve_reply(cluster.answer(sent, within_ms=3).frame.body).granted
+    assert log.last_index() == last

@@ -85,7 +85,8 @@ class Lookups:
     def _may_combine(self, keys: int) -> bool:
         """Whether one request may name this number of keys in any regions."""
         limits = self._sender.session.limits
-        return limits.data_format >= WIDE_LOOKUP_FORMAT and keys <= min(WIDE_KEYS_MAX, limits.batch_keys_max)
+        is_known = limits.data_format >= WIDE_LOOKUP_FORMAT and self._sender.older_nodes.allows(_LOOKUP)
+        return is_known and keys <= min(WIDE_KEYS_MAX, limits.batch_keys_max)
 
     def _are_together(self, query: Query) -> bool:
         """Whether one request probably reads the keys. Otherwise their regions are better asked all at once."""

@@ -1,9 +1,11 @@
 """Planted bugs of reads: a replica answers reads although another replica leads."""
 
+import asyncio
 from collections.abc import Callable
 from typing import Any, Final, cast
 from unittest.mock import patch
 
+from nokv.client._async.lookups import Lookups
 from nokv.config import election_timeout_ms
 from nokv.proto.ids import LogIndex
 from nokv.proto.kv import ReadMode
@@ -83,6 +85,19 @@ def reads_before_the_first_own_entry() -> Patches:
         patch.object(Replica, "serves_reads", property(lambda self: self.leads)),
         patch("nokv.raft.reads._has_committed_in_term", lambda _raft: True),
     ]
+
+
+@mutant(faults="split,transfer-leader", workload="table", seed=1, seconds=8, anomaly="wrong selection")
+def lookup_accepts_newer_values() -> Patches:
+    """A lookup without a timestamp combines its index entries with records that have changed since."""
+    ask = Lookups._ask_workers
+
+    async def patched(*given: Any) -> int:
+        await asyncio.sleep(0.2)  # no bug: a slow client gives writers time
+        await ask(*given)
+        return 0
+
+    return [patch.object(Lookups, "_ask_workers", patched), patch("nokv.client._async.lookups.WIDE_LOOKUP_FORMAT", 1)]
 
 
 LONG_AGO_MS: Final = 1 << 60

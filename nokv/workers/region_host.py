@@ -10,15 +10,16 @@ import msgspec
 
 from nokv.config import NodeConfig
 from nokv.mvcc.limits import Limits
-from nokv.proto.control import PeerTsoGrant
+from nokv.proto.control import PeerTsoGrant, RegionRoute
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
-from nokv.proto.ids import Incarnation, RegionId, StoreId, Ts, WorkerId
+from nokv.proto.ids import LATEST, Incarnation, RegionId, StoreId, Ts, WorkerId
 from nokv.proto.kv import ReadRequest
 from nokv.proto.raft import Message
 from nokv.proto.region import Region
 from nokv.proto.replication.group_heartbeats import decode_group_heartbeats
 from nokv.proto.replication.region_changes import decode_ids_grant
+from nokv.region.route_table import RouteTable
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
@@ -27,7 +28,6 @@ from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
-from nokv.workers.replica.local_leaders import LocalLeaders
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import Activity, State
@@ -65,7 +65,9 @@ class RegionHost(ReplicaHost):
         self.write_timestamps: Final = WriteTimestamps(
             StoreId(config.node.store_id), worker_id, incarnation, self.replicas, self.touch
         )
-        self._leaders: Final = LocalLeaders(self, worker_id + 1 if config.raft.leases else 0, self.issued, self._join)
+        self.group = worker_id + 1 if config.raft.leases else 0  # see Leaders
+        self._led: Final = RouteTable()
+        self._led_changes: Final = self.tracker.subscribe(Change.STATUS, Change.STOPPED)
 
     def set_limits(self, limits: Limits) -> None:
         """Answer reads within other limits from now on."""
@@ -89,7 +91,7 @@ class RegionHost(ReplicaHost):
         region = stored_region(self._engine, region_id)
         assert region is not None
         log = RaftLog(self._wal, region_id)
-        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns, self._leaders)
+        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns, self)
         # Each start has its own incarnation, because a move can start the same region in this worker again.
         incarnation, rng = Incarnation(self._rng.getrandbits(63)), Random(self._rng.getrandbits(64))
         replica = self.start(
@@ -118,10 +120,32 @@ class RegionHost(ReplicaHost):
         self._prepare_read(replica, began_ms)
         return replica.read_at_once(read, now_ms, self._clock_ms, read.ts)
 
-    def _join(self, replica: Replica, ts: Ts) -> bool:
-        """The clock is read during the lookup's evaluation, in which no data changes. So a later pause does no harm."""
-        self._prepare_read(replica, now_ms := self._clock_ms())
-        return replica.begin_leased_read(ts, now_ms)
+    def join(self, key: bytes, ts: Ts) -> Region | None:
+        """See nokv.mvcc.lookup.Leaders. The region must be able to answer a read of its own, and records the read in
+        the same way. No data changes during a lookup, so a pause after the check of the lease does no harm."""
+        if self._led_changes.changed:
+            self._update_led()
+        if (route := self._led.lookup(key)) is None:
+            return None
+        replica, now_ms = self.replicas[route.region.id], self._clock_ms()
+        machine = replica.machine
+        assert isinstance(machine, RegionStateMachine)
+        self._prepare_read(replica, now_ms)
+        has_state = replica.is_quiet if ts == LATEST else ts >= machine.safe_point
+        if not (has_state and machine.region.covers(key) and replica.begin_leased_read(ts, now_ms)):
+            return None
+        replica.proposals.untimed_reads += ts == LATEST
+        replica.traffic.reads += 1
+        return machine.region
+
+    def issued_ts(self) -> Ts:
+        """See Leaders."""
+        return self.issued.limit_ts
+
+    def _update_led(self) -> None:
+        for region_id in self._led_changes.changed:
+            self._led.forget(region_id)
+        self._led.learn([RegionRoute(one.region) for one in self._led_changes.take().values() if one.leads])
 
     def _prepare_read(self, replica: Replica, now_ms: int) -> None:
         # Raft may have ended the leadership of a touched replica. Such a replica renews its lease in its visit.
@@ -197,7 +221,7 @@ class RegionHost(ReplicaHost):
         self.leader_eviction.lossy_network = self.hibernation.lossy_network
         super().tick(now_ms, ticks)
         self.changes.tick(now_ms)
-        self._leaders.update()  # releases the stopped replicas
+        self._update_led()  # releases the stopped replicas
         self.write_timestamps.tick(self.effects, now_ms)
         self.issued.tick(self.effects, now_ms)
 

@@ -97,7 +97,7 @@ def lookup(
         if found.expire_ms:
             expiries[key] = found.expire_ms
     is_complete = len(values) == len(set(keys))
-    passed_ts = NO_TS if is_complete or leaders is None else leaders.issued_ts()
+    passed_ts = NO_TS if (is_complete and request.limit) or leaders is None else leaders.issued_ts()
     return LookupReply(ts, values, expiries, page, is_complete, changed_ts, passed_ts, leaders.group if leaders else 0)
 
 

@@ -371,7 +371,7 @@ class PeerTsoGrant(Struct, array_like=True, frozen=True):
 
 class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
     """A region's leader has found a lock below the safe point and asks for the outcome of its transaction.
-    `region_id`: the region of the sender."""
+    `region_id`: the region of the sender. `current_ts` 0 rolls nothing back, and needs data format 5."""
 
     store_id: StoreId
     region_id: RegionId

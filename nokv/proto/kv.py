@@ -166,7 +166,8 @@ class LookupReply(Struct, array_like=True, frozen=True):
     changed_ts: Ts = LATEST
     """The last commit of `values`. LATEST: unknown, as for a key without a value."""
     issued_ts: Ts = Ts(0)
-    """In an incomplete reply: the oracle had passed this timestamp before the read."""
+    """Unless the reply is a complete page: the oracle had passed this timestamp before the read. After a read at
+    LATEST, writes that reach its regions commit above it."""
     group: int = 0
     """One lookup can probably read all regions of a node that reply with the same number. 0: only this region."""
 

@@ -174,7 +174,7 @@ class Admission:
         self.wall_ms = 0
         self.oracle_clock: OracleClock | None = None
         """The limit for timestamps of requests while access rights are enabled."""
-        self._format = FIRST_FORMAT
+        self.data_format = FIRST_FORMAT
         """The data format that the cluster is known to have."""
 
         self.watchers: Final = Watchers()
@@ -190,7 +190,7 @@ class Admission:
 
     def learn_format(self, data_format: int) -> None:
         """Accept the requests of this data format from now on. A restarted manifest may name a lower one later."""
-        self._format = max(self._format, data_format)
+        self.data_format = max(self.data_format, data_format)
 
     def admit(
         self, address: bytes, frame: Frame, footprint: Footprint, effects: Effects, arrived_ms: int, now_ms: int
@@ -227,7 +227,7 @@ class Admission:
             detail = errors.EpochNotMatch(region_id, (region, *self._split_off(replica)))
         elif not footprint.is_within(region.start, region.end):
             detail = errors.EpochNotMatch(region_id, (region,))
-        elif self._format < NEWEST_FORMAT and (needed := format_of(kind, request)) > self._format:
+        elif self.data_format < NEWEST_FORMAT and (needed := format_of(kind, request)) > self.data_format:
             detail = _format_refusal(needed) if replica.leads else replica.not_leader()
         elif is_unconfirmed and replica.leads and self._awaits_oracle(address, kind, request):
             meter.requests -= 1  # it is counted when it returns
@@ -362,6 +362,8 @@ class Admission:
                 prefetched = next(overwritten_by(footprint, earlier), None) is not None
         if write.assign_ts and not prefetched and replica.proposals.must_stamp:
             prefetched = not isinstance(request, PrewriteRequest) and not self._timestamps.is_silent
+            if not prefetched:  # see LookupReply.issued_ts
+                replica.proposals.note_read(self._issued.passed_ts())
         if user_clock and isinstance(request, PrewriteRequest):
             write.frame = above_earlier_reads(frame, request, self._issued.limit_ts, user_clock.time_ms(now_ms))
         elif user_clock and start_ts > self._issued.limit_ts:

@@ -60,6 +60,10 @@ class IssuedTimestamps:
         self._question = int(incarnation)
         self._sent_ms = self._unanswered = 0
 
+    def passed_ts(self) -> Ts:
+        """A timestamp that the oracle has passed. Most commits of the last step lie below it, and more fit above it."""
+        return Ts(max(0, self.limit_ts - TS_STEP // 2))
+
     def wait(
         self, address: bytes, user: str, frame: Frame, region: Region, ts: Ts, effects: Effects, now_ms: int
     ) -> None:

@@ -140,7 +140,7 @@ class RegionHost(ReplicaHost):
 
     def issued_ts(self) -> Ts:
         """See Leaders."""
-        return self.issued.limit_ts
+        return self.issued.passed_ts()
 
     def _update_led(self) -> None:
         for region_id in self._led_changes.changed:

@@ -264,7 +264,7 @@ class Worker:
         if frame.kind == Kind.PEER_TSO_GRANT:
             self.host.note_grant(frame, now_ms)
         else:
-            self.gc.lock_cleanup.hurry(RegionId(frame.region_id))  # LOCK_MET
+            self.gc.lock_cleanup.hurry(RegionId(frame.region_id), self.admission.data_format)  # LOCK_MET
 
     # ---- ticks, passes and checkpoints -------------------------------------------------------------------------------
 

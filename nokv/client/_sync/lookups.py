@@ -5,7 +5,7 @@
 leads and takes the timestamp if one is needed. The client reads the rest with one request for each other worker.
 
 If the first reply has no timestamp, the rest is read at LATEST too. Values whose commit timestamps the oracle had
-passed before the first read belong to the snapshot of that moment. After any other value, the lookup restarts at NEW.
+passed before all other reads belong to the snapshot of the first read. After other values, the lookup restarts at NEW.
 """
 
 from collections.abc import Callable
@@ -125,12 +125,12 @@ class Lookups:
             self._reads.check_history(ctx, ts)
         found = Found(reply.ts, pairs_of(reply.page), reply.values, dict(reply.expiries))
         if reply.ts == LATEST and not reply.is_complete and self._may_combine(len(rest := _missing(query, found))):
-            return found, self._ask_workers(ctx, rest, found) <= reply.issued_ts and not found.expiries
+            return found, _are_one_snapshot(reply, self._ask_workers(ctx, rest, found)) and not found.expiries
         return found, has_keys and reply.is_complete and cursor.done
 
-    def _ask_workers(self, ctx: CallContext, keys: list[bytes], found: Found) -> Ts:
-        """Add keys to `found`, and return their last commit. Raises UnsupportedError, or as RequestSender.call."""
-        sender, groups, changed_ts, is_retry = self._sender, self._groups, NEW, False
+    def _ask_workers(self, ctx: CallContext, keys: list[bytes], found: Found) -> list[LookupReply]:
+        """Add keys to `found`, and return the replies. Raises UnsupportedError, or as RequestSender.call."""
+        sender, groups, replies, is_retry = self._sender, self._groups, [], False
         ctx.read_ts = NEW if found.ts == LATEST else found.ts
         while keys:
             shares: dict[object, tuple[RegionRoute, list[bytes]]] = {}
@@ -146,7 +146,7 @@ class Lookups:
             for exchange in sender.send_all(ctx, requests):
                 if isinstance(reply := exchange.result, LookupReply):
                     groups[exchange.request.route.region.id] = reply.group
-                    changed_ts = max(changed_ts, reply.changed_ts)
+                    replies.append(reply)
                     found.values.update(reply.values)
                     found.expiries.update(reply.expiries)
                 else:
@@ -154,7 +154,7 @@ class Lookups:
                     failed.append(exchange)
             sender.recover(ctx, failed, self._reads.resolve_lock)
             keys, is_retry = [key for key in keys if key not in found.values], True
-        return changed_ts
+        return replies
 
     def _next_step(self, ctx: CallContext, query: Query, cursor: Cursor, found: Found) -> bool:
         """Read a further page or further keys, if any are missing. Returns whether more may be missing then."""
@@ -170,12 +170,18 @@ class Lookups:
         missing = _missing(query, found)
         if len(missing) > 1 and self._may_combine(len(missing)) and not self._are_together(Query(missing)):
             with suppress(UnsupportedError):
-                if self._ask_workers(ctx, missing, found) == LATEST:
+                if LATEST in [one.changed_ts for one in self._ask_workers(ctx, missing, found)]:
                     self._reads.check_history(ctx, ts)
                 return False
         if missing:
             self._reads.read_keys(ctx, missing[:CALL_KEYS], found)
         return len(missing) > CALL_KEYS
+
+
+def _are_one_snapshot(first: LookupReply, rest: list[LookupReply]) -> bool:
+    """Whether no value of `rest` can come from a transaction that has locked keys after another reply read them."""
+    untimed = [one for one in (first, *rest) if one.ts == LATEST]
+    return all(one.changed_ts <= other.issued_ts for one in rest for other in untimed if other is not one)
 
 
 def _missing(query: Query, found: Found) -> list[bytes]:

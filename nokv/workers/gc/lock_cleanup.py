@@ -18,9 +18,10 @@ from typing import Final
 import msgspec
 
 from nokv.config import GcSection
-from nokv.mvcc.records import LockRecord, decode_lock
+from nokv.mvcc.records import LockRecord, WriteKind, decode_lock
 from nokv.proto import errors
 from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
+from nokv.proto.formats import SECONDARIES_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, LogIndex, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
@@ -49,6 +50,10 @@ EXPIRED_SCAN_MS: Final = 2000
 GRACE_MS: Final = 1000
 """Time between the expiry of a lock and its cleanup. So a client that commits a little late is not rolled back without
 need. Readers resolve expired locks at once."""
+
+OVERDUE_MS: Final = 500
+"""Age from which a live lock that blocks a reader causes an inquiry, which takes a log entry. The announcement of its
+commit may be lost (nokv.workers.secondaries)."""
 
 REPLY_ADDRESS: Final = Layout(">cQQQ")
 """The reply address of a CheckTxnStatus request from another region, instead of a client's address: b"G", store,
@@ -80,6 +85,7 @@ class _LockScans:
     after a restart."""
 
     __slots__ = (
+        "asks_early",
         "cleared_epoch",
         "cleared_ts",
         "expired_cursor",
@@ -99,6 +105,7 @@ class _LockScans:
         self.next_expired_scan_ms = 0
         self.expired_cursor = b""
         self.grace_ms = GRACE_MS
+        self.asks_early = False  # the next scan includes overdue locks
         self.lock_free_index = LogIndex(-1)  # the region had no lock at all at this applied index
 
         # the scan for locks from below the safe point
@@ -207,6 +214,7 @@ class LockCleanup:
         low, high = encode_bounds(max(replica.region.start, scans.expired_cursor), replica.region.end)
         from_start, scans.expired_cursor = not scans.expired_cursor, b""
         found, grace_ms, scans.grace_ms = False, scans.grace_ms, GRACE_MS
+        asks_early, scans.asks_early = scans.asks_early, False
         for count, (encoded, raw) in enumerate(self._reader.scan(ColumnFamily.LOCK, low, high)):
             if count >= self.config.locks_per_turn or len(scans.queries) >= QUERIES_MAX:
                 scans.expired_cursor = decode_key(encoded)
@@ -214,24 +222,35 @@ class LockCleanup:
                 break
             found = True
             lock = decode_lock(raw)
-            if physical_ms(lock.start_ts) + lock.ttl_ms + grace_ms < oracle_ms:
-                self._inquire(replica, scans, decode_key(encoded), lock, effects, now_ms)
+            age_ms = oracle_ms - physical_ms(lock.start_ts)
+            is_live = age_ms <= lock.ttl_ms + grace_ms
+            if not is_live or (asks_early and age_ms > OVERDUE_MS and lock.kind is not WriteKind.LOCK):
+                self._inquire(replica, scans, decode_key(encoded), lock, effects, now_ms, is_live=is_live)
         if found:
             replica.timestamp_floor.ask(replica.term, replica.region, effects)
         elif from_start:
             scans.lock_free_index = replica.applied
 
-    def hurry(self, region_id: RegionId) -> None:
+    def hurry(self, region_id: RegionId, data_format: int) -> None:
         """Make the next scan for expired locks at once and without grace, because a lock blocks a user who may not
         resolve it. The user's client repeats its request, so this method is called until the lock is gone."""
         if region_id in self._replicas:
             scans = self._scans_of(region_id)
             scans.next_expired_scan_ms = scans.grace_ms = 0
+            scans.asks_early = data_format >= SECONDARIES_FORMAT
 
     # ---- inquiries about transactions ------------------------------------------------------------------------------
 
     def _inquire(
-        self, replica: Replica, scans: _LockScans, key: bytes, lock: LockRecord, effects: Effects, now_ms: int
+        self,
+        replica: Replica,
+        scans: _LockScans,
+        key: bytes,
+        lock: LockRecord,
+        effects: Effects,
+        now_ms: int,
+        *,
+        is_live: bool = False,
     ) -> None:
         """Request the status of a lock's transaction. One request covers all locks of the transaction."""
         query = scans.queries.get((lock.start_ts, lock.primary))
@@ -241,7 +260,7 @@ class LockCleanup:
             return
         scans.queries[lock.start_ts, lock.primary] = _TxnQuery(now_ms + RETRY_MS, [(key, lock)])
         self.queries_sent += 1
-        current_ts = max(scans.old_ts, replica.proposals.max_known_ts)
+        current_ts = Ts(0) if is_live else max(scans.old_ts, replica.proposals.max_known_ts)
         body = PeerTxnStatusRequest(self._store_id, replica.region_id, lock.primary, lock.start_ts, current_ts)
         frame = encode(Kind.PEER_TXN_STATUS, 0, GROUP_ZERO, encode_body(body))
         ask_control_plane(frame, replica.region, self._store_id, scans.unanswered, effects)
@@ -302,7 +321,7 @@ class LockCleanup:
             request.start_ts,
             Ts(0),
             request.current_ts,
-            rollback_if_not_exist=True,
+            rollback_if_not_exist=bool(request.current_ts),
         )
         if not propose_command(replica, Kind.KV_CHECK_TXN_STATUS, command, now_ms, reply_address=address):
             return False
@@ -347,4 +366,5 @@ def status_in(frame: Frame, start_ts: Ts, primary: bytes) -> PeerTxnStatusReply 
     names_other_primary = isinstance(detail, errors.KeyIsLocked) and detail.start_ts == start_ts
     if names_other_primary or isinstance(detail, errors.SnapshotTooOld):
         return PeerTxnStatusReply(start_ts, Ts(0), primary=primary)
-    return None
+    is_undecided = isinstance(detail, errors.TxnNotFound | errors.KeyIsLocked)
+    return PeerTxnStatusReply(start_ts, Ts(0), alive=True, primary=primary) if is_undecided else None

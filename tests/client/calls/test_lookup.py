@@ -107,3 +107,17 @@ def test_older_nodes_get_only_the_keys_of_the_region() -> None:
 
     assert dict(found.pairs) | found.values == STORED
     assert [(one.keys, one.may_continue) for one in cluster.requests(Kind.KV_LOOKUP)] == [((), False)]
+
+
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_each_value_of_a_lookup_must_be_older_than_the_reads_of_all_other_workers(is_behind: bool) -> None:
+    cluster = three_regions()
+    old, changed, new = (cluster.next_ts() for _ in range(3))
+    cluster.fail_next(
+        Kind.KV_LOOKUP,
+        LookupReply(LATEST, {}, {}, ScanReply(((b"i", b"1"),)), False, issued_ts=new),
+        LookupReply(LATEST, {b"z": b"definition"}, {}, ScanReply(()), True, old, old if is_behind else new),
+        LookupReply(LATEST, {b"r1": b"record"}, {}, ScanReply(()), True, changed, old),
+    )
+
+    assert (find(cluster).ts != LATEST) == is_behind

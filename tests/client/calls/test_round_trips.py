@@ -192,3 +192,22 @@ def test_concurrent_tasks_share_their_messages(name: str, monkeypatch: pytest.Mo
 
     sim.run(scenario())
     assert len(messages) == IN_ONE_REGION[name]
+
+
+def test_a_transaction_does_not_lose_against_the_locks_of_its_clients_last_commit() -> None:
+    sim, runs = Simulation(FakeCluster(cuts=(b"m",), limits={"data_format": 5})), []
+    sim.cluster.commits_secondaries = False
+
+    async def write(tx: nokv.AsyncTxn, value: bytes) -> None:
+        runs.append(value)
+        await tx.write_many({b"a": value, b"z": value})
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await db.run(write, b"1")
+            await db.run(write, b"2")
+            assert await db.get(b"z") == b"2"
+
+    sim.run(scenario())
+
+    assert runs == [b"1", b"2"]

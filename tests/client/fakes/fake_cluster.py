@@ -117,6 +117,7 @@ class FakeCluster:
         self.moves: list[MoveWorkerReply] = []
         """The answers of manifest processes to MOVE_WORKER. The last one is repeated."""
         self.holds: list[HoldSafePointRequest] = []
+        self.commits_secondaries = True
         self.max_read = 0
         self.rules: list[Rule] = []
         self.received: list[ReceivedRequest] = []
@@ -322,7 +323,7 @@ class FakeCluster:
             region_end=region.end,
         )
         if isinstance(request, kv.DecidingRequest) and isinstance(reply, kv.OnePhaseReply | kv.CommitReply):
-            for _store, _region, keys in request.secondaries:
+            for _store, _region, keys in request.secondaries if self.commits_secondaries else ():
                 evaluate(self.engine, kv.ResolveLockRequest(region.epoch, request.start_ts, reply.commit_ts, keys))
         return reply
 

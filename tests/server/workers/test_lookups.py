@@ -109,3 +109,17 @@ def test_only_a_client_that_can_continue_gets_a_part_without_a_timestamp(cluster
 
     assert newer.ts == LATEST
     assert 0 < newer.changed_ts < older.ts <= newer.issued_ts < cluster.timestamp()
+
+
+@pytest.mark.parametrize(("region_id", "key"), [(1, b"i"), (3, b"z")])
+def test_a_later_lock_commits_above_the_timestamp_that_a_part_names(cluster: Cluster, region_id, key) -> None:
+    put = kv.Mutation(kv.MutationOp.PUT, key, b"new")
+    lock = kv.PrewriteRequest(FIRST_EPOCH, (put,), b"r1", cluster.timestamp(), 3000, assign_min_commit_ts=True)
+    cluster.answer(cluster.send(1, Kind.KV_LOOKUP, kv.LookupRequest(FIRST_EPOCH, (b"r1",), Ts(0)), region_id=2))
+    records(cluster).begin_leaving()
+    part = find(cluster)
+
+    answer = cluster.answer(cluster.send(1, Kind.KV_PREWRITE, lock, region_id=region_id))
+
+    assert part.ts == LATEST
+    assert msgspec.msgpack.decode(answer.frame.body, type=kv.PrewriteReply).min_commit_ts > part.issued_ts

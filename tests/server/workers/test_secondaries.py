@@ -5,9 +5,10 @@ import pytest
 from nokv.mvcc.key_state import read_lock
 from nokv.proto import errors, kv
 from nokv.proto.control import TransferLeaderRequest
-from nokv.proto.frame import Kind
+from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import LATEST
 from nokv.proto.region import FIRST_EPOCH
+from nokv.proto.replication.link import TO_ROUTER
 from nokv.proto.replication.region_changes import SplitRequest
 from nokv.proto.waiting.changes import AwaitChangeRequest
 from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest, decode_reserve_reply
@@ -146,3 +147,21 @@ def test_the_next_reservation_is_granted_by_the_decision_without_a_log_entry(wai
 
     assert decode_reserve_reply(cluster.answer(sent, within_ms=3).frame.body).granted
     assert log.last_index() == last
+
+
+def meet_lock(txn: Txn) -> None:
+    """For a second, a user who may only read meets the lock."""
+    for _ in range(10):
+        txn.cluster.stores[1].inbox.append((TO_ROUTER, encode(Kind.LOCK_MET, 0, 2)))
+        txn.cluster.run(100)
+
+
+@pytest.mark.parametrize("data_format", [4, 5])
+def test_a_reader_without_rights_spares_a_live_lock_and_does_not_wait_for_a_lost_announcement(data_format) -> None:
+    txn = Txn(data_format)
+
+    meet_lock(txn)
+    assert txn.ask(1, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, puts(b"a"), txn.ts)).commit_ts
+    meet_lock(txn)
+
+    assert txn.is_unlocked() == (data_format == 5)  # an inquiry to an older node would roll back

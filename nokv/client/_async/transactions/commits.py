@@ -301,6 +301,9 @@ class Commits:
         error, is_queued = None, False
         try:
             await self._decide(ctx, machine)
+            if machine.commit_ts and delegates and machine.phase is Phase.DONE:
+                # The next call may reach a lock before the message of the primary's leader does.
+                self._parts.resolver.remember((write.snapshot_ts, machine.primary), machine.commit_ts)
             # Others wait for the locks, or the next read would have to resolve very many of them.
             if machine.commit_ts and (
                 (ctx.reservation and ctx.reservation.contended) or len(write.mutations) > self._keys_max

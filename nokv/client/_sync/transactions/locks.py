@@ -119,7 +119,7 @@ class LockResolver:
                     live += (LiveLock(lock, left_s) for lock in met if not pushed or lock.key != lock.primary)
                     continue
                 commit_ts = status.commit_ts
-                self._remember(txn, commit_ts)
+                self.remember(txn, commit_ts)
             self._finish_met(own, met, commit_ts)
         return live
 
@@ -305,7 +305,8 @@ class LockResolver:
             more, start = reply.more, reply.resume
         return count
 
-    def _remember(self, txn: tuple[Ts, bytes], commit_ts: Ts) -> None:
+    def remember(self, txn: tuple[Ts, bytes], commit_ts: Ts) -> None:
+        """Record the outcome for a start timestamp and a primary. No call waits or gives up for these locks then."""
         self._outcomes[txn] = commit_ts
         if len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)

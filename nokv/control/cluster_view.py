@@ -8,9 +8,10 @@ can run schedulers on any cluster.
   old, so the view contains their age.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping
 from functools import cached_property
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,6 +22,7 @@ from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.region import PeerRole, Region
+from nokv.region.structures import Structure
 
 INFINITE_MS: Final = 1 << 62
 """Age of an event that has never happened."""
@@ -161,6 +163,9 @@ class ClusterView(Struct, frozen=True, dict=True):
     """The workers whose measurements do not show their present replicas yet (see load_history)."""
     is_at_rest: bool = True
     """Whether no worker has been unmeasured for a while."""
+    unsplittable: frozenset[Structure] = frozenset()
+    harmful_borders: frozenset[bytes] = frozenset()
+    """The structures that must not be split by load, and the splits that have not helped (see split_trials)."""
 
     @cached_property
     def leader_counts(self) -> Mapping[StoreId, int]:
@@ -186,10 +191,16 @@ class ClusterView(Struct, frozen=True, dict=True):
     def _ordered(self) -> list[RegionView]:
         return list(self.regions.values())
 
-    def at(self, key: bytes) -> RegionView | None:
-        """The region that owns a key."""
-        after = bisect_right(self._ordered, key, key=lambda region: region.description.start)
-        return self._ordered[after - 1] if after and self._ordered[after - 1].description.covers(key) else None
+    def between(self, start: bytes, end: bytes) -> list[RegionView]:
+        """The regions with keys of a range. `end` b"": the range has no end."""
+        ordered, start_of = self._ordered, attrgetter("description.start")
+        first = bisect_right(ordered, start, key=start_of)
+        first -= first > 0 and ordered[first - 1].description.covers(start)
+        return ordered[first : bisect_left(ordered, end, key=start_of) if end else None]
+
+    def has_border(self, key: bytes) -> bool:
+        """Whether a region begins at a key."""
+        return any(region.description.start == key for region in self.between(key, key + b"\0"))
 
     def with_changed_region(self, changed: RegionView) -> "ClusterView":
         """Replace one region. The order of the regions stays the same."""

@@ -102,7 +102,7 @@ def is_done(step: Step, region_id: RegionId, view: ClusterView) -> bool:
         case TransferLeader():
             return region is not None and region.leader == step.to_store
         case SplitAt():
-            return all(_begins_at(key, view) for key in step.keys)
+            return all(view.has_border(key) for key in step.keys)
         case AddLearner():
             return region is not None and step.store in region.stores
         case Replace():
@@ -131,7 +131,7 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
             if _is_silent(step.to_store, view):
                 return f"store {step.to_store} sends no heartbeats"
         case SplitAt():
-            outside = [key for key in step.keys if not region.description.covers(key) and not _begins_at(key, view)]
+            outside = [key for key in step.keys if not region.description.covers(key) and not view.has_border(key)]
             if outside:
                 return f"{printable(outside[0])} is not inside the region any more"
         case AddLearner():
@@ -288,8 +288,3 @@ def _change(region: RegionView, *changes: PeerChange) -> StepRequest:
     """A request for a membership change. Without `changes`, the request ends a joint configuration if there is one."""
     body = encode_body(ChangePeersRequest(region.description.epoch, changes))
     return StepRequest(region.leader, region.id, Kind.CHANGE_PEERS, body)
-
-
-def _begins_at(key: bytes, view: ClusterView) -> bool:
-    owner = view.at(key)
-    return owner is not None and owner.description.start == key

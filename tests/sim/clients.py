@@ -73,7 +73,7 @@ class Clients:
         tasks = [self._task(one) for one in [*work, self._check_oracle(client)]]
         self._seats[seat] = client, tasks
 
-    def connect(self, seat: int) -> AsyncClient:
+    def connect(self, seat: int, timeout_s: float = TIMEOUT_S) -> AsyncClient:
         """Create a client at a place of the network. Every third one sends only what nodes of version 0.3 know."""
         addresses = self._cluster.addresses
         self._numbers += 1
@@ -81,7 +81,7 @@ class Clients:
             f"nokv://{','.join(addresses)}",
             dial=self.wrap_dial(seat, self._cluster.net.dialer(FIRST_CLIENT + seat, addresses)),  # type: ignore[arg-type]
             random=self._random("client"),
-            timeout=TIMEOUT_S,
+            timeout=timeout_s,
         )
         if seat % 3 == 1:
             client._sender.older_nodes._avoided_until.update(dict.fromkeys(NEW_KINDS, math.inf))

@@ -8,6 +8,9 @@ Every region costs heartbeats, memory and an entry in each table, even if it is 
 - no bulk load has announced one of them;
 - all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
+A border whose split has not helped (nokv.control.split_trials) is removed at once and under any load, unless the result
+would be split by size.
+
 The smaller region is merged into the larger one. Before that, its replicas move to the stores and workers of the larger
 one, because a merge happens inside one process. If the smaller region is spread better over failure domains, the larger
 one moves instead.
@@ -58,7 +61,10 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
         yield
         if len(plans) >= BATCH:
             break
-        if left.id in taken or min(left.epoch_age_ms, right.epoch_age_ms) < settings.merge_after_s * 1000:
+        is_harmful = right.description.start in view.harmful_borders
+        if left.id in taken or (
+            min(left.epoch_age_ms, right.epoch_age_ms) < settings.merge_after_s * 1000 and not is_harmful
+        ):
             continue
         if not (is_settled(left, view) and is_settled(right, view)):
             continue
@@ -69,6 +75,7 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
         if (copies and copies_left <= 0) or (steps := _steps_to_join(source, target, view, spread)) is None:
             continue
         why = f"{left.size_bytes + right.size_bytes} bytes together with region {target.id}"
+        why = f"the split from region {target.id} has not helped" if is_harmful else why
         merge = MergeInto(target.id, even_if_fixed=settings.merge_fixed)
         plans.append(OperationPlan(OperationKind.MERGE, source.id, (*steps, merge), "merge-small", why))
         taken |= {left.id, right.id}
@@ -78,7 +85,7 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
 
 def unneeded_borders(view: ClusterView, settings: ScheduleSection) -> Work[list[tuple[RegionView, RegionView]]]:
     """The neighbours that are merged as soon as they have not changed for long enough."""
-    return select(pairwise(view.regions.values()), lambda pair: _is_unneeded(*pair, settings))
+    return select(pairwise(view.regions.values()), lambda pair: _is_unneeded(*pair, view, settings))
 
 
 def merging_soon(view: ClusterView, settings: ScheduleSection) -> Work[set[RegionId]]:
@@ -96,10 +103,16 @@ def merging_soon(view: ClusterView, settings: ScheduleSection) -> Work[set[Regio
     return waiting | {one.id for one in small if one.load is None or 1.5 * one.load.cost_us_per_s < one.peak_us_per_s}
 
 
-def _is_unneeded(left: RegionView, right: RegionView, settings: ScheduleSection) -> bool:
+def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, settings: ScheduleSection) -> bool:
     if left.announced or right.announced or not (right.automatic_start or settings.merge_fixed):
         return False
-    if min(left.size_bytes, right.size_bytes) < 0 or left.size_bytes + right.size_bytes > settings.merge_bytes:
+    if min(left.size_bytes, right.size_bytes) < 0:
+        return False
+    if right.description.start in view.harmful_borders:
+        return (
+            left.size_bytes + right.size_bytes <= settings.split_bytes and left.keys + right.keys <= settings.split_keys
+        )
+    if left.size_bytes + right.size_bytes > settings.merge_bytes:
         return False
     if left.keys + right.keys > settings.split_keys // 2:
         return False  # split-by-size also counts keys

@@ -7,6 +7,8 @@ overloaded, no whole replica can move instead, and another worker has room for a
 - A region is split only at a key that its leader has measured: in the middle of the data or of the requests, or at an
   end of the table, queue or lock that lies there (nokv.region.structures). If one key gets most requests, or the
   requests move on to ever new keys, there is no key for the load (nokv.workers.metrics.key_samples).
+- A structure is cut only if other workers have room for the CPU time that the cut adds. nokv.control.split_trials
+  checks the result.
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
@@ -33,14 +35,10 @@ SPLIT_GAIN_MIN: Final = 0.05
 OTHER_NODE_FACTOR: Final = 3
 """If only other nodes have room, the worker must use this many times `schedule.worker_busy_min`. These nodes apply all
 writes as it is, so they relieve a worker less than another worker of its node does."""
-FIRST_CUT_FACTORS: Final = {
-    StructureKind.TABLE: 3.0,
-    StructureKind.QUEUE: 4.5,
-    StructureKind.LOCK: 4.5,
-    StructureKind.COLLECTION: 4.5,
-}
-"""For the first split inside a structure, the worker must use this many times `schedule.worker_busy_min`. Afterwards,
-some calls on a table need more requests, and nearly all calls on a queue, a lock or a collection."""
+TABLE_CUT: Final = 3.0, 2.2
+OTHER_CUT: Final = 4.5, 3.0
+"""For the first split inside a table, and inside another structure: the multiple of `schedule.worker_busy_min` that the
+worker must use, and the factor by which calls with several keys get more expensive (ops/bench/split_costs.py)."""
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
@@ -77,7 +75,7 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
         yield
         if (yield from _is_relieved_by_moves(source, loads, taken, settings)):
             continue
-        shifts = _shifts_of_parts(source, loads, taken, settings)
+        shifts = _shifts_of_parts(source, view, loads, taken, settings)
         shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
         if shift is not None and shift.region.load is not None:
             ours, theirs = format_cores(loads.costs[source]), format_cores(loads.costs[shift.target])
@@ -100,7 +98,7 @@ def _is_relieved_by_moves(
 
 
 def _shifts_of_parts(
-    source: Worker, loads: WorkerLoads, taken: set[RegionId], settings: ScheduleSection
+    source: Worker, view: ClusterView, loads: WorkerLoads, taken: set[RegionId], settings: ScheduleSection
 ) -> Iterator[Shift]:
     """The shifts that would relieve a worker if one of its regions were split."""
     busy, cost = settings.worker_busy_min * US_PER_S, loads.costs[source]
@@ -110,7 +108,7 @@ def _shifts_of_parts(
             continue
         if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
             continue
-        if cost < _first_cut_factor(region, key) * busy:
+        if not _may_cut(region, source, view, loads, busy):
             continue
         # If no worker has room for a half, a second split makes a quarter.
         shares = (0.5, 0.25) if region.peak_us_per_s >= 2 * SPLIT_COST_MIN * busy else (0.5,)
@@ -144,9 +142,18 @@ def _cuts(region: RegionView, key: bytes) -> bool:
     return bool(key) and region.description.start < key and region.description.covers(key)
 
 
-def _first_cut_factor(region: RegionView, key: bytes) -> float:
-    """The value in FIRST_CUT_FACTORS if `key` cuts a structure that lies completely in the region, else 0."""
-    structure, start, end = structure_cut_by(key), region.description.start, region.description.end
-    if structure is None or structure.start < start or b"" < end < structure.end:
-        return 0.0
-    return FIRST_CUT_FACTORS[structure.kind]
+def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: WorkerLoads, busy: float) -> bool:
+    """Whether the structure at the region's key for the load may be cut. True for ordinary keys."""
+    if region.load is None or (structure := structure_cut_by(region.load.load_key)) is None:
+        return True
+    if structure in view.unsplittable:
+        return False
+    if structure.start < region.description.start or b"" < region.description.end < structure.end:
+        return True  # the calls cross a border already
+    is_table, cost = structure.kind is StructureKind.TABLE, loads.costs[source]
+    busy_factor, cost_factor = TABLE_CUT if is_table else OTHER_CUT
+    replicas = (store.loads[region.id] for store in view.stores.values() if region.id in store.loads)
+    added = sum(load.cost_us_per_s for load in replicas) * (cost_factor - 1) * region.load.multi_key_percent / 100
+    free = [max(0.0, (1 - SPLIT_GAIN_MIN) * cost - other) for other in loads.costs.values()]
+    # The parts of a table can use all workers. The calls of the other structures meet at a few keys.
+    return cost >= busy_factor * busy and added <= (sum(free) if is_table else max(free))

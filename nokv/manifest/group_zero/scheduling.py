@@ -30,6 +30,7 @@ from nokv.control.schedulers.missing_replicas import explain_missing_replicas
 from nokv.control.schedulers.repair import impaired_regions
 from nokv.control.schedulers.replica_count import underreplicated_regions
 from nokv.control.schedulers.zones import STEADY_MS, takes_preferred_leaders, waits_for_zones
+from nokv.control.split_trials import SplitTrials
 from nokv.control.state import ControlState
 from nokv.control.steps import AddLearner, MoveToWorker, SplitAt, Step, StepRequest, TransferLeader, new_voters
 from nokv.control.work import Work, select
@@ -107,6 +108,7 @@ class SchedulerDriver:
         self._moves: Final = moves
         self._stopwatch_us: Final = stopwatch_us
         self.learners: Final = AddedLearners()
+        self._trials: Final = SplitTrials()
 
         # State of one leadership
         self._applied_settings = self.settings
@@ -134,11 +136,11 @@ class SchedulerDriver:
 
     @property
     def may_hand_over(self) -> bool:
-        """Whether the operator lets the cluster choose its leaders, and a new leader of group 0 would lose neither an
-        operation nor a switch."""
+        """Whether the operator lets the cluster choose its leaders, and a new leader of group 0 would lose no
+        operation, trial or switch."""
         settings = self._applied_settings
         chooses_leaders = settings.spread_leaders or settings.balance_leaders or settings.leader_zone
-        if self._queue is None or self._queue.pending() or not chooses_leaders:
+        if self._queue is None or self._queue.pending() or self._trials.is_busy or not chooses_leaders:
             return False
         return all(on == configured_on(name, settings) for name, on in self._enabled.items())
 
@@ -200,11 +202,14 @@ class SchedulerDriver:
         self._next_check_ms = now_ms + max(settings.interval_ms, INTERVAL_MS_PER_REGION * len(self._state.directory))
         pending = {operation.plan.region_id for operation in queue.pending()}
         view = yield from self._history.annotate((yield from self._view(now_ms)), pending, settings, now_ms)
+        view = yield from self._trials.annotate(view, settings, now_ms)
         self._skip_until_ms = now_ms + (yield from self._pause_ms(view, settings))
         expected = yield from queue.expected_view(view)
         for name, scheduler in SCHEDULERS.items():
             yield
             plans = (yield from scheduler(expected, settings)) if self._enabled[name] else ()
+            for plan in plans:
+                yield from self._trials.record(plan, view, settings, now_ms)
             if accepted := sum(queue.offer(plan, now_ms) is not None for plan in plans):
                 self._plan_counts[name] += accepted
                 expected = yield from queue.expected_view(view)
@@ -233,11 +238,13 @@ class SchedulerDriver:
         loads = (store.loads.values() for store in view.stores.values())
         if has_peaks and (yield from select(loads, lambda of_store: needs_attention(of_store, settings))):
             return 0
-        waits = (
-            has_peaks or (yield from impaired_regions(view, vacated)) or (yield from waits_for_zones(view, settings))
-        )
-        waits = waits or (yield from underreplicated_regions(view, settings))
-        if waits or (settings.merge_small and (yield from unneeded_borders(view, settings))):
+        if (
+            has_peaks
+            or (yield from impaired_regions(view, vacated))
+            or (yield from underreplicated_regions(view, settings))
+            or (yield from waits_for_zones(view, settings))
+            or (settings.merge_small and (yield from unneeded_borders(view, settings)))
+        ):
             return min(WAITING_INTERVAL_MS, int(settings.merge_after_s * 1000))
         return HEALTHY_INTERVAL_MS
 
@@ -275,6 +282,7 @@ class SchedulerDriver:
         self._enabled = {name: configured_on(name, settings) for name in SCHEDULERS}
         self._plan_counts = dict.fromkeys(SCHEDULERS, 0)
         self._epochs.clear()
+        self._trials.running.clear()
         self._last_move_ms.clear()
         self._copy_timeout_ms.clear()
         self._bulk_loads.clear()

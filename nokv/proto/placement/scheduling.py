@@ -41,6 +41,10 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     one key."""
     role_bytes: tuple[tuple[str, int], ...] = ()
     """(role, the part of `size_bytes` under its prefixes) for the roles with a limit of bytes."""
+    served_per_s: tuple[float, ...] = ()
+    """Keys read, ranges read, and commits. Unlike requests, they do not grow if a region is split. (): unknown."""
+    multi_key_percent: int = 0
+    """The share of the calls that need several keys, which a split could separate."""
 
 
 class OperationKind(IntEnum):

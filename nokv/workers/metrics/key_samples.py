@@ -14,8 +14,12 @@ from itertools import accumulate, chain, islice
 from operator import itemgetter
 from typing import Final
 
+from msgspec import Struct
+
+from nokv.mvcc.footprint import Footprint
+from nokv.proto import kv
 from nokv.proto.stats import Skew
-from nokv.region.structures import most_even, structure_cut_by
+from nokv.region.structures import defines_table, most_even, structure_cut_by
 
 PERIODS: Final = 9
 """Number of periods whose samples are kept. A period is one measurement of the load, about a second."""
@@ -31,7 +35,9 @@ HOT_SHARE_MIN: Final = 0.1
 HOT_SAMPLES_MIN: Final = 4
 """A key is hot if it gets a tenth of its region's requests, in several samples. Random variation alone does not reach
 this."""
+KEYS_EXAMINED_MAX: Final = 16
 
+_COMMITS: Final = kv.OnePhaseRequest, kv.SequenceRequest, kv.AtomicRequest
 _key_of: Final = itemgetter(0)
 _weight_of: Final = itemgetter(2)
 
@@ -91,6 +97,44 @@ class KeySamples:
             if key in shares:
                 shares[key][is_write] += weight / total
         return [(key, reads, writes) for key, (reads, writes) in shares.items() if reads + writes >= HOT_SHARE_MIN]
+
+
+class CallSamples(Struct, gc=False):
+    """The sampled calls of one region, by the kinds that RegionLoad describes."""
+
+    reads: float = 0.0
+    writes: float = 0.0
+    keys: float = 0.0
+    ranges: float = 0.0
+    commits: float = 0.0
+    multi_key: float = 0.0
+
+    def add(self, footprint: Footprint, *, is_write: bool) -> None:
+        """Add a request."""
+        request, calls = footprint.request, footprint.calls
+        named = islice(chain(footprint.keys, map(_key_of, footprint.spans)), KEYS_EXAMINED_MAX)
+        keys = len({key for key in named if not defines_table(key)})  # clients lease a definition in another region
+        separate = 1 if is_write and footprint.has_snapshot else calls  # the keys of a transaction are one call
+        if keys > separate or (isinstance(request, kv.LookupRequest) and request.follow is not None):
+            self.multi_key += calls
+        if is_write:
+            has_primary = isinstance(request, kv.PrewriteRequest) and request.primary in footprint.keys
+            self.writes += calls
+            self.commits += separate * (has_primary or isinstance(request, _COMMITS))
+        else:
+            self.reads += calls
+            self.keys += max(keys, len(footprint.keys) - 1)
+            self.ranges += footprint.bounds is not None
+
+    def served(self, reads_per_s: float, writes_per_s: float) -> tuple[float, ...]:
+        """RegionLoad.served_per_s, from the exact rates of the calls."""
+        read, write = reads_per_s / max(self.reads, 1e-9), writes_per_s / max(self.writes, 1e-9)
+        return (self.keys * read, self.ranges * read, self.commits * write) if read or write else ()
+
+    def fade(self, factor: float) -> None:
+        """Give the samples so far less weight."""
+        for name in self.__struct_fields__:
+            setattr(self, name, getattr(self, name) * factor)
 
 
 def _share_below(key: bytes, samples: Sequence[_Sample]) -> float:

@@ -22,7 +22,7 @@ from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stats import HotKey, Skew
 from nokv.workers.change_tracker import Change
-from nokv.workers.metrics.key_samples import KeySamples
+from nokv.workers.metrics.key_samples import CallSamples, KeySamples
 from nokv.workers.metrics.size_watch import SizeWatch
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
@@ -79,14 +79,15 @@ class _Known:
     """The measurements of one replica, since it has had its present range and role."""
 
     __slots__ = (
-        "cost_us_per_s", "counts", "leads", "load", "measured_ms", "quiet_ms", "reads_per_s", "samples", "skew",
-        "version", "writes_per_s",
+        "calls", "cost_us_per_s", "counts", "leads", "load", "measured_ms", "quiet_ms", "reads_per_s", "samples",
+        "skew", "version", "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica) -> None:
         self.version: Final = replica.region.epoch.version
         self.leads: Final = replica.leads
         self.samples: Final = KeySamples()
+        self.calls: Final = CallSamples()
 
         self.counts = _Counts.of(replica)
         self.measured_ms = self.quiet_ms = 0
@@ -151,6 +152,7 @@ class LoadWatch:
         known, replica = self._known.get(region_id), self._replicas.get(region_id)
         if known is None or replica is None:
             return
+        known.calls.add(footprint, is_write=frame.kind not in READ_KINDS)
         keys = footprint.keys if footprint.bounds is None else footprint.bounds[:1]
         taken = keys if len(keys) <= KEYS_PER_SAMPLE_MAX else self._rng.sample(keys, KEYS_PER_SAMPLE_MAX)
         for key in filter(replica.region.covers, taken):
@@ -235,6 +237,7 @@ class LoadWatch:
             known.quiet_ms = 0 if done else known.quiet_ms + passed_ms
             if known.quiet_ms >= QUIET_MS:
                 known.reads_per_s = known.writes_per_s = known.cost_us_per_s = 0.0
+                known.calls.fade(0.0)
             known.load = self._load(replicas[region_id])
         if work or removed:
             self._loads = tuple(load for id_ in sorted(self._known) if (load := self._known[id_].load) is not None)
@@ -282,13 +285,14 @@ class LoadWatch:
         known.reads_per_s += ((new.reads - old.reads) * 1000 / passed_ms - known.reads_per_s) * weight
         known.writes_per_s += ((new.writes - old.writes) * 1000 / passed_ms - known.writes_per_s) * weight
         known.samples.end_period()
+        known.calls.fade(0.5 ** (2 * passed_ms / SMOOTH_MS))
         return _work_between(old, new, leads=known.leads)
 
     def _load(self, replica: Replica) -> RegionLoad:
         known = self._known[replica.region_id]
         if not replica.leads:
             return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s)
-        size = self._sizes.size_of(replica)
+        size, calls = self._sizes.size_of(replica), known.calls
         load_key, known.skew = known.samples.division()
         return RegionLoad(
             replica.region_id,
@@ -302,6 +306,8 @@ class LoadWatch:
             middle_key=size.middle_key,
             load_key=load_key,
             role_bytes=self._sizes.roles.of(replica.region),
+            served_per_s=calls.served(known.reads_per_s, known.writes_per_s),
+            multi_key_percent=round(100 * calls.multi_key / (calls.reads + calls.writes or 1)),
         )
 
 

@@ -178,6 +178,8 @@ class SimSurroundings:
         self._work: Final = work
         self._call_us: Final = call_us
         self._charged = self._cpu_us = 0
+        self.busy_us = 0
+        """Further CPU time, which has taken virtual time."""
         self._read_us = loop.now_us
         self._loop: Final = loop
         self._pace: Final = pace
@@ -217,7 +219,7 @@ class SimSurroundings:
         work, now_us = self._work(), self._loop.now_us
         self._cpu_us += min((work - self._charged) * self._call_us(), now_us - self._read_us)
         self._charged, self._read_us = work, now_us
-        return self._cpu_us, 0, 0
+        return self._cpu_us + self.busy_us, 0, 0
 
     def cpu_times(self) -> tuple[int, int]:
         """No process waits for a CPU."""
@@ -254,6 +256,8 @@ class LoopProcess(Process):
         """Runs code in the name of this process, so that the process can crash in the middle of the code (sites.py)."""
         self.clock_stall_us: Callable[[], int] | None = None
         """Set by a fault: for how long the process is suspended right after the next pass has read the clock."""
+        self.cost_us: Callable[[Sequence[list[bytes]]], int] | None = None
+        """Gives the process a core of its own: the CPU time of the messages of a pass, which delays the next pass."""
 
     def wake_now(self) -> None:
         """Run a pass because a descriptor is readable."""
@@ -296,7 +300,12 @@ class LoopProcess(Process):
             if self.stall_us:
                 surroundings.late_ms = self._clock.boot_ms()
                 return self._events.now_us + self.stall_us
+        arrived = list(link.inbox) if self.cost_us is not None else []
         loop.run_once(ready)
+        if self.cost_us is not None:
+            cost_us = self.cost_us(arrived[: len(arrived) - len(link.inbox)])
+            self.stall_us += cost_us
+            surroundings.busy_us += cost_us
         ready.discard(SYNC_FD)
         if not link.inbox:
             ready.discard(LINK_FD)

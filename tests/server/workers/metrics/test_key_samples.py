@@ -5,8 +5,12 @@ from random import Random
 
 import pytest
 
+from nokv.mvcc.footprint import footprint_of
+from nokv.proto import kv
+from nokv.proto.ids import LATEST, Ts
+from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Skew
-from nokv.workers.metrics.key_samples import PERIOD_SAMPLES_MAX, PERIODS, PERIODS_MIN, KeySamples
+from nokv.workers.metrics.key_samples import PERIOD_SAMPLES_MAX, PERIODS, PERIODS_MIN, CallSamples, KeySamples
 
 
 def sampled(key_at: Callable[[int], int], periods: int = PERIODS) -> KeySamples:
@@ -117,3 +121,30 @@ def test_a_structure_in_the_middle_is_separated_from_its_busier_neighbour(
 def test_a_structure_with_nearly_all_requests_is_divided_inside(structure: Callable[[int], bytes]) -> None:
     key, skew = division_of((5, low), (90, structure), (5, high))
     assert key in sorted(map(structure, range(1000)))[400:600] and skew is Skew.NONE
+
+
+def calls_of(*requests: kv.KvRequest, is_write: bool) -> CallSamples:
+    calls = CallSamples()
+    for request in requests:
+        calls.add(footprint_of(request), is_write=is_write)
+    return calls
+
+
+def test_a_transaction_is_one_commit_in_any_number_of_regions() -> None:
+    puts = tuple(kv.Mutation(op=kv.MutationOp.PUT, key=key, value=b"v") for key in (b"a", b"b"))
+    whole = calls_of(kv.OnePhaseRequest(FIRST_EPOCH, puts, Ts(1)), is_write=True)
+    cut = calls_of(
+        *(kv.PrewriteRequest(FIRST_EPOCH, (put,), b"a", Ts(1), 3000) for put in puts),
+        *(kv.CommitRequest(FIRST_EPOCH, (put.key,), Ts(1), Ts(2)) for put in puts),
+        is_write=True,
+    )
+    assert whole.served(0, whole.writes) == cut.served(0, cut.writes) == (0, 0, 1)
+    assert whole.multi_key == whole.writes
+
+
+def test_a_find_needs_several_keys_and_a_get_of_a_record_does_not() -> None:
+    get = calls_of(kv.LookupRequest(FIRST_EPOCH, (b"_table/t/r/1", b"_table/t/"), LATEST), is_write=False)
+    find = kv.LookupRequest(FIRST_EPOCH, (b"_table/t/",), LATEST, b"a", b"b", 1, follow=kv.Follow(b"_table/t/r/"))
+    found = calls_of(find, is_write=False)
+    assert (get.served(5, 0), get.multi_key) == ((5, 0, 0), 0)
+    assert (found.served(5, 0), found.multi_key) == ((0, 5, 0), 1)

@@ -1,0 +1,143 @@
+"""Checks whether splitting a table, queue, lock or collection by load has helped, and has the splits undone if not.
+
+Calls across a border need more requests, so more workers can serve fewer calls than one. The first split is the most
+expensive, and may pay only after further splits. So a *trial* has all splits of a structure until its regions rest.
+
+- The splits stay if the regions serve more calls than before, or if a call needs hardly more CPU time.
+- Otherwise `merge-small` removes their borders, and the structure is not split by load for a pause that grows with each
+  failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials.
+"""
+
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nokv.config import ScheduleSection
+from nokv.control.cluster_view import ClusterView
+from nokv.control.operations import OperationPlan
+from nokv.control.steps import SplitAt
+from nokv.control.work import Work
+from nokv.region.structures import Structure, structure_cut_by
+
+GAIN_MIN: Final = 1.05
+COST_MAX: Final = 1.1
+"""Smaller multiples of a rate, and of a CPU time, may be errors of measurement."""
+SHARE_MIN: Final = 0.1
+"""Kinds of calls with a smaller share have too few samples for a comparison."""
+REST_COOLDOWNS: Final = 3
+TRIAL_COOLDOWNS: Final = 60
+PAUSE_COOLDOWNS: Final = 360
+"""Multiples of `schedule.cooldown_ms`: regions rest for 15 s before they are measured for as long, splitting ends after
+5 min, and the first pause takes 30 min."""
+FAILURES_MAX: Final = 4
+"""Up to this failure, a pause is four times as long as the previous one."""
+
+
+_Usage = list[float]
+"""The CPU time of the leaders of a range in a second, followed by their `RegionLoad.served_per_s`."""
+
+
+class _Trial(Struct):
+    """The range `start` to `end` has the regions of the structure. `after`: measurements of the present `layout`."""
+
+    start: bytes
+    end: bytes
+    before: _Usage
+    began_ms: int
+    changed_ms: int
+    layout: int = 0
+    borders: set[bytes] = set()
+    after: list[_Usage] = []
+
+    def has_helped(self) -> bool:
+        """Whether the splits may stay. The kind of call that has gained least decides."""
+        old_us, *before = self.before
+        new_us, *after = (total / len(self.after) for total in _total(*self.after))
+        rates = zip_longest(before, after, fillvalue=0.0)
+        gain = min((new / old for old, new in rates if old > SHARE_MIN * sum(before)), default=1.0)
+        return gain >= GAIN_MIN or new_us <= COST_MAX * gain * old_us
+
+
+class _Failure(NamedTuple):
+    """The last failed trial of a structure. `workers` and `cost_us` are the highest values of all its failed trials."""
+
+    trial: _Trial
+    number: int
+    at_ms: int
+    workers: int
+    cost_us: float
+
+
+class SplitTrials:
+    """The trials that this node has made as leader of group 0. Times are monotonic milliseconds."""
+
+    def __init__(self) -> None:
+        self.running: Final[dict[Structure, _Trial]] = {}
+        self._failures: Final[dict[Structure, _Failure]] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether splits wait to be judged or undone."""
+        return bool(self.running) or any(failure.trial.borders for failure in self._failures.values())
+
+    def record(self, plan: OperationPlan, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[None]:
+        """Begin or extend a trial if the plan cuts a structure to relieve a worker."""
+        step, by_load = plan.steps[0], plan.scheduler == "split-by-load" and not settings.split_requests_per_s
+        if by_load and isinstance(step, SplitAt) and (structure := structure_cut_by(step.keys[0])):
+            if structure not in self.running:
+                regions = view.between(structure.start, structure.end)
+                start, end = regions[0].description.start, regions[-1].description.end
+                before, _layout = yield from _measure(view, start, end)
+                self.running[structure] = _Trial(start, end, before, now_ms, now_ms)
+            self.running[structure].borders.update(step.keys)
+            self.running[structure].layout = 0
+
+    def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
+        """Judge the trials that have ended, and return the view with `unsplittable` and `harmful_borders`."""
+        cooldown_ms, workers = (
+            max(settings.cooldown_ms, settings.interval_ms),
+            sum(one.workers for one in view.stores.values()),
+        )
+        unsplittable, harmful = set[Structure](), set[bytes]()
+        for structure, trial in list(self.running.items()):
+            usage, layout = yield from _measure(view, trial.start, trial.end)
+            if now_ms - trial.began_ms >= TRIAL_COOLDOWNS * cooldown_ms:
+                unsplittable.add(structure)
+            elif layout != trial.layout:
+                trial.layout, trial.changed_ms, trial.after = layout, now_ms, []
+            if now_ms - trial.changed_ms >= REST_COOLDOWNS * cooldown_ms:
+                trial.after.append(usage)
+            if now_ms - trial.changed_ms >= 2 * REST_COOLDOWNS * cooldown_ms:
+                del self.running[structure]
+                if not trial.has_helped():
+                    last = self._failures.get(structure, _Failure(trial, 0, 0, 0, 0.0))
+                    highest = max(workers, last.workers), max(trial.before[0], last.cost_us)
+                    self._failures[structure] = _Failure(trial, min(last.number + 1, FAILURES_MAX), now_ms, *highest)
+        for structure, (trial, number, at_ms, workers_max, cost_us) in list(self._failures.items()):
+            pauses = (now_ms - at_ms) / (PAUSE_COOLDOWNS * cooldown_ms)
+            trial.borders = set(filter(view.has_border, trial.borders if pauses < 1 else ()))
+            harmful |= trial.borders
+            if pauses >= 4**FAILURES_MAX:
+                del self._failures[structure]
+            elif pauses < 4 ** (number - 1) and structure not in self.running:
+                usage, _layout = yield from _measure(view, trial.start, trial.end)
+                if trial.borders or (workers <= workers_max and usage[0] <= COST_MAX * cost_us):
+                    unsplittable.add(structure)
+        return replace(view, unsplittable=frozenset(unsplittable), harmful_borders=frozenset(harmful))
+
+
+def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, int]]:
+    """The usage of a range, and a hash of its regions and their places."""
+    usage, layout = [0.0], 1
+    for region in view.between(start, end):
+        yield
+        if (load := region.load) is not None:
+            usage = _total(usage, [load.cost_us_per_s, *load.served_per_s])
+            layout = hash((layout, region.id, region.leader, load.worker_id))
+    return usage, layout
+
+
+def _total(*usages: _Usage) -> _Usage:
+    return [sum(values) for values in zip_longest(*usages, fillvalue=0.0)]

@@ -1,0 +1,116 @@
+"""Splits of a table by load stay only if they have helped, and failed splits are not repeated soon."""
+
+import pytest
+from msgspec.structs import replace
+
+from nokv.config import MIB, ScheduleSection
+from nokv.control.cluster_view import ClusterView, RegionView, StoreView
+from nokv.control.load_history import LoadHistory
+from nokv.control.schedulers.merges import merge_small
+from nokv.control.schedulers.splits import split_by_load
+from nokv.control.split_trials import SplitTrials
+from nokv.proto.ids import RegionId, StoreId, WorkerId
+from nokv.proto.placement.scheduling import RegionLoad
+from tests.server.control.builders import finish, region
+
+STORE, KEY = StoreId(1), b"_table/t/r/5"
+
+
+class Node:
+    """A node whose load is in one region, or in two on different workers."""
+
+    def __init__(self, key: bytes = KEY, workers: int = 4, multi_key_percent: int = 100) -> None:
+        self.key, self.workers, self.multi_key_percent = key, workers, multi_key_percent
+        self.settings, self.size_bytes = ScheduleSection(), MIB
+        self.history, self.trials, self.now_ms = LoadHistory(), SplitTrials(), 0
+
+    def _view(self, parts: int, cores: float, served: tuple[float, ...]) -> ClusterView:
+        borders, regions, loads = (b"", self.key, b"") if parts == 2 else (b"", b""), {}, {}
+        for at in range(parts):
+            id_ = RegionId(at + 1)
+            loads[id_] = RegionLoad(
+                id_,
+                WorkerId(at),
+                cores * 1e6,
+                leads=True,
+                size_bytes=self.size_bytes,
+                load_key=self.key,
+                served_per_s=tuple(rate / parts for rate in served),
+                multi_key_percent=self.multi_key_percent,
+            )
+            description = replace(region(id_, borders[at], borders[at + 1], stores=(1,)), automatic_start=at > 0)
+            regions[id_] = RegionView(description, STORE, epoch_age_ms=0, load=loads[id_])
+        return ClusterView({STORE: StoreView(STORE, 0, self.workers, loads=loads)}, regions)
+
+    def plans(
+        self, parts: int, cores: float = 1.0, served: tuple[float, ...] = (0, 1000, 0), minutes: int = 1
+    ) -> list[str]:
+        """Keep a load until a scheduler plans something, and return the names of the schedulers."""
+        measured, settings = self._view(parts, cores, served), self.settings
+        for _ in range(minutes * 12):
+            self.now_ms += 5000
+            view = finish(self.history.annotate(measured, set(), settings, self.now_ms))
+            view = finish(self.trials.annotate(view, settings, self.now_ms))
+            if plans := finish(split_by_load(view, settings)) + finish(merge_small(view, settings)):
+                finish(self.trials.record(plans[0], view, settings, self.now_ms))
+                return [plan.scheduler for plan in plans]
+        return []
+
+
+SPLIT, MERGE = ["split-by-load"], ["merge-small"]
+
+
+@pytest.mark.parametrize(
+    ("key", "workers", "multi_key_percent", "plans"),
+    [(KEY, 2, 100, []), (KEY, 2, 10, SPLIT), (KEY, 4, 100, SPLIT), (b"q:job:", 8, 100, []), (b"user:5", 2, 100, SPLIT)],
+)
+def test_a_structure_is_cut_only_if_workers_can_take_the_added_cost(
+    key: bytes, workers: int, multi_key_percent: int, plans: list[str]
+) -> None:
+    assert Node(key, workers, multi_key_percent).plans(1) == plans
+
+
+@pytest.mark.parametrize(
+    ("cores", "served", "plans"),
+    [
+        pytest.param(1.0, (1200, 1200, 0), [], id="more calls"),
+        pytest.param(1.0, (900, 900, 0), MERGE, id="more requests for fewer calls"),
+        pytest.param(0.9, (0, 1000, 0), MERGE, id="the same calls for more CPU time"),
+        pytest.param(0.5, (0, 1000, 0), [], id="the same calls for the same CPU time"),
+        pytest.param(0.25, (0, 500, 0), [], id="the load has fallen"),
+    ],
+)
+def test_a_split_is_undone_unless_it_has_helped(cores: float, served: tuple[float, ...], plans: list[str]) -> None:
+    node = Node()
+    assert node.plans(1) == SPLIT
+    assert node.plans(2, cores, served) == plans
+
+
+def test_each_failure_makes_the_pause_longer() -> None:
+    node = Node()
+    assert node.plans(1) == SPLIT
+    for minutes in (30, 120):
+        assert node.plans(2) == MERGE
+        assert node.plans(1, minutes=minutes - 1) == []
+        assert not node.trials.is_busy
+        assert node.plans(1, minutes=2) == SPLIT
+
+
+@pytest.mark.parametrize(("workers", "cores"), [(8, 0.7), (4, 1.0)])
+def test_more_workers_or_more_load_end_the_pause_once(workers: int, cores: float) -> None:
+    node = Node()
+    assert [node.plans(1, 0.7), node.plans(2), node.plans(1, 0.7)] == [SPLIT, MERGE, []]
+    node.workers = workers
+    assert [node.plans(1, cores), node.plans(2), node.plans(1, cores)] == [SPLIT, MERGE, []]
+
+
+def test_a_split_of_ordinary_keys_stays() -> None:
+    node = Node(b"user:5")
+    assert [node.plans(1), node.plans(2)] == [SPLIT, []]
+
+
+def test_a_split_stays_if_the_parts_have_outgrown_one_region() -> None:
+    node = Node()
+    assert node.plans(1) == SPLIT
+    node.size_bytes = 130 * MIB
+    assert node.plans(2) == []

@@ -1,7 +1,8 @@
 """`python -m ops.bench.split_costs`: measures the CPU time that workers need for a call on a table that is split.
 
 A real node has 1, 2, 4 or 8 workers, and each leads one equal part of the table. CLIENTS clients make TASKS calls at
-a time. The program prints microseconds per call for all workers together, as in tests/sim/split_costs.json.
+a time for each worker. The program prints microseconds per call for all workers together, as in
+tests/sim/split_costs.json.
 
 With fewer cores than workers, the workers are not saturated. They then handle fewer requests in a pass than they would
 with a core each, so the results for many workers are too high rather than too low.
@@ -27,7 +28,7 @@ ID_STEP: Final = 1 << 32
 """The distance between the ids of the first users. New users get random ids between them."""
 CLIENTS: Final = 4
 TASKS: Final = 16
-CALLS_EACH: Final = 20
+ROUND_CALLS: Final = 1024
 ROUNDS: Final = 3
 
 
@@ -85,17 +86,19 @@ async def _measure(url: str, pids: list[int]) -> dict[str, int]:
         await db.cluster.raise_data_format()
         await Application(db, 0).fill()
         await _spread(db, len(pids))
-        clients = [Application(other, seed) for seed, other in enumerate(others * (TASKS // CLIENTS))]
+        clients = [Application(other, seed) for seed, other in enumerate(others * (TASKS * len(pids) // CLIENTS))]
 
         async def cost_us(name: str, times: int) -> float:
             before = sum(map(cpu_seconds, pids))
             await asyncio.gather(*(client.call(name, times) for client in clients))
-            return (sum(map(cpu_seconds, pids)) - before) * 1e6 / times / TASKS
+            return (sum(map(cpu_seconds, pids)) - before) * 1e6 / times / len(clients)
 
         costs = {}
         for name in CALLS:
-            await cost_us(name, 5)
-            costs[name] = round(statistics.median([await cost_us(name, CALLS_EACH) for _ in range(ROUNDS)]))
+            await cost_us(name, 3)
+            costs[name] = round(
+                statistics.median([await cost_us(name, ROUND_CALLS // len(clients)) for _ in range(ROUNDS)])
+            )
         return costs
 
 

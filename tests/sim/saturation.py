@@ -6,7 +6,7 @@ once the regions have not changed for RESTS_FOR_S.
 - A call costs what split_costs.json says for as many workers as the table has regions, up to the workers of the node.
   All requests of the call have equal shares of that. Routers, timestamps and clients have no limit.
 - Real rates would take hours to simulate. So all costs of a call are multiplied by the same factor, and the
-  lease on the table's definition is longer too.
+  lease on the table's definition lasts for the whole run: a slowed renewal would look like a change of the load.
 
 To measure the costs again: `python -m ops.bench.split_costs > tests/sim/split_costs.json`.
 """
@@ -16,9 +16,8 @@ import asyncio
 import json
 import logging
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from random import Random
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
@@ -26,17 +25,15 @@ from msgspec import structs
 
 from nokv.client._async.transactions import value_leases
 from nokv.config import NodeConfig, ScheduleSection
-from nokv.proto.frame import split
-from nokv.proto.replication.link import FROM_CLIENT, FROM_COMBINER
 from ops.bench.split_costs import CALLS, Application
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.scaling import ScalingWorld, draw_cluster
 from tests.sim.watch import Broken
 
-LEASE_S: Final = 30
+LEASE_S: Final = 1200
 CALL_US: Final = 16_000
 """The simulated CPU time of a call in one region."""
-CLIENTS_PER_PART: Final = 10
+CLIENTS_PER_PART: Final = 8
 """Enough to saturate the workers. With all clients from the start, the slowed calls would time out."""
 RESTS_FOR_S: Final = 50
 """Longer than the schedulers need to judge their splits."""
@@ -86,7 +83,7 @@ class SaturatedWorld(ScalingWorld):
         loop.run_until_complete(application.fill(), within_us=30 * US_PER_S)
         loop.run_for(10 * US_PER_S)
         for process in self._workers().values():
-            process.cost_us = self._cost_us
+            process.limit_to_one_core(self._charge_request)
         tasks = [loop.create_task(self._repeat(application, number)) for number in range(CLIENTS_PER_PART * workers)]
         counts, layout, changed_s, regions_max = [(0, 0)], self._layout(), 0, 1
         while len(counts) - changed_s <= RESTS_FOR_S:
@@ -108,7 +105,9 @@ class SaturatedWorld(ScalingWorld):
         for task in tasks:
             task.result()
         loop.run_until_complete(db.close(), within_us=30 * US_PER_S)
-        loop.run_for(LEASE_S * US_PER_S)
+
+    def _wait_until_unlocked(self) -> None:
+        """Do nothing, because the lease is a lock that outlives the run."""
 
     def _call_us(self) -> float:
         """The simulated CPU time of a call, interpolated between the measured numbers of workers."""
@@ -116,20 +115,16 @@ class SaturatedWorld(ScalingWorld):
         low, high = max(one for one in costs if one <= parts), min(one for one in costs if one >= parts)
         return (costs[low] + (costs[high] - costs[low]) * (parts - low) / max(1, high - low)) * CALL_US / costs[1]
 
-    def _cost_us(self, messages: Sequence[list[bytes]]) -> int:
-        pairs = (pair for parts in messages for pair in zip(parts[::2], parts[1::2], strict=False))
-        requests = sum(len(list(split(body))) for address, body in pairs if address[0] in (FROM_CLIENT, FROM_COMBINER))
-        self._requests += requests
-        return requests * self._request_us
+    def _charge_request(self) -> int:
+        self._requests += 1
+        return self._request_us
 
     async def _repeat(self, application: Application, number: int) -> None:
         """Make one call after the other. A failed call fails the run."""
-        rng = Random(number)
         while self._is_loaded:
             if number < CLIENTS_PER_PART * self._parts:
                 await application.call(self._call)
                 self._calls += 1
-                await asyncio.sleep(rng.uniform(0, 6 * self._call_us() / US_PER_S))  # or all calls move in step
             else:
                 await asyncio.sleep(1)
 
@@ -137,9 +132,7 @@ class SaturatedWorld(ScalingWorld):
 def saturate(call: str, workers: int, costs: Mapping[int, float], *, splits: bool = True, seed: int = 0) -> Outcome:
     """Run one load until the schedulers rest."""
     world = SaturatedWorld(call, workers, costs, splits=splits, seed=seed)
-    with patch.multiple(
-        value_leases, LEASE_MS=LEASE_S * 1000, _LEASE_S=LEASE_S, MARGIN_S=LEASE_S * value_leases.MARGIN_S
-    ):
+    with patch.multiple(value_leases, LEASE_MS=LEASE_S * 1000, _LEASE_S=LEASE_S):
         failure = world.run().failure
     if failure:
         raise Broken(failure)

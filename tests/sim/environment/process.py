@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from nokv.manifest.identity import LostDataError
+from nokv.proto.frame import split
+from nokv.proto.replication.link import FROM_CLIENT, FROM_COMBINER
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_FINE, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.storage.engine import CorruptionError, StorageError
 from nokv.storage.wal.log import Wal
@@ -112,14 +114,16 @@ class SimLink:
         self._receive_max: Final = receive_max
         self.inbox: deque[list[bytes]] = deque()
         self.in_flight = 0
+        self.deliver: Callable[[list[bytes]], None] = self.append
+        """Receives a message of the router."""
 
     @property
     def full(self) -> bool:
         """Whether the router cannot send any more messages."""
         return len(self.inbox) + self.in_flight >= self._receive_max
 
-    def deliver(self, parts: list[bytes]) -> None:
-        """Receive a message of the router."""
+    def append(self, parts: list[bytes]) -> None:
+        """Give a message to the process."""
         self.inbox.append(parts)
         self._arrived()
 
@@ -256,8 +260,29 @@ class LoopProcess(Process):
         """Runs code in the name of this process, so that the process can crash in the middle of the code (sites.py)."""
         self.clock_stall_us: Callable[[], int] | None = None
         """Set by a fault: for how long the process is suspended right after the next pass has read the clock."""
-        self.cost_us: Callable[[Sequence[list[bytes]]], int] | None = None
-        """Gives the process a core of its own: the CPU time of the messages of a pass, which delays the next pass."""
+        self._core_free_us = 0
+
+    def limit_to_one_core(self, request_us: Callable[[], int]) -> None:
+        """From now on, requests of clients queue for a core, and reach the process after `request_us()` on it."""
+        link, surroundings = self.link, self._surroundings
+        assert link is not None
+        assert surroundings is not None
+
+        def served(parts: list[bytes], cost_us: int) -> None:
+            surroundings.busy_us += cost_us
+            link.append(parts)
+
+        def deliver(parts: list[bytes]) -> None:
+            for address, body in zip(parts[::2], parts[1::2], strict=False):
+                if address[0] not in (FROM_CLIENT, FROM_COMBINER):
+                    link.append([address, body])
+                    continue
+                for frame in split(body):
+                    cost_us = request_us()
+                    self._core_free_us = max(self._core_free_us, self._events.now_us) + cost_us
+                    self._events.at(self._core_free_us, served, [address, body[frame.start : frame.end]], cost_us)
+
+        link.deliver = deliver
 
     def wake_now(self) -> None:
         """Run a pass because a descriptor is readable."""
@@ -300,12 +325,7 @@ class LoopProcess(Process):
             if self.stall_us:
                 surroundings.late_ms = self._clock.boot_ms()
                 return self._events.now_us + self.stall_us
-        arrived = list(link.inbox) if self.cost_us is not None else []
         loop.run_once(ready)
-        if self.cost_us is not None:
-            cost_us = self.cost_us(arrived[: len(arrived) - len(link.inbox)])
-            self.stall_us += cost_us
-            surroundings.busy_us += cost_us
         ready.discard(SYNC_FD)
         if not link.inbox:
             ready.discard(LINK_FD)

@@ -32,6 +32,7 @@ NEW_KINDS: Final = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP)
 TASKS_EACH: Final = 2
 """Number of tasks of the workload that share a client."""
 OPERATIONS_MAX: Final = 1_000_000
+TXN_TIMEOUT_S: Final = 10.0
 TIMEOUT_S: Final = 3.0
 ORACLE_EVERY_S: Final = 0.2
 LOOK_BACK_EVERY_S: Final = 0.2
@@ -82,6 +83,7 @@ class Clients:
             dial=self.wrap_dial(seat, self._cluster.net.dialer(FIRST_CLIENT + seat, addresses)),  # type: ignore[arg-type]
             random=self._random("client"),
             timeout=timeout_s,
+            txn_timeout=max(timeout_s, TXN_TIMEOUT_S),
         )
         if seat % 3 == 1:
             client._sender.older_nodes._avoided_until.update(dict.fromkeys(NEW_KINDS, math.inf))

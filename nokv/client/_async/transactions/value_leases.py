@@ -101,14 +101,15 @@ class ValueLeases(Forkable):
             self._task.wake()
         return self._usable(demand.lease)
 
-    async def wait_for(self, key: bytes, deadline: float) -> ValueLease | None:
-        """Return the next lease after `use` has returned none, if it is about to come."""
+    async def wait_for(self, key: bytes, deadline: float, *, is_patient: bool) -> ValueLease | None:
+        """Return the next lease after `use` has returned none, if the client is asking for it. A patient call also
+        waits for the end of the last lease."""
         until_s = self._net.now() + min(_LEASE_S, deadline - self._net.now()) / 2
         while (demand := self._demands.get(key)) is not None and self.is_enabled and self._net.now() < until_s:
             if (lease := self._usable(demand.lease)) is not None:
                 return lease
             is_next = demand.may_ask or (demand.lease is not None and demand.lease.ends_s - MARGIN_S < until_s)
-            if not (demand.is_asking or (is_next and demand.uses >= USES_MIN)):
+            if not (demand.is_asking or (is_patient and is_next and demand.uses >= USES_MIN)):
                 break
             await self._net.sleep(POLL_S)
         return None

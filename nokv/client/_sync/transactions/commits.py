@@ -202,11 +202,12 @@ class Commits:
         region = (self._sender.route_of(ctx, write.mutations[0].key)).region
         if write.stamp_ts or region.covers_all([one.key for one in write.stable]):
             return write
-        # Without a lease, the commit would lock the keys of its updates, and all other commits of them would queue.
-        waits = bool(write.updates) and write.can_end_in(region)
+        # Without a lease, the commit needs two phases. On a saturated node, their cost would delay the next lease. They
+        # also lock the keys of updates, so that all other commits of these keys would queue.
         ends = {}
         for one in write.stable:
-            lease = self._leases.use(one.key) or (self._leases.wait_for(one.key, ctx.deadline) if waits else None)
+            if (lease := self._leases.use(one.key)) is None and write.can_end_in(region):
+                lease = self._leases.wait_for(one.key, ctx.deadline, is_patient=bool(write.updates))
             if lease is not None and lease.value == one.value:
                 ends[one.key] = lease.until
         others = [one for one in write.stable if one.key not in ends]

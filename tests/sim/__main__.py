@@ -7,6 +7,7 @@ import sys
 import time
 from collections import Counter
 
+from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
 from nokv.runtime.variant import variant
 from tests.sim.faults import FAULTS, kinds_of
 from tests.sim.impairments.kinds import IMPAIRMENTS, impairments_of
@@ -42,6 +43,8 @@ def main() -> int:
     parser.add_argument("--recover", action="store_true", help="lose a majority of the nodes, and recover the others")
     parser.add_argument("--short", action="store_true", help="small clusters and few operations, for many seeds")
     parser.add_argument("--dying", action="store_true", help="short runs whose clients die at each step of a commit")
+    formats = range(FIRST_FORMAT, NEWEST_FORMAT + 1)
+    parser.add_argument("--format", type=int, default=0, choices=formats, help="the data format of all seeds")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="virtual seconds until the faults end")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     parser.add_argument("--hash-seed", type=int, default=0, help="PYTHONHASHSEED of these processes")
@@ -52,6 +55,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if (arguments.mutant or arguments.mutants) and variant() == "compiled":
         parser.error("planted bugs need pure Python modules; these are compiled")
+    if arguments.load and arguments.format:
+        parser.error("--load has a fixed data format; omit --format")
     first, _, end = arguments.seeds.partition(":")
     seeds = range(int(first), int(end) if end else int(first) + 1)
     kinds_of(arguments.faults)
@@ -66,6 +71,7 @@ def main() -> int:
         arguments.recover,
         arguments.short,
         arguments.dying,
+        arguments.format,
     )
     if arguments.mutants:
         return find_mutants(arguments.jobs)
@@ -120,6 +126,8 @@ def replay(seed: int, job: Job) -> str:
         words.append("--short")
     if job.dying:
         words.append("--dying")
+    if job.data_format:
+        words.append(f"--format {job.data_format}")
     if job.mutant:
         words.append(f"--mutant {job.mutant}")
     if job.seconds != SECONDS:

@@ -103,6 +103,7 @@ class Cluster:
             sync_us=options.sync_us[at],
             call_us=options.call_us,
             sites=self.sites,
+            data_format=options.data_format,
         )
 
     # ---- places ----------------------------------------------------------------------------------------------------

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
 from nokv.config import ScheduleSection
-from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Frame, Kind, split
 from nokv.proto.kv import WRITE_KINDS
 from nokv.testing.checkers.finding import Anomaly
@@ -30,11 +29,8 @@ from tests.sim.environment.loop import US_PER_S
 from tests.sim.layers.table import BORDERS, NAME, Records
 from tests.sim.options import STRICT, Options, make_workload
 from tests.sim.short import ShortWorld, draw_short
-from tests.sim.watch import Broken
 
 WORKLOADS: Final = (*STRICT, Records.name, Records.name, "watch")
-FORMATS: Final = (NEWEST_FORMAT, NEWEST_FORMAT, 4)
-"""The data formats, which the seeds take in turn."""
 DEATHS: Final = 3
 STEPS_PER_DEATH: Final = 200
 TWO_PHASE_WEIGHT: Final = 8
@@ -135,14 +131,12 @@ class _Tap:
 
 
 class _Spread:
-    """A workload whose regions are spread over all workers. `on_prepared` is called before the first operation."""
+    """A workload whose regions are spread over all workers."""
 
     name: ClassVar[str] = "spread"
 
-    def __init__(self, options: Options, data_format: int, on_prepared: Callable[[], None]) -> None:
+    def __init__(self, options: Options) -> None:
         self._options: Final = options
-        self._data_format: Final = data_format
-        self._on_prepared: Final = on_prepared
         self._workload: Final[Workload] = make_workload(options)
 
     async def prepare(self, site: Site) -> None:
@@ -153,16 +147,12 @@ class _Spread:
         for at, route in enumerate(await site.db.cluster.regions()):
             for store, workers in enumerate(self._options.workers, 1):
                 await until_done(site, partial(site.db.cluster.move_worker, route.region.id, store, at % workers))
-        self._on_prepared()
 
     async def work(self, site: Site, operations: int) -> None:
         await self._workload.work(site, operations)
 
     async def conclude(self, site: Site) -> None:
         await self._workload.conclude(site)
-        nodes = (await site.db.cluster.status()).nodes
-        if (formats := {node.status.formats.cluster for node in nodes if node.status}) != {self._data_format}:
-            raise Broken(f"the nodes have the data formats {formats} instead of {self._data_format}")
 
     def check(self, calls: Sequence[Call]) -> list[Anomaly]:
         return self._workload.check(calls)
@@ -172,32 +162,20 @@ class DyingWorld(ShortWorld):
     """A world in which DEATHS clients die, one after the other."""
 
     def __init__(self, options: Options, out: Callable[[str], None] | None = None) -> None:
-        self._data_format: Final = FORMATS[options.seed % len(FORMATS)]
-        super().__init__(options, out, _Spread(options, self._data_format, self._restart_clients))
+        super().__init__(options, out, _Spread(options))
         self._rng: Final = Random(f"deaths {options.seed}")
         self._passed: Final[Counter[str]] = Counter()
-        self._seated: Final[dict[int, MortalClient]] = {}
         self._is_armed = False
         self.clients.wrap_dial = self._make_mortal
-        self.results.append(f"{options.workload}, format {self._data_format}, workers {options.workers}")
-        for node in self.cluster.nodes.values():
-            node.data_format = self._data_format
-
-    def _restart_clients(self) -> None:
-        """The first clients may have connected before the cluster had recorded its data format."""
-        for seat in range(self.options.clients):
-            self.clients.kill(seat)
+        self.results.append(f"{options.workload}, format {options.data_format}, workers {options.workers}")
 
     def _make_mortal(self, seat: int, dial: Dial) -> Dial:
         if seat == OPERATOR:
             return dial
-        if seat in self._seated:
-            self._seated[seat].is_dead = True
-        client = self._seated[seat] = MortalClient(dial, partial(self._dies_at, seat))
-        return client.dial
+        return MortalClient(dial, partial(self._dies_at, seat)).dial
 
     def _dies_at(self, seat: int, step: str) -> bool:
-        passed, name = self._passed, f"format {self._data_format}, {step}"
+        passed, name = self._passed, f"format {self.options.data_format}, {step}"
         passed[step] += 1
         self.deaths.setdefault(name, 0)
         rarity = passed.total() / len(passed) / passed[step]

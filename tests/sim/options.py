@@ -28,6 +28,7 @@ from nokv.config import (
     check,
     router_count,
 )
+from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
 from nokv.testing.workloads.bank import Bank
 from nokv.testing.workloads.catalog import WORKLOADS
 from nokv.testing.workloads.counter import Counter
@@ -67,6 +68,8 @@ COLLECTED_SHARE: Final = 0.2
 """Probability that garbage collection removes old versions after seconds."""
 ODD_SHARE: Final = 0.2
 """Probability that a limit has an unusual value. Each limit is drawn separately."""
+FORMATS: Final = (*[NEWEST_FORMAT] * 3, FIRST_FORMAT, *[NEWEST_FORMAT] * 3, NEWEST_FORMAT - 1)
+"""The data formats, which the seeds take in turn."""
 
 
 class Options(Struct, frozen=True):
@@ -93,13 +96,15 @@ class Options(Struct, frozen=True):
     means no store."""
     call_us: int = 0
     """The CPU time that workers report for a call. With a high value, few clients overload a worker."""
+    data_format: int = FIRST_FORMAT
+    """The format of new data directories. Clients raise the first format to 2 when they need it."""
 
     def describe(self) -> str:
         """The options in one line."""
         rates = " ".join(f"{name}={rate:.2f}" for name, rate in sorted(self.rates.items())) or "no faults"
         return (
-            f"seed {self.seed} {self.workload}: {self.stores} stores, workers {self.workers}, "
-            f"{router_count(self.config)} routers, {self.regions} regions x "
+            f"seed {self.seed} {self.workload}: format {self.data_format}, {self.stores} stores, "
+            f"workers {self.workers}, {router_count(self.config)} routers, {self.regions} regions x "
             f"{self.replicas}, {self.clients} clients, {self.seconds} s; {rates}; odd: {self.odd()}"
             + (f"; n{self.patient} is patient" if self.patient else "")
         )

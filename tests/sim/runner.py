@@ -25,7 +25,7 @@ from tests.sim.faults import kinds_of
 from tests.sim.impairments.availability import ImpairedWorld, draw_healthy
 from tests.sim.impairments.kinds import impairments_of
 from tests.sim.mutants import SEEDS_MAX, Mutant, applied
-from tests.sim.options import SECONDS, draw
+from tests.sim.options import FORMATS, SECONDS, Options, draw
 from tests.sim.recovery import RecoveryWorld, draw_disaster
 from tests.sim.scaling import ScalingWorld, draw_cluster
 from tests.sim.short import ShortWorld, draw_short
@@ -51,6 +51,8 @@ class Job(Struct, frozen=True):
     """Whether the cluster is small, and the run ends after few operations (short.py)."""
     dying: bool = False
     """Whether clients die at the steps of their commits (dying.py)."""
+    data_format: int = 0
+    """The data format of the cluster. 0 means that the seed chooses it."""
 
 
 def one(seed: int, job: Job, *, trace: bool = False) -> Report:
@@ -69,20 +71,23 @@ def one(seed: int, job: Job, *, trace: bool = False) -> Report:
 
 
 def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
+    def in_format(options: Options) -> Options:
+        return msgspec.structs.replace(options, data_format=job.data_format or FORMATS[seed % len(FORMATS)])
+
     if job.load:
         return ScalingWorld(draw_cluster(seed), job.load, out)
     if job.impaired:
         impairment = Random(f"draw {seed}").choice(impairments_of(job.impaired))
-        return ImpairedWorld(draw_healthy(seed, job.workload), impairment, out)
+        return ImpairedWorld(in_format(draw_healthy(seed, job.workload)), impairment, out)
     kinds = kinds_of(job.faults)
     if job.dying:
-        return DyingWorld(draw_dying(seed, kinds, job.workload), out)
+        return DyingWorld(in_format(draw_dying(seed, kinds, job.workload)), out)
     if job.short:
-        return ShortWorld(draw_short(seed, kinds, job.workload), out)
+        return ShortWorld(in_format(draw_short(seed, kinds, job.workload)), out)
     always = frozenset(job.faults.split(",")) & frozenset(kinds)
     if job.recover:
-        return RecoveryWorld(draw_disaster(seed, kinds, always), out)
-    return World(draw(seed, kinds=kinds, always=always, workload=job.workload, seconds=job.seconds), out)
+        return RecoveryWorld(in_format(draw_disaster(seed, kinds, always)), out)
+    return World(in_format(draw(seed, kinds=kinds, always=always, workload=job.workload, seconds=job.seconds)), out)
 
 
 def many(seeds: Sequence[int], job: Job, *, jobs: int, hash_seed: int = 0, minutes: float = 0.0) -> Iterator[Report]:
@@ -117,12 +122,18 @@ def many(seeds: Sequence[int], job: Job, *, jobs: int, hash_seed: int = 0, minut
             worker.end()
 
 
+def job_of(mutant: Mutant) -> Job:
+    """The runs that find a planted bug."""
+    job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired)
+    return msgspec.structs.replace(job, recover=mutant.recover, short=mutant.short, data_format=mutant.data_format)
+
+
 def hunt(mutant: Mutant, *, jobs: int) -> Report | None:
     """The report of the first seed that finds a planted bug. None if SEEDS_MAX seeds have not found the bug.
 
     The seed that is known to find the bug runs first, in this process.
     """
-    job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired, recover=mutant.recover)
+    job = job_of(mutant)
     known = one(mutant.seed, job)
     if mutant.is_found_by(known.failure):
         return known

@@ -1,6 +1,6 @@
 """Runs one seed: a cluster with faults and clients, then healing, then the checks.
 
-1. All nodes start.
+1. All nodes start, and record the data format of the run.
 2. Clients work while faults occur, for the virtual time of the seed.
 3. The faults end. Every region must accept a write within a limited time. With the workload `contention`, every
    client must then make progress.
@@ -24,6 +24,7 @@ from msgspec import Struct, structs
 from nokv import NokvError
 from nokv.config import NodeConfig, ScheduleSection, StorageSection, election_timeout_ms
 from nokv.manifest.processes import MERGED_AFTER_MS
+from nokv.proto.formats import FIRST_FORMAT
 from nokv.runtime import fault_sites
 from nokv.testing.checkers.history import History, Outcome, tally
 from nokv.testing.workloads.site import Workload
@@ -37,7 +38,9 @@ from tests.sim.trace import Trace, TraceLog
 from tests.sim.watch import LOOK_EVERY_US, Broken, Watch
 
 WARM_UP_US: Final = 2 * US_PER_S
-"""Time from the start to the first fault."""
+"""Time from the start of the clients to the first fault."""
+ANNOUNCE_US: Final = 20 * MS
+"""Time within which routers and workers handle a message of their manifest."""
 SERVES_WITHIN_US: Final = 10 * US_PER_S
 """Time within which every region must accept a write after healing, with the usual election timeout."""
 SERVES_WITHIN_ELECTIONS: Final = 6
@@ -126,6 +129,7 @@ class World:
         self.results: Final[list[str]] = []
         self.deaths: Final[dict[str, int]] = {}
         self._waits_for = "nothing"
+        self._clients_began_us = 0
 
     def run(self) -> Report:
         """Run all phases."""
@@ -148,6 +152,8 @@ class World:
     def _run(self) -> None:
         loop, options = self.loop, self.options
         self.cluster.start()
+        self._wait_for_format()
+        self._clients_began_us = loop.now_us
         self.clients.start()
         self._warm_up()
         self._run_faults()
@@ -167,14 +173,25 @@ class World:
         loop.run_until_complete(self.clients.finish(), within_us=ENDS_WITHIN_US)
         self._wait_until_equal()
 
+    def _wait_for_format(self) -> None:
+        """Clients learn the data format when they connect, so all nodes must have it before."""
+        wanted, nodes = self.options.data_format, self.cluster.nodes.values()
+        if wanted == FIRST_FORMAT:
+            return
+        while (formats := {node.announced_format for node in nodes}) != {wanted}:
+            if self.loop.now_us > 2 * SERVES_WITHIN_US:
+                raise Broken(f"the nodes have the data formats {formats} instead of {wanted}")
+            self.loop.run_for(ANNOUNCE_US)
+        self.loop.run_for(ANNOUNCE_US)
+
     def _warm_up(self) -> None:
         """Let the cluster start without faults."""
-        self.loop.run_until(lambda: False, until_us=WARM_UP_US)
+        self.loop.run_until(lambda: False, until_us=self._clients_began_us + WARM_UP_US)
 
     def _run_faults(self) -> None:
         """Let faults occur until the time of the seed is over."""
         self.cluster.begin_faults()
-        self.loop.run_until(lambda: False, until_us=self.options.seconds * US_PER_S)
+        self.loop.run_until(lambda: False, until_us=self._clients_began_us + self.options.seconds * US_PER_S)
 
     # ---- after the faults ------------------------------------------------------------------------------------------
 

@@ -161,19 +161,25 @@ class Network:
     def dialer(self, place: int, addresses: dict[str, int]) -> "Callable[[Endpoint, Listener], ClientConnection]":
         """A function that connects the client at `place`. `addresses` maps the address of each store to the store's
         place."""
+        connections = self._connections.setdefault(place, [])
 
         def dial(endpoint: Endpoint, listener: Listener) -> ClientConnection:
             self._next_identity += 1
             identity = b"\0" + self._next_identity.to_bytes(4, "big")
-            return ClientConnection(
+            connection = ClientConnection(
                 self, self._loop, self._trace, place, addresses[endpoint.address], identity, listener
             )
+            if self._connections.get(place) is connections:
+                connections.append(connection)
+            else:  # a task of a dead process
+                connection.close()
+            return connection
 
         return dial
 
     def silence(self, place: int) -> None:
         """Close the connections of the dead process at this place, and let the process send and
-        receive nothing more."""
+        receive nothing more. A later `dialer` belongs to a new process."""
         for connection in self._connections.pop(place, ()):
             connection.close()
 

@@ -22,7 +22,6 @@ from nokv.manifest.identity import RetiredError
 from nokv.manifest.moves.placement import Progress, needs_rehoming
 from nokv.manifest.moves.rehoming import Rehoming
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
-from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
 from nokv.proto.replication.link import TO_ORACLE, by_link
 from nokv.proto.stores import StoreStart
@@ -89,6 +88,7 @@ class Node:
         sync_us: int,
         call_us: int,
         sites: Sites,
+        data_format: int,
     ) -> None:
         self._events: Final = loop
         self._net: Final = net
@@ -118,8 +118,8 @@ class Node:
         """How often the node was started with its current disks."""
         self.layouts = 0
         """How often the logs of the node's workers were recreated."""
-        self.data_format = FIRST_FORMAT
-        """The format of the node's data directory. It begins like that of an upgraded node."""
+        self.data_format = data_format
+        """The format of the node's data directory."""
         self.children: dict[str, Process] = {}
         self.links: dict[bytes, LoopProcess] = {}
         self._unsent: Final[list[list[tuple[LoopProcess, bytes, list[bytes]]]]] = [[] for _ in self.router_names]
@@ -465,6 +465,12 @@ class Node:
         return True
 
     # ---- what others look at ---------------------------------------------------------------------------------------
+
+    @property
+    def announced_format(self) -> int:
+        """The data format that the manifest has sent to the routers and workers. 0 if the manifest is not running."""
+        cores = (process.core for process in self.processes())
+        return next((core.processes._data_format for core in cores if isinstance(core, ManifestCore)), 0)
 
     def processes(self) -> list[LoopProcess]:
         """The manifest and the workers that are running."""

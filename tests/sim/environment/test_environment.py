@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from functools import partial
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,7 +18,7 @@ from tests.sim.environment import loop as loop_module
 from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.disk import DiskPace, Part, SimSyncer
 from tests.sim.environment.loop import US_PER_S, Livelock, VirtualLoop
-from tests.sim.environment.network import Cut, Network
+from tests.sim.environment.network import FIRST_CLIENT, Cut, Network
 from tests.sim.environment.process import LoopProcess
 from tests.sim.environment.sites import Crashed, Sites
 from tests.sim.trace import Trace
@@ -328,3 +329,22 @@ def test_gaps_and_overlaps_of_regions_are_found() -> None:
     ):
         with pytest.raises(Broken):
             check_tiling(wrong)
+
+
+def test_a_silenced_client_sends_and_receives_nothing_and_its_successor_connects(loop: VirtualLoop) -> None:
+    net, router, listener = Network(loop, Random(1), Mock(), base_us=100), Mock(connections={}), Mock()
+    net.routers[1] = [router]
+    dial, endpoint = net.dialer(FIRST_CLIENT, {"c1:1": 1}), Mock(address="c1:1")
+    connection = dial(endpoint, listener)
+
+    net.silence(FIRST_CLIENT)
+    successor = net.dialer(FIRST_CLIENT, {"c1:1": 1})(endpoint, Mock())
+    connection.send(b"old connection")
+    connection.reply(b"reply", 0)
+    dial(endpoint, listener).send(b"new connection")
+    successor.send(b"successor")
+    loop.run_for(US_PER_S)
+
+    router.deliver_client.assert_called_once_with(successor.identity, b"successor")
+    assert list(router.connections) == [successor.identity]
+    assert not listener.mock_calls

@@ -12,6 +12,7 @@ from nokv.client._async.transactions.commits import Commits
 from nokv.client.call_context import CallContext
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.transactions.write import Write
+from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
 from tests.sim.options import SECONDS
@@ -23,7 +24,7 @@ CYCLE: Final = r"G(0|1c|-single|2|2-item)(-realtime)?:"
 
 
 class Mutant(Struct, frozen=True):
-    """A planted bug. `faults`, `workload`, `impaired`, `recover` and `seconds` determine the runs that find the bug
+    """A planted bug. The fields that a job also has determine the runs that find the bug
     (see runner.Job). `seed` is a seed that has found the bug. `anomaly` is a regular expression: only a failure that
     begins with a match has found the bug."""
 
@@ -36,6 +37,8 @@ class Mutant(Struct, frozen=True):
     seconds: int = SECONDS
     anomaly: str = ""
     recover: bool = False
+    short: bool = False
+    data_format: int = FIRST_FORMAT
 
     def is_found_by(self, failure: str) -> bool:
         """Whether the failure of a run shows this bug. `failure` is empty if the run has passed."""
@@ -54,13 +57,17 @@ def mutant(
     seconds: int = SECONDS,
     anomaly: str = "",
     recover: bool = False,
+    short: bool = False,
+    data_format: int = FIRST_FORMAT,
 ) -> Callable[[Callable[[], Patches]], Callable[[], Patches]]:
     """Register a planted bug under the name of its function."""
 
     def register(plant: Callable[[], Patches]) -> Callable[[], Patches]:
         name = plant.__name__.replace("_", "-")
         assert name not in MUTANTS, f"there are two planted bugs named {name}"
-        MUTANTS[name] = Mutant(name, plant, faults, workload, seed, impaired, seconds, anomaly, recover)
+        MUTANTS[name] = Mutant(
+            name, plant, faults, workload, seed, impaired, seconds, anomaly, recover, short, data_format
+        )
         return plant
 
     return register

@@ -2,9 +2,10 @@
 failed proves nothing."""
 
 import pytest
+from msgspec.structs import replace
 
 from tests.sim.mutants import MUTANTS, Mutant
-from tests.sim.runner import Job, hunt, one
+from tests.sim.runner import hunt, job_of, one
 
 BROKEN_PATCH = ("TypeError", "AttributeError", "NameError", "ValueError")
 """Errors of a patch that no longer fits the code. A run with such an error has not found the planted bug."""
@@ -30,8 +31,5 @@ def test_a_planted_bug_is_found(mutant: Mutant) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=lambda mutant: mutant.name)
 def test_the_seed_that_finds_a_planted_bug_is_clean_without_it(mutant: Mutant) -> None:
-    report = one(
-        mutant.seed,
-        Job(mutant.workload, mutant.faults, mutant.seconds, impaired=mutant.impaired, recover=mutant.recover),
-    )
+    report = one(mutant.seed, replace(job_of(mutant), mutant=""))
     assert not report.failure, report.failure

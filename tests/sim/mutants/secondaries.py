@@ -1,0 +1,66 @@
+"""Planted bugs of commits that name their secondaries, and of inserts that read nothing."""
+
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from nokv.mvcc.two_phase import prewrite
+from nokv.proto.formats import NEWEST_FORMAT
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.kv import OnePhaseReply
+from nokv.workers.replica.proposals import Pipeline
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.secondaries import Secondaries
+from tests.sim.mutants.kinds import Patches, mutant
+
+short_mutant = partial(mutant, faults="", short=True, data_format=NEWEST_FORMAT)
+
+
+@short_mutant(workload="bank", seed=4, anomaly="wrong total")
+def secondaries_committed_after_a_refusal() -> Patches:
+    """A leader has the secondaries committed although it has refused the deciding request."""
+    complete, apply, waiters = Pipeline.complete, RegionStateMachine.apply, list[Any]()
+
+    def completed(self: Pipeline, *given: Any) -> Any:
+        waiters[:] = found = complete(self, *given) or ()
+        return found
+
+    def applied(self: RegionStateMachine, *given: Any, **named: Any) -> Any:
+        results = apply(self, *given, **named)
+        for waiter, (kind, _body) in zip(waiters, results, strict=False):
+            if kind == Kind.ERROR and waiter.address and getattr(waiter, "on_success", None):
+                waiter.on_success(encode_body(OnePhaseReply(waiter.on_success.args[0].start_ts + 1)))
+        return results
+
+    return [patch.object(Pipeline, "complete", completed), patch.object(RegionStateMachine, "apply", applied)]
+
+
+@short_mutant(workload="bank", seed=0, anomaly="wrong total")
+def secondaries_committed_below_the_primary() -> Patches:
+    """The secondaries are committed just above the start timestamp, so that snapshots show a part of a transaction."""
+    receive = Secondaries.receive
+
+    def patched(self: Secondaries, replica: Replica, status: Any) -> None:
+        receive(self, replica, replace(status, commit_ts=status.start_ts + 1))
+
+    return [patch.object(Secondaries, "receive", patched)]
+
+
+@short_mutant(workload="bank", seed=0, anomaly="wrong total")
+def reads_skip_decided_locks() -> Patches:
+    """While the commit of a secondary waits for a log entry, reads return the value from before the transaction."""
+    after = RegionStateMachine._after
+
+    def patched(self: RegionStateMachine, commits: Any) -> Any:
+        return after(self, [replace(one, commit_ts=0) for one in commits])
+
+    return [patch.object(RegionStateMachine, "_after", patched)]
+
+
+@short_mutant(workload="table", seed=1)
+def prewrite_ignores_insert() -> Patches:
+    """A prewrite locks the key of an insert although the key has a value."""
+    return [patch.object(prewrite, "NEEDS_ABSENCE", frozenset())]

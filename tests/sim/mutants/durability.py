@@ -12,10 +12,11 @@ from nokv.workers.effects import Effects
 from nokv.workers.loop import Loop
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
+from tests.sim.environment.disk import DiskPace
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="process,disk,change", workload="registers", seed=48)
+@mutant(faults="disk-stall,power-off,power-off-all", workload="registers", seed=1, seconds=8)
 def acknowledgement_before_sync() -> Patches:
     """Data counts as durable when it is flushed, before the sync."""
     flush = Loop._flush
@@ -80,7 +81,7 @@ def _apply_key(key: bytes) -> bytes:
     return next((key for region in range(64) if keys.apply_state_key(region) == key), b"")  # type: ignore[arg-type]
 
 
-@mutant(faults="kill-at-site,disk-stall,kill-child", workload="registers", seed=24)
+@mutant(faults="kill-node,kill-child", workload="registers", seed=2, seconds=8)
 def written_counts_as_durable() -> Patches:
     """Logs are truncated when a checkpoint is written, but before it is synced."""
     go_on = ReplicaHost.checkpoint_written
@@ -91,7 +92,8 @@ def written_counts_as_durable() -> Patches:
             if applied - 1 > replica.log.first_index():
                 replica.log.compact(applied)
 
-    return [patch.object(ReplicaHost, "checkpoint_written", patched)]
+    slow = patch.object(DiskPace, "checkpoint_takes_us", lambda _self: 800_000)  # no bug: more crashes hit a sync
+    return [patch.object(ReplicaHost, "checkpoint_written", patched), slow]
 
 
 @mutant(faults="process", workload="registers", seed=41, seconds=9)

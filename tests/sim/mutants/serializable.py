@@ -60,7 +60,7 @@ def refresh_before_the_commit_timestamp() -> Patches:
     return [patch.object(Commits, "_decide", hasty), patch.object(RefreshProgress, "requests", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=25, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=2, seconds=3)
 def expiry_is_no_change() -> Patches:
     """A refresh accepts a value that has expired since the transaction has read it."""
     change = refresh._Check._change
@@ -113,7 +113,7 @@ def absent_key_is_not_remembered() -> Patches:
     return [patch.object(TxnView, "read", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=2, seconds=3)
 def stopped_scan_forgets_its_last_key() -> Patches:
     """The range of a scan that has stopped early ends before the last key that it has returned."""
     read = ScannedRange.read

@@ -92,12 +92,15 @@ def lookup_accepts_newer_values() -> Patches:
     """A lookup without a timestamp combines its index entries with records that have changed since."""
     ask = Lookups._ask_workers
 
-    async def patched(*given: Any) -> int:
+    async def patched(*given: Any) -> Any:
         await asyncio.sleep(0.2)  # no bug: a slow client gives writers time
-        await ask(*given)
-        return 0
+        return await ask(*given)
 
-    return [patch.object(Lookups, "_ask_workers", patched), patch("nokv.client._async.lookups.WIDE_LOOKUP_FORMAT", 1)]
+    return [
+        patch.object(Lookups, "_ask_workers", patched),
+        patch("nokv.client._async.lookups._are_one_snapshot", lambda *_given: True),
+        patch("nokv.client._async.lookups.WIDE_LOOKUP_FORMAT", 1),
+    ]
 
 
 LONG_AGO_MS: Final = 1 << 60

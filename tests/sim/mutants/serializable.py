@@ -128,7 +128,7 @@ def stopped_scan_forgets_its_last_key() -> Patches:
     return [patch.object(ScannedRange, "read", patched)]
 
 
-@mutant(faults="client-loss,transfer-cut", workload="serial-lists", anomaly=REPEATED, seed=0, seconds=6)
+@mutant(faults="transfer-cut,leader-cut,kill-child", workload="serial-lists", anomaly=REPEATED, seed=4, seconds=6)
 def update_is_applied_twice() -> Patches:
     """A repeated one-phase commit of updates does not find the outcome of its first attempt."""
 

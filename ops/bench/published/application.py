@@ -26,19 +26,6 @@ def calls(report: Report) -> str:
     return "\n\n".join([*tables, failures(report)])
 
 
-def summary(*reports: Report) -> str:
-    """The rates of NoKV with each number of nodes, for the README."""
-    rows = [
-        (
-            f"{'one node' if _nodes(report) == 1 else 'three nodes'}, {title}",
-            *(rate(report, f"{call}-{clients}-{_nodes(report)}n", "nokv") for call in APPLICATION_CALLS),
-        )
-        for report in reports
-        for clients, title in {"8b": "8 blocking processes", "8c": "8 processes x 8 tasks"}.items()
-    ]
-    return table(("compared with PostgreSQL", *APPLICATION_CALLS), rows)
-
-
 def _nodes(report: Report) -> int:
     return int(report["cases"][0]["layout"]["nodes"])
 

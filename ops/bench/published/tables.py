@@ -3,7 +3,6 @@
 import statistics
 from typing import Final
 
-from ops.bench.published import application
 from ops.bench.published.markdown import Block, failures, number, of_part, of_parts, rate, table
 from ops.bench.published.run import Report, Run
 
@@ -102,8 +101,8 @@ def latency(report: Report) -> str:
     return table(("latency", *(SYSTEMS[system] for system in systems)), rows)
 
 
-def summary(one_node: Report, three_nodes: Report, one: Report, eight: Report) -> str:
-    """For the README: the rates of the application calls, and of puts and gets with one region and with eight."""
+def summary(one: Report, eight: Report) -> str:
+    """For the README: the rates of puts and gets with one region and with eight."""
 
     def cell(report: Report, case: str) -> str:
         return rate(report, case, "nokv") if case in report["medians"] else ""
@@ -114,7 +113,7 @@ def summary(one_node: Report, three_nodes: Report, one: Report, eight: Report) -
         for clients, title in CLIENTS.items()
     ]
     header = ("compared with etcd", "put, 1 region", "put, 8 regions", "get, 1 region", "get, 8 regions")
-    return f"{application.summary(one_node, three_nodes)}\n\n{table(header, rows)}"
+    return table(header, rows)
 
 
 # ---- the other parts ------------------------------------------------------------------------------------------------
@@ -236,7 +235,7 @@ def control_plane(report: Report) -> str:
 
 BLOCKS: Final[dict[str, Block]] = {
     "conditions": conditions,
-    "summary": of_parts(["application-1", "application-3", "etcd-1", "etcd-8"], summary),
+    "summary": of_parts(["etcd-1", "etcd-8"], summary),
     "etcd-1": of_part("etcd-1", single_keys),
     "latency": of_parts(["etcd-1"], latency),
     "etcd-8": of_part("etcd-8", single_keys),

@@ -117,8 +117,7 @@ class Clients:
         """Let the workload do its last reads, and close all clients."""
         await self._workload.conclude(self._site(self.operator))
         known = self.operator._sender.session.limits.data_format
-        # A node that has just started may announce an older format.
-        if known < self._cluster.options.data_format and not self._cluster.faults.keys() - {"die-in-commit"}:
+        if known < self._cluster.options.data_format:
             raise Broken(f"a client uses the data format {known} instead of {self._cluster.options.data_format}")
         for client in [self.operator, *(client for client, _tasks in self._seats.values())]:
             await client.close()

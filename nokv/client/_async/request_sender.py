@@ -28,7 +28,6 @@ from nokv.client.connections.connection import Dial, Endpoint
 from nokv.client.connections.link import UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
-from nokv.client.limits import Limits
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
@@ -248,7 +247,7 @@ class RequestSender:
             ((_, (code, reply)),) = await self.ask_stores(ctx, [store], Kind.HELLO, body, due)
             if code == _OK:
                 with suppress(msgspec.MsgspecError):
-                    session.limits = Limits.from_hello(_decode_hello(reply).limits)
+                    session.take_limits(_decode_hello(reply))
                 return
 
     # ---- leaders ----------------------------------------------------------------------------------------------------

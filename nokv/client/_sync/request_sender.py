@@ -31,7 +31,6 @@ from nokv.client.connections.connection import BlockingDial, Endpoint
 from nokv.client.connections.link import UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
-from nokv.client.limits import Limits
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
@@ -251,7 +250,7 @@ class RequestSender:
             ((_, (code, reply)),) = self.ask_stores(ctx, [store], Kind.HELLO, body, due)
             if code == _OK:
                 with suppress(msgspec.MsgspecError):
-                    session.limits = Limits.from_hello(_decode_hello(reply).limits)
+                    session.take_limits(_decode_hello(reply))
                 return
 
     # ---- leaders ----------------------------------------------------------------------------------------------------

@@ -114,13 +114,21 @@ class Session:
             return _lost_node(reply.store_id)
         self.lost_nodes.update(reply.lost)
         self.cluster_id = reply.cluster_id
-        self.limits = Limits.from_hello(reply.limits)
+        self.take_limits(reply)
         self.knows_limits = True
         self.handshakes += 1
         if not reply.directory or self._directories.get(reply.store_id) != reply.directory:
             self._directories[reply.store_id] = reply.directory
             self.new_nodes += 1
         return None
+
+    def take_limits(self, reply: HelloReply) -> None:
+        """Use the limits of a node. A node that has just started may not know the data format yet, so only a node with
+        an older version or another directory lowers it."""
+        limits = dict(reply.limits)
+        if "data_format" in limits and self._directories.get(reply.store_id, reply.directory) == reply.directory:
+            limits["data_format"] = max(limits["data_format"], self.limits.data_format)
+        self.limits = Limits.from_hello(limits)
 
     def is_lost(self, store_id: int, directory: bytes) -> bool:
         """Whether a recovery has given up a node. Only two known digests can prove that the node is another one, of a

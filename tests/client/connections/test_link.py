@@ -282,3 +282,15 @@ def test_a_request_that_expires_before_the_handshake_names_an_unresolved_host() 
     ((code, reason),) = waiter.answers
     assert code == UNSENT
     assert b"the host name cannot be resolved" in reason
+
+
+@pytest.mark.parametrize(
+    ("directory", "limits", "known"), [(b"a", {"data_format": 1}, 5), (b"b", {"data_format": 4}, 4), (b"a", {}, 1)]
+)
+def test_only_another_directory_or_an_older_version_lowers_the_data_format(directory, limits, known) -> None:
+    session = Session()
+    session.accept(HelloReply(VERSION, 7, 1, "test", {"data_format": 5}, directory=b"a"))
+
+    session.accept(HelloReply(VERSION, 7, 1, "test", limits, directory=directory))
+
+    assert session.limits.data_format == known

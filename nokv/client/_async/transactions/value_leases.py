@@ -22,6 +22,7 @@ from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import ConflictError, NokvError
 from nokv.proto.errors import ErrorDetail, KeyIsLocked
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.kv import Mutation, MutationOp, PrewriteReply, PrewriteRequest
@@ -136,6 +137,9 @@ class ValueLeases(Forkable):
             with suppress(NokvError):
                 await self._take(self._sender.context("lease", _LEASE_S), key, demand)
         demand.is_asking = False
+        if demand.lease and self._sender.session.limits.data_format < NEWEST_FORMAT:
+            with suppress(NokvError):  # calls in several regions are cheaper once the format has been raised
+                await self._sender.refresh_limits()
 
     async def _take(self, ctx: CallContext, key: bytes, demand: _Demand) -> None:
         new_nodes, lock_ts = self._sender.session.new_nodes, await self._lock(ctx, key, demand)

@@ -25,6 +25,7 @@ from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import ConflictError, NokvError
 from nokv.proto.errors import ErrorDetail, KeyIsLocked
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.kv import Mutation, MutationOp, PrewriteReply, PrewriteRequest
@@ -139,6 +140,9 @@ class ValueLeases(Forkable):
             with suppress(NokvError):
                 self._take(self._sender.context("lease", _LEASE_S), key, demand)
         demand.is_asking = False
+        if demand.lease and self._sender.session.limits.data_format < NEWEST_FORMAT:
+            with suppress(NokvError):  # calls in several regions are cheaper once the format has been raised
+                self._sender.refresh_limits()
 
     def _take(self, ctx: CallContext, key: bytes, demand: _Demand) -> None:
         new_nodes, lock_ts = self._sender.session.new_nodes, self._lock(ctx, key, demand)

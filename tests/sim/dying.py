@@ -146,7 +146,8 @@ class _Spread:
             await split_at(site, [b"_table/%s/%s" % (NAME.encode(), border) for border in borders])
         for at, route in enumerate(await site.db.cluster.regions()):
             for store, workers in enumerate(self._options.workers, 1):
-                await until_done(site, partial(site.db.cluster.move_worker, route.region.id, store, at % workers))
+                if workers > 1:
+                    await until_done(site, partial(site.db.cluster.move_worker, route.region.id, store, at % workers))
 
     async def work(self, site: Site, operations: int) -> None:
         await self._workload.work(site, operations)

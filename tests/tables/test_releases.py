@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
+from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import pytest
@@ -411,3 +412,19 @@ def test_all_calls_on_a_dropped_table_raise_the_same_error(old: Users, db: Memor
     for call in calls:
         with pytest.raises(nokv.TableError, match='table "users" does not exist'):
             call()
+
+
+def test_a_migration_works_after_an_interrupted_drop_of_a_declared_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    db, indexes = MemoryClient(), {"team": nokv.Index("team")}
+    (old := nokv.Table(db, "rows", nokv.Json(dict), key="id", indexes=indexes)).create()
+    old.put({"id": 1, "team": "a", "town": "Oslo"})
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(nokv.Txn, "delete_many", Mock(side_effect=KeyboardInterrupt))
+        old.drop_index("team")
+    new = nokv.Table(
+        db, "rows", nokv.Json(dict), key="id", indexes=indexes, migrations={2: nokv.Rename({"town": "city"})}
+    )
+
+    new.migrate()
+
+    assert (new.get(1)["city"], new.index_states()) == ("Oslo", {})

@@ -165,7 +165,7 @@ def missing_indexes(
     for name, index in schema.indexes.items():
         declared = index.definition
         was_dropped = any(schema.is_same(declared, other, definition) for other in annex.dropped.get(name, ()))
-        if name in definition.indexes:
+        if name in definition.indexes and not _is_dropping(definition, name):
             schema.index(definition, name, may_differ=was_dropped)
         elif was_dropped and name not in restored:
             text = "%s was dropped, so it is not created: remove it from the program, or pass restore_dropped=True"

@@ -287,9 +287,10 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     value_bytes_max: int = MIB
     """Largest value, up to 31 MiB. A large value delays a worker's other requests noticeably."""
     txn_bytes_max: int = 16 * MIB
-    """Keys and values of one transaction, or of one request that writes."""
+    """Keys and values of one request that writes. Another value also becomes the default of
+    `limits.commit_bytes_max`."""
     txn_keys_max: int = 10_000
-    """Keys that one transaction, or one request that writes, may change."""
+    """Keys that one request may change. Another value also becomes the default of `limits.commit_keys_max`."""
     scan_page_bytes: int = 2 * MIB
     """Size at which a page of a scan ends; the client fetches the next one by itself."""
     scan_page_keys_max: int = 10_000
@@ -297,7 +298,7 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     batch_keys_max: int = 10_000
     """Keys in one request for several values; the client divides longer lists."""
     entry_bytes_max: int = 24 * MIB
-    """Largest log entry: room for one full transaction and its envelope."""
+    """Largest log entry: room for one full request and its envelope."""
     entry_batch_bytes: int = MIB
     """Writes to a region that arrive together are divided into log entries of about this size. A larger write gets an
     entry of its own."""
@@ -327,6 +328,10 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     move all later commits of its region into the future, or delay them until that time."""
     routes_page_max: int = 1024
     """Regions in one answer to a client that asks for the directory."""
+    commit_bytes_max: int = 256 * MIB
+    """Keys and values of one transaction. The client keeps them in memory, and commits them in many requests."""
+    commit_keys_max: int = 1 << 20
+    """Keys that one transaction may change. Each takes about 400 bytes of the client's memory."""
 
 
 class RouterSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -598,6 +603,8 @@ def advertised_limits(config: NodeConfig) -> dict[str, int]:
         "value_bytes_max": limits.value_bytes_max,
         "txn_bytes_max": limits.txn_bytes_max,
         "txn_keys_max": limits.txn_keys_max,
+        "commit_bytes_max": limits.commit_bytes_max,
+        "commit_keys_max": limits.commit_keys_max,
         "scan_page_bytes": limits.scan_page_bytes,
         "scan_page_keys_max": limits.scan_page_keys_max,
         "batch_keys_max": limits.batch_keys_max,
@@ -912,7 +919,7 @@ def _check_limits(config: NodeConfig) -> None:
     limits, raft, router = config.limits, config.raft, config.router
     _at_most("limits.key_bytes_max", limits.key_bytes_max, KEY_BYTES_MAX, "the limit of the record format")
     pair_bytes = KEY_BYTES_MAX + limits.value_bytes_max  # longer keys, written with another limit, may exist
-    for name in ("txn_bytes_max", "scan_page_bytes"):
+    for name in ("txn_bytes_max", "commit_bytes_max", "scan_page_bytes"):
         _at_least(f"limits.{name}", getattr(limits, name), pair_bytes, "one key with a value of limits.value_bytes_max")
     reply_bytes = limits.scan_page_bytes + pair_bytes + ENVELOPE_BYTES
     _require(

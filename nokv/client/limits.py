@@ -39,13 +39,26 @@ class Limits(Struct, frozen=True):
     tso_window_ms: int = 3000
     data_format: int = 1
     """The cluster has at least this data format. Nodes of version 0.4 and older do not send it."""
+    commit_bytes_max: int = 256 << 20
+    commit_keys_max: int = 1 << 20
 
     @classmethod
     def from_hello(cls, limits: Mapping[str, int]) -> "Limits":
         """The limits in a HelloReply. Unknown names are ignored. Missing and invalid ones keep their defaults."""
-        return cls(**{name: limits[name] for name in _NAMES if limits.get(name, 0) > 0})
+        known = {name: limits[name] for name in _NAMES if limits.get(name, 0) > 0}
+        # Nodes of version 0.4 and older have the same limits for a transaction and for a request.
+        return cls(**{name.replace("txn_", "commit_"): value for name, value in known.items()} | known)
+
+    def check_commit(self, keys: int, size_bytes: int) -> None:
+        """Raise LimitError if a transaction is too large. A limit that follows `txn_*_max` has that name."""
+        if keys > (limit := self.commit_keys_max):
+            raise LimitError("txn_keys_max" if limit == self.txn_keys_max else "commit_keys_max", limit, keys)
+        if size_bytes > (limit := self.commit_bytes_max):
+            raise LimitError("txn_bytes_max" if limit == self.txn_bytes_max else "commit_bytes_max", limit, size_bytes)
 
 
+COMMIT_LIMITS: Final = ("commit_keys_max", "commit_bytes_max", "txn_keys_max", "txn_bytes_max")
+"""The names in the errors of `Limits.check_commit`."""
 VALUE_TTL_MS_MAX: Final = 1 << 40
 """Longest TTL of a value: 34 years, as in every store (nokv.mvcc.validate)."""
 EXPIRY_TS_AGE_S_MAX: Final = 0.1

@@ -10,7 +10,7 @@ keeps these rules, unless it also has the setting that chooses between the rules
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB, ConfigError, NodeConfig
+from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB, ConfigError, LimitsSection, NodeConfig
 from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.settings.values import DEPENDENT_ORIGIN, flatten
@@ -93,6 +93,16 @@ def _entry_bytes(values: Values, default: int) -> int:
     return max(default, txn_bytes + ENVELOPE_BYTES, cas_bytes + ENVELOPE_BYTES, batch_bytes)
 
 
+def _commit_bytes(values: Values, default: int) -> int:
+    txn_bytes: int = values["limits.txn_bytes_max"]
+    return default if txn_bytes == max(LimitsSection().txn_bytes_max, _pair_bytes(values)) else txn_bytes
+
+
+def _commit_keys(values: Values, default: int) -> int:
+    txn_keys: int = values["limits.txn_keys_max"]
+    return default if txn_keys == LimitsSection().txn_keys_max else txn_keys
+
+
 def _peer_message_bytes(values: Values, default: int) -> int:
     snapshot_bytes: int = values["raft.snapshot_piece_bytes"] + _pair_bytes(values) + ENVELOPE_BYTES
     entries_bytes: int = values["raft.max_message_bytes"] + HEADER_BYTES
@@ -130,6 +140,8 @@ def _above(path: str, factor: int) -> Rule:
 
 RULES: Final[Mapping[str, Rule]] = {
     "limits.txn_bytes_max": lambda values, default: max(default, _pair_bytes(values)),
+    "limits.commit_bytes_max": _commit_bytes,
+    "limits.commit_keys_max": _commit_keys,
     "limits.scan_page_bytes": lambda values, default: max(default, _pair_bytes(values)),
     "limits.entry_bytes_max": _entry_bytes,
     "limits.requests_waiting_max": _at_least("limits.proposals_max"),

@@ -32,7 +32,7 @@ class WriteBuffer:
         # The sorted keys, from the first scan on. Most transactions never scan.
         self._in_order: SortedList[bytes] | None = None
         self.size_bytes = 0
-        """Bytes of keys and values, as counted for `txn_bytes_max`."""
+        """Bytes of keys and values, as counted for `commit_bytes_max`."""
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -50,15 +50,12 @@ class WriteBuffer:
         key = mutation.key
         old = self._by_key.get(key)
         if old is None:
-            if len(self._by_key) >= limits.txn_keys_max:
-                raise LimitError("txn_keys_max", limits.txn_keys_max, len(self._by_key) + 1)
             size_bytes = self.size_bytes + len(key) + len(mutation.value)
         elif mutation.op is _LOCK:
             return  # a write locks the key, too
         else:
             size_bytes = self.size_bytes + len(mutation.value) - len(old.value)
-        if size_bytes > limits.txn_bytes_max:
-            raise LimitError("txn_bytes_max", limits.txn_bytes_max, size_bytes)
+        limits.check_commit(len(self._by_key) + (old is None), size_bytes)
         self.size_bytes = size_bytes
         self._by_key[key] = mutation
         if old is None and self._in_order is not None:
@@ -75,10 +72,7 @@ class WriteBuffer:
             old = self._by_key.get(mutation.key)
             count += old is None
             size_bytes += len(mutation.value) + (len(mutation.key) if old is None else -len(old.value))
-        if count > limits.txn_keys_max:
-            raise LimitError("txn_keys_max", limits.txn_keys_max, count)
-        if size_bytes > limits.txn_bytes_max:
-            raise LimitError("txn_bytes_max", limits.txn_bytes_max, size_bytes)
+        limits.check_commit(count, size_bytes)
         self.size_bytes = size_bytes
         if self._in_order is not None:
             self._in_order.update([mutation.key for mutation in mutations if mutation.key not in self._by_key])

@@ -14,6 +14,7 @@ from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import LimitError
+from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import low_priority
 from nokv.client.results import KV
 from nokv.tables.definition import BuildPosition, Layout
@@ -74,7 +75,7 @@ def run_batches(
             with low_priority():
                 reached, is_complete = run_step(db, step, size)
         except LimitError as error:
-            if size == 1 or error.what not in ("txn_keys_max", "txn_bytes_max"):
+            if size == 1 or error.what not in COMMIT_LIMITS:
                 raise
             size = max(1, size // 4)
             continue

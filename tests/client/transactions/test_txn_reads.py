@@ -152,13 +152,13 @@ def test_the_buffer_keeps_the_last_write_and_never_replaces_it_by_a_lock() -> No
 
 
 def test_the_buffer_refuses_writes_above_the_limits_and_stays_unchanged() -> None:
-    buffer, limits = WriteBuffer(), Limits(txn_keys_max=2, txn_bytes_max=10)
+    buffer, limits = WriteBuffer(), Limits(commit_keys_max=2, commit_bytes_max=10)
     buffer.write(put(b"a", b"12345"), limits)
     for too_much in (put(b"b", b"1234"), put(b"a", b"1234567890")):
-        with pytest.raises(LimitError, match="txn_bytes_max"):
+        with pytest.raises(LimitError, match="commit_bytes_max"):
             buffer.write(too_much, limits)
     buffer.write(put(b"b", b""), limits)
-    with pytest.raises(LimitError, match="txn_keys_max"):
+    with pytest.raises(LimitError, match="commit_keys_max"):
         buffer.write(put(b"c", b""), limits)
     assert [m.value for m in buffer.mutations()] == [b"12345", b""]
     assert buffer.size_bytes == 7

@@ -140,7 +140,7 @@ class AsyncTxn:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all keys and values written so far. The limit is `txn_bytes_max`."""
+        """Bytes of all keys and values written so far. The limit is `commit_bytes_max`."""
         return self._buffer.size_bytes
 
     @property

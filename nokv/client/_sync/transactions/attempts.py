@@ -260,7 +260,8 @@ class Attempts(Iterator["Attempt"]):
         """Whether the error names a limit that was raised far enough during the current attempt."""
         if not isinstance(error, LimitError) or error.outcome != "not_applied":
             return False
-        before, now = (getattr(limits, error.what, 0) for limits in (self._limits, self._parts.sender.session.limits))
+        name = error.what.replace("txn_", "commit_")  # see Limits.check_commit
+        before, now = (getattr(limits, name, 0) for limits in (self._limits, self._parts.sender.session.limits))
         return before < error.actual <= now
 
     def __del__(self) -> None:

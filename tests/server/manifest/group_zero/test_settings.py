@@ -78,7 +78,8 @@ def test_a_restarted_node_has_the_limits_in_its_first_messages_to_workers_and_ro
     processes.register(Register(WorkerId(0), Incarnation(1), 100), effects)
     processes.push_routing(effects)
     bodies = {frame.kind: frame.body for _to, message in effects.local for frame in split(message)}
-    assert msgspec.msgpack.decode(bodies[Kind.ASSIGN], type=Assign).settings == {"limits.txn_keys_max": 5}
+    settings = msgspec.msgpack.decode(bodies[Kind.ASSIGN], type=Assign).settings
+    assert settings == {"limits.txn_keys_max": 5, "limits.commit_keys_max": 5}
     assert msgspec.msgpack.decode(bodies[Kind.ROUTING], type=Routing).limits["txn_keys_max"] == 5
 
 

@@ -1,7 +1,10 @@
 """What collections leave in the store."""
 
+from unittest.mock import patch
+
 import pytest
 
+import nokv
 from nokv.gateway.data.layout import RECORDS, SWEEPS
 from nokv.gateway.data.sweeper import sweep
 from nokv.gateway.resp import OK
@@ -34,6 +37,33 @@ async def test_the_elements_of_a_deleted_collection_are_removed_later(gateway, l
     assert len(await stored(gateway)) > 100
     await sweep(gateway.db)
     assert await stored(gateway) == []
+
+
+async def test_small_collections_share_the_commits_of_their_sweeps(gateway):
+    await gateway(*(line for at in range(127) for line in (f"HSET k{at} a 1 b 2", f"EXPIRE k{at} 1")), "EXPIRE h 1")
+    gateway.clock.advance(2)
+
+    with patch.object(gateway.db, "attempts", wraps=gateway.db.attempts) as transactions:
+        await sweep(gateway.db)
+
+    assert await stored(gateway) == []
+    assert transactions.call_count == 3
+
+
+async def test_a_refused_sweep_does_not_hold_back_the_others_of_its_step(gateway):
+    await gateway(*(line for at in range(9) for line in (f"SADD k{at} a", f"EXPIRE k{at} 1")), "EXPIRE h 1")
+    gateway.clock.advance(2)
+    delete = nokv.AsyncTxn.delete
+
+    async def delete_except_h(tx, key):
+        if key.startswith(b"h"):
+            raise nokv.PermissionDeniedError("the key belongs to another gateway")
+        await delete(tx, key)
+
+    with patch.object(nokv.AsyncTxn, "delete", delete_except_h):
+        await sweep(gateway.db)
+
+    assert {key[:1] for key in await stored(gateway)} == {b"h", SWEEPS[:1]}
 
 
 async def test_a_sweep_follows_a_prolonged_life(gateway):

@@ -11,6 +11,7 @@ their cost does not depend on the size of the collection.
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import Final, NoReturn
 
 from msgspec.structs import replace
@@ -37,11 +38,11 @@ from nokv.proto.region import KEY_BYTES_MAX
 log = logging.getLogger("nokv.gateway")
 
 PAUSE_S: Final = 2.0
-CONCURRENT_SWEEPS: Final = 16
-STEP_KEYS: Final = 512
+STEP_KEYS: Final = 1024
 """Keys in one commit. Connections wait while the gateway handles them."""
+SWEEP_KEYS_MIN: Final = 16
 OTHER_KEYS: Final = 5
-"""The part of a commit that is left for the fence, the metadata and the Sweep with its value."""
+"""The keys of one sweep in a shared commit, and those among them for the fence, the metadata and the Sweep."""
 STEP_TIMEOUT_S: Final = 60.0
 """A step may have to pass many deleted elements."""
 
@@ -67,49 +68,69 @@ async def sweep(db: AsyncClient) -> None:
         NokvError: the cluster has failed. The remaining sweeps stay due.
     """
     now_ms, start = physical_ms(Ts(await db.now())), SWEEPS
-    while due := [pair async for pair in db.scan(start, sweeps_at(now_ms + 1), limit=CONCURRENT_SWEEPS)]:
-        by_name: dict[bytes, list[bytes]] = {}  # concurrent sweeps of one name would conflict
-        for key, record in due:
-            by_name.setdefault(decode_sweep(record).name, []).append(key)
-        await asyncio.gather(*(_carry_out(db, keys, now_ms) for keys in by_name.values()))
-        start = due[-1].key + b"\0"
+    step_keys = min(STEP_KEYS, db.limits.txn_keys_max, db.limits.txn_bytes_max // KEY_BYTES_MAX)
+    count, end = max(1, step_keys // SWEEP_KEYS_MIN), sweeps_at(now_ms + 1)
+    with nokv.low_priority():
+        while due := [pair.key async for pair in db.scan(start, end, limit=count, keys_only=True)]:
+            await _carry_out(db, due, now_ms, step_keys)
+            start = due[-1] + b"\0"
 
 
-async def _carry_out(db: AsyncClient, keys: list[bytes], now_ms: int) -> None:
-    limit = max(1, min(STEP_KEYS, db.limits.txn_keys_max, db.limits.txn_bytes_max // KEY_BYTES_MAX) - OTHER_KEYS)
-    with suppress(nokv.PermissionDeniedError), nokv.low_priority():  # another gateway serves this prefix
-        for key in keys:
-            while await db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(_step, key, now_ms, limit):
+async def _carry_out(db: AsyncClient, keys: list[bytes], now_ms: int, step_keys: int) -> None:
+    """Sweeps share their first step. If they need more steps or the step is refused, they go on in smaller groups."""
+    step = partial(_step, db=db, keys=keys, now_ms=now_ms, limit=max(1, step_keys // len(keys) - OTHER_KEYS))
+    attempts = partial(db.attempts, timeout=STEP_TIMEOUT_S, isolation="snapshot", lazy=True)
+    if len(keys) == 1:
+        with suppress(nokv.PermissionDeniedError):  # another gateway serves this prefix
+            while await attempts().run(step):
                 pass
+        return
+    count = max(1, len(keys) // 4)
+    with suppress(nokv.NokvError):
+        keys = await attempts(max_attempts=1).run(step)
+    for at in range(0, len(keys), count):
+        await _carry_out(db, keys[at : at + count], now_ms, step_keys)
 
 
-async def _step(tx: AsyncTxn, key: bytes, now_ms: int, limit: int) -> bool:
-    """Delete unused elements among the next `limit`, or postpone the sweep of a collection that lives longer. Returns
-    whether another step is needed."""
-    if (record := await tx.get(key)) is None:
-        return False
-    await tx.delete(key)
-    planned = decode_sweep(record)
+async def _step(tx: AsyncTxn, db: AsyncClient, keys: list[bytes], now_ms: int, limit: int) -> list[bytes]:
+    """Delete the unused elements among the next `limit` of each sweep. Returns the sweeps that need another step."""
+    sweeps = {key: decode_sweep(record) for key, record in (await tx.get_many(keys)).items()}
+    await tx.get_many(planned.name + MARK for planned in sweeps.values())  # the transaction keeps them for `_spared`
+    await tx.write_many(dict.fromkeys(sweeps))
+    spared = {key: used for key, planned in sweeps.items() if (used := await _spared(tx, planned, now_ms)) is not None}
+    changes: dict[bytes, bytes | None] = {}
+
+    async def find_unused(key: bytes) -> None:
+        planned = sweeps[key]
+        prefix = planned.name + MARK + planned.generation
+        stored = snapshot.scan(prefix + planned.start, prefix + planned.end, limit=limit + 1, keys_only=True)
+        subkeys = [pair.key[len(prefix) :] async for pair in stored]
+        unused = [prefix + one for one in subkeys[:limit] if not any(start <= one < end for start, end in spared[key])]
+        changes.update(dict.fromkeys([planned.name + FENCE, *unused]))
+        if len(subkeys) > limit:
+            changes[key] = encode(replace(planned, start=subkeys[limit]))
+
+    snapshot = db.snapshot(at=tx.start_ts)  # a transaction allows no concurrent reads
+    await asyncio.gather(*map(find_unused, spared))
+    await tx.write_many(changes)
+    return [key for key in spared if key in changes]
+
+
+async def _spared(tx: AsyncTxn, planned: Sweep, now_ms: int) -> list[tuple[bytes, bytes]] | None:
+    """The ranges that a sweep must not delete. None: it is invalid, or postponed because its collection lives on."""
     if len(planned.generation) != GENERATION_BYTES:
-        return False  # no gateway has written it, and its range could include any collection
-    name, used = planned.name, []
-    if (record := await tx.get(name + MARK)) and (metadata := decode_metadata(record)).generation == planned.generation:
-        if planned.end != END:
-            used = await used_ranges(Collection(ReadOnlyStore(tx), name, metadata))
-        elif metadata.has_expired(now_ms):
-            await tx.delete(name + MARK)
-        else:
-            await tx.put(name + MARK, encode(replace(metadata, sweep_ms=metadata.expire_ms)))
-            if metadata.expire_ms:
-                whole = Sweep(name, planned.generation)
-                await tx.put(whole.key(metadata.expire_ms), encode(whole))
-            return False
-    prefix = name + MARK + planned.generation
-    stored = tx.scan(prefix + planned.start, prefix + planned.end, limit=limit + 1, keys_only=True)
-    subkeys = [pair.key[len(prefix) :] async for pair in stored]
-    used = [(start, end) for start, end in used if start < planned.end and planned.start < end]
-    unused = [prefix + one for one in subkeys[:limit] if not any(start <= one < end for start, end in used)]
-    await tx.delete_many([name + FENCE, *unused])
-    if has_more := len(subkeys) > limit:
-        await tx.put(key, encode(replace(planned, start=subkeys[limit])))
-    return has_more
+        return None  # no gateway has written it, and its range could include any collection
+    name, record = planned.name, await tx.get(planned.name + MARK)
+    if not record or (metadata := decode_metadata(record)).generation != planned.generation:
+        return []
+    if planned.end != END:
+        used = await used_ranges(Collection(ReadOnlyStore(tx), name, metadata))
+        return [(start, end) for start, end in used if start < planned.end and planned.start < end]
+    if metadata.has_expired(now_ms):
+        await tx.delete(name + MARK)
+        return []
+    await tx.put(name + MARK, encode(replace(metadata, sweep_ms=metadata.expire_ms)))
+    if metadata.expire_ms:
+        whole = Sweep(name, planned.generation)
+        await tx.put(whole.key(metadata.expire_ms), encode(whole))
+    return None

@@ -65,6 +65,7 @@ def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream, "DELETED_ENTRIES_MAX", 1)
     monkeypatch.setattr(rank_index, "BUCKET_POSITIONS_MAX", 4)
     monkeypatch.setattr(sweeper, "STEP_KEYS", sweeper.OTHER_KEYS + 4)
+    monkeypatch.setattr(sweeper, "SWEEP_KEYS_MIN", 1)
     monkeypatch.setattr(restoring, "BATCH_KEYS", 6)
 
 

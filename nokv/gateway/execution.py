@@ -43,6 +43,7 @@ _ON_ELEMENTS: Final = frozenset(
     name for name, info in COMMAND_INFO.items() if {"hash", "list", "set", "sortedset"} & {*info.categories}
 )
 _SCRIPTS: Final = frozenset(name for name in COMMANDS if name.startswith(b"EVAL"))
+_COUNTERS: Final = frozenset({b"INCR", b"DECR", b"INCRBY", b"DECRBY"})
 _GET: Final = frozenset({b"GET"})
 
 Check = Callable[[], None]
@@ -72,7 +73,7 @@ class Commands:
         self.now_ms: Final = now_ms
         self.started_ms: Final = now_ms()
         self.waiters: Final = Waiters(db)
-        self._queues: Final = Queues(Transactions(db, bulk_db, now_ms, random, _prefetch, self.waiters.committed))
+        self._queues: Final = Queues(Transactions(db, bulk_db, now_ms, _prefetch, self.waiters.committed))
         self.services: Final = Services(
             db=bulk_db,
             cursors=Cursors(random),
@@ -103,9 +104,8 @@ class Commands:
 
     async def _execute_one(self, session: SessionState, request: Request) -> Reply:
         run = partial(self._run_all, session, [request], None)
-        return (
-            await self._queues.submit(Job(session, [request], *_needs(session, [request]), session.timer.check, run))
-        )[0]
+        job = Job(session, [request], *_needs(session, [request]), session.timer.check, run)
+        return (await self._queues.submit(job))[0]
 
     async def execute_directly(self, session: SessionState, request: Request) -> Reply:
         """Execute a request of another scope, or refuse an invalid one."""
@@ -231,6 +231,8 @@ def _needs(
         access = Access.GET if names == _GET and watched is None else Access.READ
     elif names <= _ON_ELEMENTS:
         access = Access.ELEMENTS
+    elif names <= _COUNTERS:
+        access = Access.COUNTERS
     else:
         access = Access.OVERWRITE if not watched and all(map(overwrites, requests)) else Access.UPDATE
     return list(dict.fromkeys(keys)) if len(keys) > 1 else keys, access

@@ -322,7 +322,7 @@ async def test_an_error_says_whether_the_command_may_have_been_applied() -> None
         def attempts(self, **_options: object) -> object:
             return self
 
-        async def run(self, *_arguments: object) -> None:
+        async def run_expecting(self, *_arguments: object) -> None:
             raise errors.pop(0)
 
         async def resolve(self, *_arguments: object, **_options: object) -> None:

@@ -90,7 +90,7 @@ class Unanswered:
     def attempts(self, **_options: object) -> "Unanswered":
         return self
 
-    async def run(self, *_arguments: object) -> None:
+    async def run_expecting(self, *_arguments: object) -> None:
         raise nokv.CommitUnknownError("commit: no answer", start_ts=1, primary=b"a")
 
     async def resolve(self, _error: nokv.NokvError, *, timeout: float) -> int | None:

@@ -2,7 +2,7 @@
 declares its keys and what it does with them, so that it can share a transaction with other jobs."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from enum import Enum
 from typing import Final
 
@@ -20,6 +20,7 @@ class Access(Enum):
     READ = "it changes nothing"
     OVERWRITE = "it only publishes messages and sets strings, whatever the keys hold"
     ELEMENTS = "it reads and writes elements of collections, and does not need the time"
+    COUNTERS = "it only adds integers to strings"
     UPDATE = "it reads and writes anything"
     SCRIPT = "it may also use other keys, and may take long"
 
@@ -32,20 +33,6 @@ class Job:
         run: executes the requests on the loaded keys. It may be called again, and then its earlier call had no effect.
         is_block: whether the requests are a MULTI block.
     """
-
-    __slots__ = (
-        "access",
-        "check",
-        "is_block",
-        "keys",
-        "only_reads",
-        "refused_s",
-        "requests",
-        "result",
-        "run",
-        "session",
-        "user",
-    )
 
     def __init__(
         self,
@@ -64,6 +51,9 @@ class Job:
         self.keys: Final = keys
         self.access: Final = access
         self.only_reads: Final = access in _ONLY_READING
+        self.queues: Final[Sequence[Hashable]] = (
+            [(self.user, None, *keys)] if self.only_reads else [(self.user, key) for key in keys]
+        )
         self.check: Final = check
         self.run: Final = run
         self.is_block: Final = is_block

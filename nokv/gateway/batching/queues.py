@@ -92,19 +92,16 @@ class Queues:
         keys of the job, so that later jobs cannot pass it for ever."""
         owners, formed = self._owners, []
         for job in jobs:
-            queues: list[Hashable] = (
-                [(job.user, None, *job.keys)] if job.only_reads else [(job.user, key) for key in job.keys]
-            )
-            found = [owners[queue] for queue in queues if queue in owners]
+            found = list(filter(None, map(owners.get, job.queues)))
             if not found:
                 formed.append(_Batch())
             batch = found[0] if found else formed[-1]
             if batch.is_open and found.count(batch) == len(found):
                 batch.add(job)
             else:
-                batch = next((one for one in found if not one.is_open), batch)
+                batch = next((one for one in found if not one.is_open), batch) if batch.is_open else batch
                 batch.waiting.append(job)
-            for queue in queues:
+            for queue in job.queues:
                 if queue not in owners:
                     owners[queue] = batch
                     batch.queues.append(queue)

@@ -8,25 +8,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from math import inf
-from random import Random
 from time import monotonic
 from typing import Final
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
 from nokv.client.priority import DRAINS_TRACE, NO_DISK_WAIT_TRACE, Flagged
-from nokv.client.routing.backoff import Backoff
-from nokv.client.transactions.write import ConditionError
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.batching.draining import records_popped_task
 from nokv.gateway.batching.jobs import Access, Job
-from nokv.gateway.call import Request, SessionState
-from nokv.gateway.data.keyspace import Keyspace, OutdatedError, read_strings
-from nokv.gateway.data.metadata_cache import MetadataCache
+from nokv.gateway.call import Request
+from nokv.gateway.data.guesses import Guesses
+from nokv.gateway.data.keyspace import Keyspace, read_strings
 from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX, Demand
 from nokv.gateway.fairness.turns import START_S
 from nokv.gateway.outcomes import commit_ts_of, is_disk_full
 from nokv.gateway.resp import Reply
+from nokv.proto.formats import EXPIRY_FORMAT
 
 BATCH_KEYS_MAX: Final = 256
 """Nodes take a request with more keys for bulk work."""
@@ -62,17 +60,15 @@ class Transactions:
         db: AsyncClient,
         bulk_db: AsyncClient,
         now_ms: Callable[[], int],
-        random: Random,
         prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]],
         committed: Callable[[Keyspace], None],
     ) -> None:
         self._db: Final = db
         self._bulk_db: Final = bulk_db
         self._now_ms: Final = now_ms
-        self._random: Final = random
         self._prefetch: Final = prefetch
         self._committed: Final = committed
-        self._cache: Final = MetadataCache()
+        self._guesses: Final = Guesses()
         self._refused_s = -inf
 
     async def execute(self, jobs: list[Job], *, drains: bool = False) -> list[Job]:
@@ -134,7 +130,7 @@ class Transactions:
         is_busy = not are_unrelated and (len(jobs) > SMALL_JOBS_MAX or commands > SMALL_KEYS_MAX)
         is_large = not are_unrelated and len(keys) > SMALL_KEYS_MAX
         demand = Demand(keys, jobs[0].only_reads, is_large=is_large, is_busy=is_busy)
-        left_s = min(job.session.timer.left_s() for job in jobs)
+        left_s = min([job.session.timer.left_s() for job in jobs])
         try:
             with nokv.deadline(left_s), Flagged(NO_DISK_WAIT_TRACE | DRAINS_TRACE * drains):
                 transact = partial(self._transact, jobs, keys, are_unrelated=are_unrelated)
@@ -152,40 +148,34 @@ class Transactions:
                 job.result.set_result(replies)
 
     async def _transact(
-        self,
-        jobs: list[Job],
-        keys: list[bytes],
-        *,
-        are_unrelated: bool,
-        locks_reads: bool = False,
-        assumes: bool = True,
+        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, locks_reads: bool = False
     ) -> list[tuple[Job, list[Reply]]]:
         session, db = jobs[0].session, self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         results: list[tuple[Job, list[Reply]]] = []
         store: Keyspace
-        access = jobs[0].access
-        if any(job.access is not access for job in jobs):
-            access = Access.READ if jobs[0].only_reads else Access.UPDATE
+        access = jobs[0].access if [job.access for job in jobs].count(jobs[0].access) == len(jobs) else Access.UPDATE
         if access is Access.GET and len(keys) <= BATCH_KEYS_MAX:
             with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
                 values = await read_strings(db, keys, session.share)
             if values is not None:
                 return [(job, [values[one[1]] for one in job.requests]) for job in jobs if _may_start(job)]
+        # A single INCR reads first. In an outage it then fails with a known outcome, and its client may repeat it.
+        may_guess = not locks_reads and (access is Access.ELEMENTS or (access is Access.COUNTERS and len(jobs) > 1))
 
         async def attempt(tx: AsyncTxn) -> None:
             nonlocal store
             results.clear()
-            store = Keyspace(tx, db.limits, self._now_ms(), session.share)
+            assumes = tx.attempt == 1 and not are_unrelated
+            guesses = self._guesses if assumes and may_guess else None
+            store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses)
             if are_unrelated and tx.attempt > 1:
                 raise _SeparateError
             with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
                 if access is Access.OVERWRITE and not are_unrelated:
                     await store.load_to_overwrite(keys, assumes=assumes)
                 else:
-                    if access is Access.ELEMENTS and assumes and not (are_unrelated or locks_reads) and tx.attempt == 1:
-                        store.assume(self._cache.expected(keys))
                     await store.load(keys)
-                    await self._prefetch(store, (request for job in jobs for request in job.requests))
+                    await self._prefetch(store, [request for job in jobs for request in job.requests])
             time_slice = session.share.time_slice()
             for job in jobs:
                 if len(results) > SMALL_JOBS_MAX and time_slice.is_over:
@@ -195,41 +185,23 @@ class Transactions:
             if not jobs[0].only_reads:
                 await store.write(locks_reads=locks_reads)
 
+        attempts = db.attempts(lazy=True)
+        attempts.reserves = _may_reserve(jobs, keys)
         try:
-            if _may_reserve(jobs, keys):
-                await db.attempts(lazy=True).run(attempt)
-            else:
-                await self._run_without_reserving(db, attempt, session)
+            await attempts.run_expecting(attempt)
         except nokv.CommitUnknownError as error:
             await _confirm_commit(db, error, jobs)
         except nokv.UpgradeRequiredError:
             if locks_reads:
                 raise
             return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=True)
-        except (OutdatedError, ConditionError):
-            self._cache.record_miss(keys)
-            return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=locks_reads, assumes=False)
-        if not jobs[0].only_reads:
-            self._cache.learn(store.metadata_changes())
+        if not jobs[0].only_reads and access is not Access.OVERWRITE:
+            checks_expiry = db.limits.data_format >= EXPIRY_FORMAT
+            self._guesses.learn(store.first_reads, store.tx.mutations, with_strings=checks_expiry)
         self._committed(store)
         for function in store.after_commit:
             function()
         return results
-
-    async def _run_without_reserving(
-        self, db: AsyncClient, attempt: Callable[[AsyncTxn], Awaitable[None]], session: SessionState
-    ) -> None:
-        """Like `AsyncClient.run`, for a transaction with keys that its user may only read. After a conflict `run` would
-        reserve these keys, which delays their writers."""
-        backoff = Backoff(self._random)
-        while True:
-            try:
-                return await db.attempts(max_attempts=1).run(attempt)
-            except nokv.TransientError as error:
-                delay_s = backoff.next(getattr(error, "retry_after", 0.0))
-                if error.outcome != "not_applied" or delay_s >= session.timer.left_s():
-                    raise
-            await asyncio.sleep(delay_s)
 
 
 def _may_reserve(jobs: Sequence[Job], keys: Sequence[bytes]) -> bool:

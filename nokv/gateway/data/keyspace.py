@@ -5,11 +5,12 @@ The transaction is serializable, although its commit checks only the names that 
 writers of a name always conflict: a new collection locks the key of the string, and a string that replaces a collection
 deletes its metadata.
 
-A transaction may *assume* the metadata of names instead of reading it. Its first read, or else its commit, checks this.
+A transaction may begin with guesses instead of reads. Its first read, or else its commit, raises ConditionError if a
+guess is wrong.
 """
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -19,28 +20,27 @@ from nokv.client.limits import Limits, checked_key
 from nokv.client.lookup import Found, Query
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
+from nokv.client.transactions.write import ConditionError
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.data import layout
 from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.guesses import Guesses
 from nokv.gateway.data.layout import END, MARK, Kind, Metadata, Sweep, stored_keys
-from nokv.gateway.data.metadata_cache import MetadataChange
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
 from nokv.gateway.resp import OBJECT_BYTES
 from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import Condition, WithExpiry
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 MANY_KEYS: Final = 2000
 """This many keys are read in larger pages, because all round trips must fit into one deadline."""
 ASSUMED_KEYS_MAX: Final = 256
+GUESSED_KEYS_MAX: Final = 64
 """A larger transaction reads instead, because a wrong assumption would repeat much work."""
 SMALL_LENGTH_MAX: Final = 32
 SMALL_DROPS_MAX: Final = 4
 """A transaction deletes the elements of this many short collections itself, with one read for each. A sweep would take
 a second region and three more requests."""
-
-
-class OutdatedError(Exception):
-    """An assumption of the transaction is wrong. It must run again without assumptions."""
 
 
 class KeyState(NamedTuple):
@@ -61,14 +61,12 @@ class _Expiry(Enum):
 class _Slot:
     """All that is known about one name."""
 
-    __slots__ = ("change", "expire_ms", "had_string", "metadata", "new_record", "record", "value")
+    __slots__ = ("change", "expire_ms", "had_string", "metadata", "value")
 
     def __init__(self, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         self.had_string: Final = string is not None
-        self.record: Final = record
         self.metadata: Final = None if record is None else layout.decode_metadata(record)
         """The stored metadata, even if it is hidden or has expired."""
-        self.new_record = record
         self.value: bytes | Collection | None = string
         self.expire_ms = expire_ms
         self.change: _Expiry | None = None
@@ -95,9 +93,10 @@ class Keyspace:
     Args:
         now_ms: the time until the first read tells the time of the snapshot, by the oracle's clock.
         share: holds the memory for all that is read.
+        guesses: answer reads until they lack a key. The commands must then not depend on `now_ms`.
     """
 
-    def __init__(self, tx: AsyncTxn, limits: Limits, now_ms: int, share: Share) -> None:
+    def __init__(self, tx: AsyncTxn, limits: Limits, now_ms: int, share: Share, guesses: Guesses | None) -> None:
         self.tx: Final = tx
         self.limits: Final = limits
         self.now_ms = now_ms
@@ -106,7 +105,9 @@ class Keyspace:
         self.after_commit: Final[list[Callable[[], object]]] = []
         """Functions that are called if this attempt succeeds."""
         self._slots: Final[dict[bytes, _Slot]] = {}
-        self._assumed: Final[dict[bytes, bytes | None]] = {}
+        self._guesses = guesses
+        self.first_reads: Final = Found(Ts(0), [], {}, {})
+        self._assumed: Final[dict[bytes, bytes | WithExpiry | None]] = {}
         """Stored keys with the values that nothing has checked yet."""
         self._records: Final[dict[bytes, tuple[bytes | None, float | None]]] = {}
         self._written_bytes = self._written_keys = self._small_drops = 0
@@ -114,18 +115,12 @@ class Keyspace:
     # ---- reading from the store -------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Take the snapshot, unless a read has taken it. Raises OutdatedError."""
+        """Take the snapshot, unless a read has taken it. Raises ConditionError."""
+        self._guesses = None
         if self._assumed:
             await self._lookup(Query())
         await self.tx.start()
         self.now_ms = physical_ms(Ts(self.tx.start_ts))
-
-    def assume(self, records: Mapping[bytes, bytes | None]) -> None:
-        """Load names without a read: they have no string, and these metadata records, which have no expiry time.
-        `now_ms` then stays as it is, and each later read and `write` may raise OutdatedError."""
-        for name, record in records.items():
-            self._assumed.update(zip(stored_keys(name), (None, record), strict=False))
-            self._add(name, None, 0, record)
 
     async def load(self, names: Iterable[bytes]) -> None:
         """Read the strings and the metadata of names, unless they are loaded.
@@ -186,18 +181,23 @@ class Keyspace:
         return found
 
     async def _lookup(self, query: Query) -> Found:
-        """Read from the snapshot, and check the assumptions in the same request."""
-        if assumed := self._assumed:
-            query = query._replace(keys=[*query.keys, *assumed])
-        found = await self.tx.lookup(query, isolation="snapshot")
-        self.now_ms = physical_ms(found.ts) or self.now_ms
-        if assumed:
-            self._check_assumed(list(assumed), found)
+        """Guess, or else read from the snapshot and check the earlier guesses in the same request."""
+        assumed, is_small = self._assumed, len(self.first_reads.values) + len(query.keys) <= GUESSED_KEYS_MAX
+        if self._guesses and is_small and not query.limit and (values := self._guesses.of(query.keys)):
+            found = Found(Ts(0), [], values, {})
+            assumed |= {key: one if one is None or MARK in key else WithExpiry(one, 0) for key, one in values.items()}
+        else:
+            if assumed:
+                query = query._replace(keys=list(dict.fromkeys((*query.keys, *assumed))))
+            found = await self.tx.lookup(query, isolation="snapshot")
+            self.now_ms, self._guesses = physical_ms(found.ts) or self.now_ms, None
+            for key in list(assumed):
+                if not Condition(key, assumed.pop(key)).holds_for(found.values[key], found.expiries.get(key) or 0):
+                    raise ConditionError(key)
+        if is_small:
+            self.first_reads.values.update(found.values)
+            self.first_reads.expiries.update(found.expiries)
         return found
-
-    def _check_assumed(self, keys: Iterable[bytes], found: Found) -> None:
-        if any(found.values.pop(key) != self._assumed.pop(key) for key in keys):
-            raise OutdatedError
 
     async def _count_read(self, values: list[bytes | None]) -> None:
         self.read_bytes += sum([len(value) + 2 * OBJECT_BYTES for value in values if value is not None])
@@ -348,7 +348,7 @@ class Keyspace:
         `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
         """
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
-        protected = self._expect_assumed() if self._assumed else ()
+        protected, self._guesses = self._expect_assumed() if self._assumed else (), None
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
@@ -371,20 +371,12 @@ class Keyspace:
 
     def _expect_assumed(self) -> list[bytes]:
         """Let the commit check the assumptions. Returns the unchanged names, on which it now depends."""
-        changed = [key for name, slot in self._slots.items() if slot.is_changed for key in stored_keys(name)]
         unchanged = [name for name, slot in self._slots.items() if not slot.is_changed]
-        self.tx.expect({key: self._assumed.pop(key) for key in changed}, isolation="snapshot")
-        self.tx.expect(self._assumed, isolation="serializable")
+        keys = [key for name in unchanged for key in stored_keys(name)]
+        self.tx.expect({key: self._assumed.pop(key) for key in keys}, isolation="serializable")
+        self.tx.expect(self._assumed, isolation="snapshot")
         self._assumed.clear()
         return unchanged
-
-    def metadata_changes(self) -> Iterator[MetadataChange]:
-        """What the transaction has done to the metadata of its names. REQUIRES: `write` has returned."""
-        for name, slot in self._slots.items():
-            is_string = isinstance(slot.live, bytes)
-            has_expired = slot.new_record is not None and slot.live is None
-            has_expiry = has_expired or self.expire_ms(name) > 0
-            yield MetadataChange(name, slot.record, slot.new_record, not is_string and not has_expiry)
 
     async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None) -> None:
         if value is None:
@@ -410,8 +402,7 @@ class Keyspace:
         metadata = Metadata(
             stored.kind, stored.generation, version, collection.length, collection.state, expire_ms, sweep_ms
         )
-        self._slots[collection.name].new_record = record = layout.encode(metadata)
-        await self.tx.put(collection.name + MARK, record)
+        await self.tx.put(collection.name + MARK, layout.encode(metadata))
         await self._write_elements(collection)
 
     async def _write_elements(self, collection: Collection) -> None:
@@ -424,7 +415,6 @@ class Keyspace:
         if (metadata := slot.metadata) is None:
             return
         sweep = Sweep(name, metadata.generation)
-        slot.new_record = None
         await self.tx.delete(name + MARK)
         if metadata.sweep_ms:
             self.write_record(sweep.key(metadata.sweep_ms), None)

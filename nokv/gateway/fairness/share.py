@@ -106,30 +106,23 @@ class Resources:
             self._last_keys, self._keys_changed_s = demand.keys, now_s
         if not demand.is_large:
             self._small_command_s = now_s
-        return await self._run_for_user(user, demand, due_s, execute, is_bulk=demand.is_large or demand.is_busy)
+        self._user_commands[user] += 1
+        try:
+            if demand.is_large:
+                delays_others = now_s - max(self._small_command_s, self._user_changed_s) < ACTIVE_S
+            else:
+                delays_others = self._user_commands[user] > USER_SMALL_MAX and now_s - self._user_changed_s < ACTIVE_S
+            if not delays_others:
+                return await self._start(user, demand, due_s, execute, is_bulk=demand.is_large or demand.is_busy)
+            async with self._windows[user].entered(demand.weight, due_s - now_s):
+                return await self._start(user, demand, due_s, execute, is_bulk=True)
+        finally:
+            self._user_commands[user] -= 1
 
     @property
     def has_several_keys(self) -> bool:
         """Whether recent commands had different keys. Otherwise a busy key delays nobody."""
         return monotonic() - self._keys_changed_s < ACTIVE_S
-
-    async def _run_for_user(
-        self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool
-    ) -> T:
-        self._user_commands[user] += 1
-        try:
-            if is_bulk and demand.is_large:
-                delays_others = monotonic() - max(self._small_command_s, self._user_changed_s) < ACTIVE_S
-            else:
-                delays_others = (
-                    self._user_commands[user] > USER_SMALL_MAX and monotonic() - self._user_changed_s < ACTIVE_S
-                )
-            if not delays_others:
-                return await self._start(user, demand, due_s, execute, is_bulk=is_bulk)
-            async with self._windows[user].entered(demand.weight, due_s - monotonic()):
-                return await self._start(user, demand, due_s, execute, is_bulk=True)
-        finally:
-            self._user_commands[user] -= 1
 
     async def _start(
         self, user: str, demand: Demand, due_s: float, execute: Callable[[], Awaitable[T]], *, is_bulk: bool

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -238,12 +239,12 @@ async def test_a_key_that_may_only_be_read_is_protected_without_a_lock_or_reserv
         locked.extend(keys)
 
     async def put_after_a_write(tx: nokv.AsyncTxn, key: bytes, value: bytes) -> None:
-        assert tx.attempt == 1, "only repeated attempts reserve keys"
         if await gateway.db.get(b"shared/k") != b"changed":
             await gateway.db.put(b"shared/k", b"changed")
         await put(tx, key, value)
 
     monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
+    monkeypatch.setattr(nokv.AsyncAttempts, "reserve", AsyncMock(side_effect=AssertionError("keys are reserved")))
     monkeypatch.setattr(nokv.AsyncTxn, "put", put_after_a_write)
     app = await logged_in(gateway, "app")
     assert (await gateway("WATCH shared/k", "MULTI", "INCR app/k", "EXEC", session=app))[-1] is NO_LIST

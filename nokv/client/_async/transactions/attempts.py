@@ -82,6 +82,8 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         self._function: Hashable = LOOPS
         self._reservation: Reservation | None = None
         self.starts_late = lazy
+        self.reserves = True
+        """False: attempts only pause after a conflict, so that they delay no writer of a key that they read."""
         self._count = 0
         self._limits = parts.sender.session.limits
         """The limits with which the current attempt has begun."""
@@ -110,7 +112,7 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
         if not self._continues:
             raise StopAsyncIteration
-        if self._last is None and not self._count:
+        if self._last is None and not self._count and self.reserves:
             self._reservation = self._parts.reservations.hot_keys.predict(self._function)
         elif self._delay_s and self._reservation is None:
             await self._net.sleep(self._delay_s)
@@ -285,7 +287,7 @@ class AsyncAttempt(AsyncTxn):
         super().__init__(parts, deadline=deadline, isolation=isolation, attempt=attempt, managed=True)
         self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
         self._reservation = attempts.reservation
-        self._is_last = attempts.is_last
+        self._may_queue = attempts.reserves and not attempts.is_last
         self._first_begun_s = attempts.begun_s
         self._starts_late = attempts.starts_late and self._reservation is None
 
@@ -338,7 +340,7 @@ class AsyncAttempt(AsyncTxn):
 
     def _yields(self) -> bool:
         allowed_s = min(self._deadline, block_deadline()) - self._first_begun_s
-        return not self._is_last and self._parts.reservations.can_queue(allowed_s)
+        return self._may_queue and self._parts.reservations.can_queue(allowed_s)
 
     def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:
         """Whether another attempt follows. None does after the iterator was dropped."""
@@ -347,7 +349,7 @@ class AsyncAttempt(AsyncTxn):
             return False
         if at_commit and not isinstance(error, TransientError):
             return False
-        if at_commit and isinstance(error, ConflictError | LockedError):
+        if at_commit and attempts.reserves and isinstance(error, ConflictError | LockedError):
             write = self._write or Write(self._buffer.mutations())  # a step of `before_commit` may raise a conflict
             written, spans = write.conflicting_keys, write.reads.spans
             attempts.add_conflict(error.key, written, spans, self._view.ts, self._net.now() - self._view.begun_s)

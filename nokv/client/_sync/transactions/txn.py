@@ -15,7 +15,7 @@
 - The snapshot is taken when the block is entered. A *lazy* attempt takes it with its first read or write.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Literal, TypeVar, overload
 
@@ -45,7 +45,7 @@ from nokv.client.transactions.write import Progress, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import physical_ms
-from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until
+from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
 D = TypeVar("D")
@@ -150,6 +150,11 @@ class Txn:
     def expiry_delay_ms(self) -> int | None:
         """How much later than requested the values of `put_until` expire. None unless it has committed such values."""
         return self._write.expiry_delay_ms if self._write and self._commit_ts else None
+
+    @property
+    def mutations(self) -> Sequence[Mutation]:
+        """What its commit has sent."""
+        return self._write.mutations if self._write else ()
 
     @property
     def was_entered(self) -> bool:
@@ -497,7 +502,7 @@ class Txn:
 
     # ---- the commit -------------------------------------------------------------------------------------------------
 
-    def expect(self, values: Mapping[bytes, bytes | None], *, isolation: Isolation | None = None) -> None:
+    def expect(self, values: Mapping[bytes, bytes | WithExpiry | None], *, isolation: Isolation | None = None) -> None:
         """Let the commit check that keys have these stored values (None: no value), instead of reading them now.
 
         Otherwise the commit raises ConditionError, and is not repeated. A lazy transaction that has called this takes

@@ -1,0 +1,76 @@
+"""The stored values that this gateway has last seen in its writing transactions. With them, a push, a pop or a busy
+counter takes one round trip (ops/bench/compare_redis.py). Each guess becomes a condition of the client's `Write`.
+
+- A wrong guess wastes a commit. So a name that others also write must first be right several times in a row.
+- The guesses of a name belong to one state, on which commands can run: one wrong value invalidates all of them.
+- Values that expire are not guessed, because a transaction without a read does not know the time.
+"""
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from nokv.client.lookup import Found
+from nokv.gateway.data.layout import MARK, decode_metadata
+from nokv.proto.kv import Mutation, MutationOp
+
+KEYS_MAX: Final = 16_384
+VALUE_BYTES_MAX: Final = 1536
+"""With these two, the guesses take less than 40 MiB. A Celery task with short arguments has about 1,000 bytes."""
+MUTATIONS_MAX: Final = 2048
+"""Learning a larger commit would delay other connections."""
+HITS_NEEDED_AT_FIRST: Final = 1
+HITS_NEEDED_AFTER_MISS: Final = 4
+
+
+@dataclass(slots=True)
+class _Streak:
+    """Transactions that have each found a name as the previous transaction left it."""
+
+    hits_needed: int
+
+
+class Guesses:
+    """The keys that were used last. An entry is valid while it has the same streak as the metadata of its name."""
+
+    def __init__(self) -> None:
+        self._entries: Final[OrderedDict[bytes, tuple[_Streak, bytes | None]]] = OrderedDict()
+
+    def of(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
+        """The probable values of all keys. Empty if one of them must be read, because that read can include all."""
+        found = {key: entry[1] for key in keys if (entry := self._valid(key)) and entry[0].hits_needed <= 0}
+        return found if len(found) == len(keys) else {}
+
+    def learn(self, read: Found, mutations: Sequence[Mutation], *, with_strings: bool) -> None:
+        """Record what a transaction has read and committed."""
+        if len(mutations) > MUTATIONS_MAX:
+            return
+        entries, streaks = self._entries, dict[bytes, _Streak]()
+        for key, value in read.values.items():
+            name, entry = key.partition(MARK)[0], self._valid(key)
+            if entry and entry[1] != value:
+                streaks[name] = _Streak(HITS_NEEDED_AFTER_MISS)
+            elif key == name + MARK and name not in streaks:
+                streaks[name] = entry[0] if entry else _Streak(HITS_NEEDED_AT_FIRST + 1)
+                streaks[name].hits_needed -= 1
+        expiring = {*read.expiries, *[one.key for one in mutations if one.ttl_ms]}
+        written = [one for one in mutations if one.op is not MutationOp.LOCK]
+        values = read.values | {one.key: one.value if one.op is MutationOp.PUT else None for one in written}
+        for key, value in values.items():
+            entries.pop(key, None)
+            name, mark, element = key.partition(MARK)
+            if name not in streaks or key in expiring or len(value or b"") > VALUE_BYTES_MAX:
+                continue
+            if value is None or element:
+                is_kept = value is not None or not element
+            else:
+                is_kept = not decode_metadata(value).expire_ms if mark else with_strings
+            if is_kept:
+                entries[key] = streaks[name], value
+        while len(entries) > KEYS_MAX:
+            entries.popitem(last=False)
+
+    def _valid(self, key: bytes) -> tuple[_Streak, bytes | None] | None:
+        entry, metadata = self._entries.get(key), self._entries.get(key.partition(MARK)[0] + MARK)
+        return entry if entry and metadata and entry[0] is metadata[0] else None

@@ -46,6 +46,11 @@ block_deadline: Final = _deadline.get
 """Returns when the innermost `deadline` block ends, on the clock of the running loop (else the monotonic clock)."""
 
 
+def move_deadline(seconds: float) -> None:
+    """Let the innermost `deadline` block end `seconds` from now. REQUIRES: the caller has entered that block."""
+    _deadline.set(_now() + seconds)
+
+
 def _now() -> float:
     """The clock of calls made here: that of the running loop, which may be virtual, or the monotonic clock."""
     running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)  # another thread may be importing it

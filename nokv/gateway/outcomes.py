@@ -53,7 +53,7 @@ def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorRepl
     unknown = error.outcome == "unknown"
     cause = error if error.__cause__ is None else error.__cause__
     text = f"{cause if is_disk_full(error) else error}{MAY_BE_APPLIED if unknown else ''}"
-    if isinstance(error, nokv.LimitError) and error.what == "txn_keys_max":  # commands stop at the first key too many
+    if isinstance(error, nokv.LimitError) and error.what in ("txn_keys_max", "commit_keys_max"):
         return ErrorReply(f"ERR {text} or more: change fewer elements in one command, MULTI block or script")
     if isinstance(error, nokv.PermissionDeniedError) and not unknown:  # the gateway has just lost a right
         return ErrorReply("NOPERM the gateway's own user has no permissions for this command")

@@ -4,7 +4,8 @@ Client libraries wait for some seconds (redis-py: 5) and then repeat the request
 executed a request after the client has repeated it, the request would take effect twice. So all requests that arrive
 together have one deadline: REQUEST_S after their arrival, or after the last reply that was not a failure of the
 cluster. Requests that have not started by the deadline are refused, and no request starts after the client has
-disconnected. The limit of a connection rises to QUEUE_REQUEST_S when it uses a collection or a channel.
+disconnected. The limit of a connection rises to QUEUE_REQUEST_S when it uses a collection or a channel. The time of a
+large request begins again whenever it makes progress.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,6 +19,8 @@ REQUEST_S: Final = 3.0
 QUEUE_REQUEST_S: Final = 30.0
 """The limit for a connection that has used a collection or a channel. Job queues repeat no command after an error:
 their workers exit, and Celery loses the job that it has just popped. So their requests wait through an outage."""
+LARGE_REQUEST_S: Final = 290.0
+"""The limit for a request that makes progress. By default, a snapshot needs no protection for this long."""
 CLOSED_S: Final = 0.25
 """A client may close its side right after its last request and still read the replies (`cat commands | nc`). If a
 client closes its side long after its last request and reply, the client has probably given up."""
@@ -41,6 +44,7 @@ class RequestTimer:
         self.limit_s = REQUEST_S
         self._active_s = now()
         """When bytes have last arrived, or requests have last made progress."""
+        self._prolonged_s = 0.0
         self._is_closed = False
         self._is_lost = False
         self._may_block = True
@@ -67,6 +71,7 @@ class RequestTimer:
 
     def answered(self, replies: Sequence[Reply]) -> None:
         """Record that requests have been executed."""
+        self._prolonged_s = 0.0
         for reply in replies:
             if not isinstance(reply, ClusterError):
                 self.resumed()
@@ -80,6 +85,11 @@ class RequestTimer:
         """Begin the time of a request again, unless its client has closed the connection."""
         if not self._is_closed:
             self.resumed()
+
+    def prolong(self, extra_s: float) -> None:
+        """Record that a large request has made progress. As in Redis, it continues without its client."""
+        due_s = max(self._prolonged_s, self._now() + self.limit_s + extra_s)
+        self._prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
 
     def closed(self) -> None:
         """Record that the client sends no more data. The client may have closed the connection, or only its side of
@@ -106,7 +116,8 @@ class RequestTimer:
 
     def left_s(self) -> float:
         """Seconds that the next request may take. 0: the request must not start."""
-        return max(0.0, self._active_s + self.limit_s - self._now())
+        now_s = self._now()
+        return max(0.0, self._active_s + self.limit_s - now_s, self._prolonged_s - now_s)
 
     def check(self) -> None:
         """Check that the client is still connected.

@@ -31,14 +31,15 @@ from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import error_reply
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.requests import check_words, with_prefix
-from nokv.gateway.resp import OBJECT_BYTES, OK, REQUEST_BYTES_MAX, ClusterError, ErrorReply, Reply, Status
+from nokv.gateway.resp import OBJECT_BYTES, OK, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
 from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
 from nokv.gateway.security.users import RETRY_S, Users
 from nokv.gateway.waiting.blocking import BLOCKING, execute_blocking
 from nokv.gateway.waiting.channels import NO_OUTLET, Outlet
 
-QUEUE_BYTES_MAX: Final = REQUEST_BYTES_MAX
+QUEUE_BYTES_MAX: Final = 256 << 20
+"""Enough for 250,000 commands of a dozen short words."""
 QUEUED: Final = Status("QUEUED")
 TOO_LATE: Final = ClusterError("TRYAGAIN earlier requests of this connection took too long: this one was not executed")
 NO_PASSWORD: Final = (

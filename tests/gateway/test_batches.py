@@ -126,19 +126,17 @@ async def test_a_command_that_has_waited_too_long_for_its_key_is_not_executed():
 
 @pytest.mark.parametrize("lines", [["DEL k missing"], ["COPY k c"], ["WATCH k", "MULTI", "SET c 2", "EXEC"]])
 async def test_without_serializable_commits_the_keys_that_were_only_read_are_locked(lines, monkeypatch):
-    gateway, lookup, locked = MemoryGateway(), nokv.AsyncTxn.lookup, []
+    gateway, locked = MemoryGateway(), []
 
-    async def lookup_in_format_1(tx, query, **options):
-        if options["isolation"] == "serializable":
-            raise nokv.UpgradeRequiredError("this call needs data format 2")
-        return await lookup(tx, query, **options)
+    async def refuse_in_format_1(_tx, _keys):
+        raise nokv.UpgradeRequiredError("this call needs data format 2")
 
     async def lock(_tx, *keys):
         locked.extend(keys)
 
     async with gateway.db:
         await gateway("SET k 1")
-        monkeypatch.setattr(nokv.AsyncTxn, "lookup", lookup_in_format_1)
+        monkeypatch.setattr(nokv.AsyncTxn, "expect_unchanged", refuse_in_format_1)
         monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
         assert (await gateway(*lines))[-1] in (1, [OK])
         assert locked[0] in (b"k", b"missing")

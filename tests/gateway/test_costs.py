@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
+from nokv.client.limits import Limits
 from nokv.gateway import execution
 from nokv.gateway.fairness import turns as turns_module
 from nokv.gateway.patterns import PATTERN_BYTES_MAX, pattern_of
@@ -55,7 +56,11 @@ async def test_a_value_that_is_too_large_is_refused_before_it_is_built() -> None
 
 @pytest.mark.parametrize(
     ("command", "limit"),
-    [("SETRANGE k{} 1000000 x", "txn_bytes_max"), ("COPY k k{}", "txn_bytes_max"), ("GETRANGE k {} -1", "exec_reply")],
+    [
+        ("SETRANGE k{} 1000000 x", "commit_bytes_max"),
+        ("COPY k k{}", "commit_bytes_max"),
+        ("GETRANGE k {} -1", "exec_reply"),
+    ],
 )
 async def test_a_transaction_is_refused_as_soon_as_it_is_too_large(
     command: str, limit: str, monkeypatch: pytest.MonkeyPatch
@@ -64,6 +69,7 @@ async def test_a_transaction_is_refused_as_soon_as_it_is_too_large(
     gateway = MemoryGateway()
     async with gateway.db:
         await gateway("SETRANGE k 1000000 x")
+        monkeypatch.setattr(type(gateway.db), "limits", Limits(commit_bytes_max=15 << 20))
         with allocating_at_most(24):
             replies = await gateway("MULTI", "SELECT 0", *map(command.format, range(50)), "SELECT 1", "EXEC")
         assert str(replies[-1]).startswith(f"ERR the limit {limit}")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.gateway.request_timer import CLOSED_S, REQUEST_S, RequestTimer
+from nokv.gateway.request_timer import CLOSED_S, LARGE_REQUEST_S, REQUEST_S, RequestTimer
 from nokv.gateway.resp import OK, ClusterError, ErrorReply
 from nokv.testing import ManualClock
 
@@ -32,6 +32,17 @@ def test_a_long_pipeline_may_take_longer_while_replies_arrive(clock: ManualClock
         clock.advance(2)
         timer.answered([FAILED, reply])
         assert timer.left_s() == REQUEST_S
+
+
+def test_progress_prolongs_one_request_up_to_a_limit(clock: ManualClock) -> None:
+    timer = RequestTimer(clock)
+    clock.advance(100)
+    timer.prolong(0)
+    assert timer.left_s() == REQUEST_S
+    timer.prolong(1000)
+    assert timer.left_s() == LARGE_REQUEST_S - 100
+    timer.answered([OK])
+    assert timer.left_s() == REQUEST_S
 
 
 def test_nothing_starts_after_the_client_has_disconnected(clock: ManualClock) -> None:

@@ -155,13 +155,31 @@ async def test_a_reply_that_repeats_a_string_must_fit_into_the_memory(
     assert "script_memory_bytes_max" in str(await gateway(line))
 
 
-async def test_the_run_after_a_stopped_run_reads_its_keys_together(gateway: MemoryGateway) -> None:
-    await gateway(*(f"HSET job{number} f 1" for number in range(20)))
-    line = """EVAL "for i = 0, 19 do redis.call('hget', 'job' .. i, 'f') end return redis.call('get', ARGV[1])" 0 """
-    assert "key_bytes_max" in str(await gateway(line + "k" * 9999))
+@pytest.mark.parametrize(
+    ("add", "loop"),
+    [
+        ("RPUSH q1", "for _ = 1, 300 do local id = redis.call('lpop', 'q1')"),
+        ("RPUSH q1", "for _ = 1, 300 do local id = redis.call('rpoplpush', 'q1', 'done')"),
+        ("RPUSH q1", "for _, id in ipairs(redis.call('lrange', 'q1', 0, -1)) do"),
+        ("SADD q1", "for _ = 1, 300 do local id = redis.call('spop', 'q1')"),
+        ("ZADD q1 0", "for _ = 1, 300 do local id = redis.call('zpopmax', 'q1')[1]"),
+        ("ZADD q1 0", "local ids = redis.call('zrange', 'q1', 0, -1) for i = #ids, 1, -1 do local id = ids[i]"),
+        ("", "for id = 0, 299 do"),
+    ],
+)
+async def test_a_script_reads_ahead_in_a_walk(gateway: MemoryGateway, add: str, loop: str) -> None:
+    ids = [sha1(b"%d" % number).hexdigest() if add else number for number in range(300)]
+    await gateway(*(f"HSET q1:{one} f 1" for one in ids), *(f"{add} {one}" for one in ids if add))
+    body = "local job = 'q1:' .. id n = n + redis.call('hget', job, 'f') + redis.call('del', job, job .. ':logs')"
     with patch.object(AsyncTxn, "lookup", autospec=True, side_effect=AsyncTxn.lookup) as lookup:
-        assert await gateway(line + "k") == [None]
-    assert 0 < lookup.call_count <= 4
+        assert await gateway(f'EVAL "local n = 0 {loop} {body} end return n" 0') == [600]
+    assert 0 < lookup.call_count <= 150  # instead of more than 900
+
+
+async def test_an_invalid_key_that_is_only_predicted_does_not_stop_a_script(gateway: MemoryGateway) -> None:
+    await answers(gateway.session, [[b"RPUSH", b"q", *(b"k%d" % at for at in range(30)), b"\0\xffnokv"]])
+    text = "local ids = redis.call('lrange', 'q', 0, -1) for i = 1, 30 do redis.call('incr', ids[i]) end"
+    assert await gateway(f'EVAL "{text}" 0', "DBSIZE") == [None, 31]
 
 
 async def test_script_kill_stops_a_script_and_discards_its_changes(gateway: MemoryGateway) -> None:

@@ -137,7 +137,7 @@ async def test_queued_commands_have_a_limit_in_bytes() -> None:
     async with gateway.db:
         large = [b"SET", b"k", b"v" * (QUEUE_BYTES_MAX // 4)]
         replies = await answers(gateway.session, [[b"MULTI"], *[large] * 4, [b"EXEC"]])
-        assert replies == [OK, QUEUED, QUEUED, QUEUED, "ERR the transaction has more than 32 MiB", ABORTED]
+        assert replies == [OK, QUEUED, QUEUED, QUEUED, "ERR the transaction has more than 256 MiB", ABORTED]
 
 
 @pytest.mark.parametrize("change", ["SET a 2", "DEL a", "EXPIRE a 100", "SET b 1"])

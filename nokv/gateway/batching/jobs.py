@@ -57,6 +57,8 @@ class Job:
         self.check: Final = check
         self.run: Final = run
         self.is_block: Final = is_block
+        self.is_large = False
+        """Whether its transaction has reported progress."""
         self.refused_s = 0.0
         """When a full disk has first refused the job, on the monotonic clock."""
         self.result: Final[asyncio.Future[list[Reply]]] = asyncio.Future()

@@ -4,6 +4,8 @@ transactions (data/keyspace.py).
 - A job waits while a batch of its user writes one of its keys. Reads wait only for reads of the same keys.
 - Under load, jobs with different keys share a transaction too. If its first read is slow, for example because of a lock
   or a region without a leader, they continue separately.
+- A large write keeps its keys until it ends, because each other write would make it begin again. The time of the jobs
+  that wait for it does not count.
 - A job that a full disk has refused waits outside the queues, so that it delays no pop.
 """
 
@@ -33,13 +35,14 @@ REQUEST_ITERATIONS: Final = 5
 class _Batch:
     """Jobs that share keys, and the jobs that wait for their end."""
 
-    __slots__ = ("commands", "is_open", "jobs", "keys", "queues", "waiting")
+    __slots__ = ("commands", "is_large", "is_open", "jobs", "keys", "queues", "waiting")
 
     def __init__(self) -> None:
         self.jobs: Final[list[Job]] = []
         self.keys: Final[set[bytes]] = set()
         self.commands = 0
         self.is_open = True
+        self.is_large = False
         self.queues: list[Hashable] = []
         self.waiting: list[Job] = []
 
@@ -102,20 +105,23 @@ class Queues:
                 batch = next((one for one in found if not one.is_open), batch) if batch.is_open else batch
                 batch.waiting.append(job)
             for queue in job.queues:
-                if queue not in owners:
+                if queue not in owners and not batch.is_large:
                     owners[queue] = batch
                     batch.queues.append(queue)
         for batch in formed:
             batch.is_open = False
         return formed
 
-    def _release(self, batches: Iterable[_Batch]) -> None:
+    def _release(self, batches: Iterable[_Batch], *, has_ended: bool = True) -> None:
         waiting: list[Job] = []
         for batch in batches:
             for queue in batch.queues:
                 del self._owners[queue]
             waiting += batch.waiting
             batch.queues, batch.waiting = [], []
+            if batch.is_large and not has_ended:
+                batch.queues = list({queue for job in batch.jobs for queue in job.queues})
+                self._owners.update(dict.fromkeys(batch.queues, batch))
         for batch in self._form(waiting):
             for job in batch.jobs:
                 if job.session.timer.left_s() < EXECUTION_S:
@@ -130,7 +136,20 @@ class Queues:
     async def _run(self, batches: list[_Batch]) -> None:
         jobs = [job for batch in batches for job in batch.jobs]
         tenant.set(jobs[0].user)
-        timer = asyncio.get_running_loop().call_later(PATIENCE_S, self._release, batches)
+        timer: asyncio.TimerHandle
+
+        def end_patience() -> None:
+            nonlocal timer
+            if jobs[0].is_large and not jobs[0].only_reads:
+                timer = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience)
+                for job in batches[0].waiting:
+                    job.session.timer.extend()
+                if batches[0].is_large:
+                    return
+                batches[0].is_large = True
+            self._release(batches, has_ended=False)
+
+        timer = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience)
         try:
             if len(batches) == 1:
                 for job in await self._transactions.execute(jobs):

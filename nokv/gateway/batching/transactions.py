@@ -6,6 +6,7 @@ After a refusal by a full quota or disk, the jobs that drain data run again with
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from math import inf
 from time import monotonic
@@ -13,6 +14,8 @@ from typing import Final
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
+from nokv.client.deadline import move_deadline
+from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import DRAINS_TRACE, NO_DISK_WAIT_TRACE, Flagged
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.batching.draining import records_popped_task
@@ -23,6 +26,7 @@ from nokv.gateway.data.keyspace import Keyspace, read_strings
 from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX, Demand
 from nokv.gateway.fairness.turns import START_S
 from nokv.gateway.outcomes import commit_ts_of, is_disk_full
+from nokv.gateway.request_timer import LARGE_REQUEST_S
 from nokv.gateway.resp import Reply
 from nokv.proto.formats import EXPIRY_FORMAT
 
@@ -162,15 +166,28 @@ class Transactions:
         # A single INCR reads first. In an outage it then fails with a known outcome, and its client may repeat it.
         may_guess = not locks_reads and (access is Access.ELEMENTS or (access is Access.COUNTERS and len(jobs) > 1))
 
+        attempts = db.attempts(timeout=LARGE_REQUEST_S, lazy=True)
+        renewals: list[asyncio.Task[None]] = []
+
+        def progress(extra_s: float) -> None:
+            if are_unrelated:
+                raise _SeparateError
+            for job in jobs:
+                job.is_large = True
+                job.session.timer.prolong(extra_s)
+            move_deadline(min(job.session.timer.left_s() for job in jobs))
+            if all(task.done() for task in renewals):  # or writers of other gateways would win every conflict
+                renewals[:] = [asyncio.create_task(attempts.keep_reserved())]
+
         async def attempt(tx: AsyncTxn) -> None:
             nonlocal store
             results.clear()
             assumes = tx.attempt == 1 and not are_unrelated
             guesses = self._guesses if assumes and may_guess else None
-            store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses)
+            store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses, progress)
             if are_unrelated and tx.attempt > 1:
                 raise _SeparateError
-            with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
+            with nokv.deadline(SHARED_READ_S) if are_unrelated else nullcontext():
                 if access is Access.OVERWRITE and not are_unrelated:
                     await store.load_to_overwrite(keys, assumes=assumes)
                 else:
@@ -185,7 +202,6 @@ class Transactions:
             if not jobs[0].only_reads:
                 await store.write(locks_reads=locks_reads)
 
-        attempts = db.attempts(lazy=True)
         attempts.reserves = _may_reserve(jobs, keys)
         try:
             await attempts.run_expecting(attempt)
@@ -195,6 +211,9 @@ class Transactions:
             if locks_reads:
                 raise
             return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=True)
+        finally:
+            for task in renewals:
+                task.cancel()
         if not jobs[0].only_reads and access is not Access.OVERWRITE:
             checks_expiry = db.limits.data_format >= EXPIRY_FORMAT
             self._guesses.learn(store.first_reads, store.tx.mutations, with_strings=checks_expiry)
@@ -244,7 +263,7 @@ async def _run_job(job: Job, store: Keyspace, *, is_alone: bool) -> list[Reply]:
         return await job.run(store)
     except nokv.LimitError as error:
         await store.start()  # the error must not depend on an assumption
-        if is_alone or error.what in ("txn_keys_max", "txn_bytes_max", "user_buffer_bytes"):
+        if is_alone or error.what in (*COMMIT_LIMITS, "user_buffer_bytes"):
             raise
         job.fail(error)
         raise _SeparateError from error

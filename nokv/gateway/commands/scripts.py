@@ -5,6 +5,7 @@ Such a script is recognised by the SHA1 of its text, and has one key.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from time import monotonic
@@ -14,14 +15,17 @@ import nokv
 from nokv.gateway.arguments import CommandError, number_in
 from nokv.gateway.call import Call, Command, Request, Scope
 from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.commands.read_ahead import ReadAhead
 from nokv.gateway.databases import database_of
-from nokv.gateway.lua.cache import TRACE_BYTES_MAX, UNFINISHED_BYTES_MAX, Script, sha_of
+from nokv.gateway.lua.cache import TRACE_BYTES_MAX, Script, sha_of
 from nokv.gateway.requests import with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError
 
 TRACED_WORDS_MAX: Final = 64
 """Number of words of an EVAL request that a trace can refer to."""
+PLAIN_READS: Final = 8
+"""Commands of a script that need the store before it reads ahead. Most scripts end sooner."""
 
 _FORBIDDEN: Final = {b"ACL", b"CLIENT", b"CONFIG", b"FUNCTION", b"SCRIPT"} | {
     name for name, info in COMMAND_INFO.items() if "noscript" in info.flags
@@ -118,8 +122,8 @@ class _Run:
         self._is_read_only: Final = _is_read_only(request) or b"no-writes" in (script.flags or ())
         self._positions: Final = {word: at for at, word in enumerate(request[3:TRACED_WORDS_MAX], 3)}
         self._trace: Final[list[tuple[bytes | int, ...]]] = []
-        self._executed: Final[list[Request]] = []
-        self._trace_bytes = self._executed_bytes = 0
+        self._ahead: Final = ReadAhead()
+        self._trace_bytes = self._reads = 0
         self._used_keys: Final[set[bytes]] = set()
 
     async def result(self, key_count: int) -> Reply:
@@ -128,16 +132,11 @@ class _Run:
         await self._prefetch(set(words[:key_count]) - {b""})
         keys = list(map(call.database.name_of, words[:key_count]))
         inputs: list[Reply] = [keys, words[key_count:], call.services.cursors.random.getrandbits(31)]
-        identity = session.login.name, self._script.sha, words[0] if key_count else b""
-        if unfinished := call.services.scripts.take_unfinished(identity):
-            await self._prefetch_unfinished(unfinished)
+        store, left_s = call.store, session.timer.left_s()
         try:
             reply = await call.services.lua.run(
-                session.login.name, session.share, session.timer.left_s(), self._script, inputs, self._answer
+                session.login.name, session.share, left_s, self._script, inputs, self._answer, store.used_keys
             )
-        except nokv.NokvError:
-            call.services.scripts.keep_unfinished(identity, self._executed)
-            raise
         finally:  # the session has counted the declared keys
             if undeclared := self._used_keys.difference(words[:key_count]):
                 session.login.charge_rate(len(undeclared), int(monotonic() * 1000))
@@ -155,15 +154,19 @@ class _Run:
             self._call.store, [one for one in requests if keys.issuperset(COMMAND_INFO[one[0]].keys_of(one))]
         )
 
-    async def _prefetch_unfinished(self, requests: list[Request]) -> None:
-        """Read together what a stopped run has read one by one. Otherwise a script with more dependent reads than fit
-        into a deadline would never succeed, such as BullMQ's for a thousand delayed jobs."""
-        store, permitted = self._call.store, list(filter(self._is_permitted, requests))
-        await store.load(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
-        await self._call.services.prefetch(store, permitted)
+    async def _read_ahead(self, request: Request) -> None:
+        """Read together what the next repetitions of a request will need."""
+        store, predicted = self._call.store, self._ahead.after(request)
+        with suppress(CommandError, nokv.UsageError, nokv.LimitError):  # the script may never use an invalid key
+            permitted = list(filter(self._is_permitted, predicted))
+            await store.load(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
+            await self._call.services.prefetch(store, permitted)
 
     async def _answer(self, question: bytes, words: Request) -> tuple[Reply, int]:
         session, protocol = self._call.session, 3 if question == b"call3" else 2
+        if not session.timer.left_s():
+            raise TimeoutError
+        self._call.store.advance(1)
         request = with_prefix([words[0].upper(), *words[1:]], self._call.database)
         if session.protocol != protocol:  # the connection keeps its own version, for messages that arrive meanwhile
             self._call = self._call._replace(session=copy(session))
@@ -207,14 +210,17 @@ class _Run:
         if name == b"SELECT":  # it does not change the database of the connection
             self._call = call._replace(database=database_of(request[1]))
             return OK
+        read_keys = call.store.read_keys
         reply = await call.services.run(call, request)
         self._record(request)
+        if call.store.read_keys > read_keys:
+            self._reads += 1
+            if self._reads > PLAIN_READS:
+                await self._read_ahead(request)
+        await self._ahead.learn(call, request, reply)
         return reply
 
     def _record(self, request: Request) -> None:
-        self._executed_bytes += sum(map(len, request)) + OBJECT_BYTES * len(request)
-        if self._executed_bytes <= UNFINISHED_BYTES_MAX:
-            self._executed.append(request)
         if len(request) > 1 and request[1] in self._positions and self._trace_bytes < TRACE_BYTES_MAX:
             traced = (request[0], *[self._positions.get(word, word) for word in request[1:]])
             self._trace_bytes += sum(OBJECT_BYTES + (len(word) if isinstance(word, bytes) else 0) for word in traced)

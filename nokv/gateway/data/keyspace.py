@@ -41,6 +41,12 @@ SMALL_LENGTH_MAX: Final = 32
 SMALL_DROPS_MAX: Final = 4
 """A transaction deletes the elements of this many short collections itself, with one read for each. A sweep would take
 a second region and three more requests."""
+PROGRESS_STEPS: Final = 4096
+"""A transaction is large, and reports its progress, after this many keys, changed KiB and commands of scripts."""
+COMMIT_KEY_S: Final = 0.0005
+"""Time that a commit may take for each key or KiB: about ten times what an idle cluster needs."""
+KEY_MEMORY_BYTES: Final = 400
+"""Memory for a key that was read or changed, without its value."""
 
 
 class KeyState(NamedTuple):
@@ -92,16 +98,26 @@ class Keyspace:
 
     Args:
         now_ms: the time until the first read tells the time of the snapshot, by the oracle's clock.
-        share: holds the memory for all that is read.
+        share: holds the memory for all that is read and changed.
         guesses: answer reads until they lack a key. The commands must then not depend on `now_ms`.
+        progress: is called while a large transaction advances, with the further time that its next step needs.
     """
 
-    def __init__(self, tx: AsyncTxn, limits: Limits, now_ms: int, share: Share, guesses: Guesses | None) -> None:
+    def __init__(
+        self,
+        tx: AsyncTxn,
+        limits: Limits,
+        now_ms: int,
+        share: Share,
+        guesses: Guesses | None,
+        progress: Callable[[float], None],
+    ) -> None:
+        self._progress: Final = progress
         self.tx: Final = tx
         self.limits: Final = limits
         self.now_ms = now_ms
         self._share: Final = share
-        self.read_bytes = 0
+        self.read_bytes = self.read_keys = self._steps = 0
         self.after_commit: Final[list[Callable[[], object]]] = []
         """Functions that are called if this attempt succeeds."""
         self._slots: Final[dict[bytes, _Slot]] = {}
@@ -202,7 +218,9 @@ class Keyspace:
     async def _count_read(self, values: list[bytes | None]) -> None:
         self.read_bytes += sum([len(value) + 2 * OBJECT_BYTES for value in values if value is not None])
         self._share.hold(Buffer.VALUES, self.read_bytes)
-        if len(values) >= PAGE_KEYS:
+        self.read_keys += (count := len(values))
+        self.advance(count)
+        if count >= PAGE_KEYS:
             await self._share.time_slice().pause()
 
     # ---- values of all types ----------------------------------------------------------------------------------------
@@ -259,6 +277,7 @@ class Keyspace:
         if not isinstance(value := slot.live, Collection):
             self._set(destination, value, slot.expire_ms, slot.change or _Expiry.TIME)
             return
+        self.limits.check_commit(value.length * (2 if value.kind in (Kind.SET, Kind.ZSET) else 1), 0)
         copy = self.create(destination, value.kind)
         copy.length, copy.state, copy.expire_ms = value.length, value.state, value.expire_ms
         for start, end in ranges:
@@ -289,7 +308,7 @@ class Keyspace:
         if isinstance(old, Collection):
             self.count_write(0, -sum(len(one or b"") for one in old.changes.values()), -len(old.changes))
         old_bytes = len(old) if slot.change is not None and isinstance(old, bytes) else 0
-        self.count_write(size_bytes, size_bytes - old_bytes, 0)
+        self.count_write(size_bytes, size_bytes - old_bytes, slot.change is None)
         slot.value, slot.expire_ms, slot.change = value, expire_ms, origin
 
     # ---- collections ------------------------------------------------------------------------------------------------
@@ -332,10 +351,20 @@ class Keyspace:
             raise LimitError("value_bytes_max", limits.value_bytes_max, value_bytes)
         self._written_bytes += added_bytes
         self._written_keys += added_keys
-        if self._written_bytes > limits.txn_bytes_max:
-            raise LimitError("txn_bytes_max", limits.txn_bytes_max, self._written_bytes)
-        if self._written_keys > limits.txn_keys_max:
-            raise LimitError("txn_keys_max", limits.txn_keys_max, self._written_keys)
+        limits.check_commit(self._written_keys, self._written_bytes)
+        self.advance(1 + (value_bytes >> 10))
+
+    def used_keys(self) -> int:
+        """The number of stored keys that were read, and of those that are changed."""
+        return self.read_keys + self._written_keys
+
+    def advance(self, steps: int) -> None:
+        """Count work. Raises LimitError if the user may not hold the memory of the transaction."""
+        self._steps += steps
+        if self._steps >= PROGRESS_STEPS:
+            self._steps = 0
+            self._share.hold(Buffer.CHANGES, self._written_bytes + KEY_MEMORY_BYTES * self.used_keys())
+            self._progress(0.0)
 
     def write_record(self, key: bytes, value: bytes | None, ttl_s: float | None = None) -> None:
         """Set or delete a record under layout.RECORDS with the commit."""
@@ -348,6 +377,8 @@ class Keyspace:
         `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
         """
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
+        if (steps := self.read_keys + self._written_keys + (self._written_bytes >> 10)) >= PROGRESS_STEPS:
+            self._progress(steps * COMMIT_KEY_S)
         protected, self._guesses = self._expect_assumed() if self._assumed else (), None
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:
@@ -366,8 +397,10 @@ class Keyspace:
                 only_read += (name,) if slot.had_string else stored_keys(name)
         for key, (record, ttl_s) in self._records.items():
             await (tx.delete(key) if record is None else tx.put(key, record, ttl=ttl_s))
+            if steps > PAGE_KEYS and time_slice.is_over:
+                await time_slice.pause()
         if only_read and tx.size_bytes:
-            await (tx.lock(*only_read) if locks_reads else tx.lookup(Query(only_read), isolation="serializable"))
+            await (tx.lock(*only_read) if locks_reads else tx.expect_unchanged(only_read))
 
     def _expect_assumed(self) -> list[bytes]:
         """Let the commit check the assumptions. Returns the unchanged names, on which it now depends."""
@@ -406,7 +439,11 @@ class Keyspace:
         await self._write_elements(collection)
 
     async def _write_elements(self, collection: Collection) -> None:
-        await self.tx.write_many({collection.prefix + subkey: value for subkey, value in collection.changes.items()})
+        changes = list(collection.changes.items())
+        for at in range(0, len(changes), PAGE_KEYS):
+            if at:
+                await self._share.time_slice().pause()
+            await self.tx.write_many({collection.prefix + key: value for key, value in changes[at : at + PAGE_KEYS]})
         for start, end in collection.discarded:
             self._plan(Sweep(collection.name, collection.stored.generation, start, end), self.now_ms)
 

@@ -52,6 +52,7 @@ class Buffer(StrEnum):
     STATE = "names, watched values, and requests that wait for EXEC"
     MESSAGES = "published messages that the client has not read"
     VALUES = "values and keys that the current command has read"
+    CHANGES = "changes that the current command has not committed yet"
     REPLIES = "replies that the current command has computed"
 
 
@@ -194,6 +195,7 @@ class Share:
         """Record that the replies of the current command are sent."""
         if self._bytes:
             self.hold(Buffer.VALUES, 0)
+            self.hold(Buffer.CHANGES, 0)
             self.hold(Buffer.REPLIES, 0)
 
     def time_slice(self) -> TimeSlice:

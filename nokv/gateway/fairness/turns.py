@@ -9,6 +9,7 @@ work runs in short turns, and pauses while small commands are in progress.
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from time import perf_counter
 from typing import Final, TypeVar
 
@@ -23,13 +24,15 @@ TURN_S_MAX: Final = 0.05
 
 T = TypeVar("T")
 
+_command: Final = ContextVar[object]("nokv_small_command", default=None)
+
 
 class Turns:
     """The bulk work that waits. The class is for one event loop only."""
 
     def __init__(self) -> None:
         self._waiting: Final[OrderedDict[str, deque[tuple[float, asyncio.Future[float]]]]] = OrderedDict()
-        self._small_commands = 0
+        self._small_commands: Final[set[object]] = set()
         self._earned_s = 0.0
         """The time by which small commands have lengthened the next turn."""
         self._is_planned = False
@@ -38,12 +41,13 @@ class Turns:
 
     async def run_small(self, execute: Callable[[], Awaitable[T]]) -> T:
         """Execute a small command at once, and let bulk work pause meanwhile."""
-        self._small_commands += 1
+        _command.set(command := object())
+        self._small_commands.add(command)
         self._earned_s += START_S
         try:
             return await execute()
         finally:
-            self._small_commands -= 1
+            self._small_commands.discard(command)
             if not self._small_commands and self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
@@ -51,6 +55,7 @@ class Turns:
 
     async def wait(self, user: str, cost_s: float) -> float:
         """Wait for a turn of at least `cost_s` seconds. Returns its length."""
+        self._small_commands.discard(_command.get())  # it has become bulk work, and must not wait for itself
         turn: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(user, deque()).append((cost_s, turn))
         if not self._is_planned:

@@ -1,7 +1,6 @@
 """Keeps scripts for EVALSHA. Each user has its own, so SCRIPT EXISTS and SCRIPT FLUSH do not concern other users."""
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Hashable, Sequence
 from hashlib import sha1
 from typing import Final
 
@@ -13,9 +12,6 @@ CACHE_BYTES_MAX: Final = 64 << 20
 """Beyond this size, the user with the most loses its least recently used script. Clients load it after NOSCRIPT."""
 TRACE_BYTES_MAX: Final = 8 << 10
 """Memory for `Script.trace`. Each script counts with it."""
-UNFINISHED_MAX: Final = 8
-UNFINISHED_BYTES_MAX: Final = 4 << 20
-"""Number of stopped runs whose reads are kept, and the memory for each."""
 
 _FLAGS: Final = frozenset({b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"})
 
@@ -63,17 +59,6 @@ class ScriptCache:
     def __init__(self) -> None:
         self._scripts: Final[defaultdict[str, OrderedDict[bytes, Script]]] = defaultdict(OrderedDict)
         self._bytes: Final[Counter[str]] = Counter()
-        self._unfinished: Final[dict[Hashable, list[Sequence[bytes]]]] = {}
-
-    def keep_unfinished(self, run: Hashable, requests: list[Sequence[bytes]]) -> None:
-        """Keep the commands of a run that was stopped, for the next attempt of the client."""
-        self._unfinished[run] = requests
-        if len(self._unfinished) > UNFINISHED_MAX:
-            del self._unfinished[next(iter(self._unfinished))]
-
-    def take_unfinished(self, run: Hashable) -> list[Sequence[bytes]]:
-        """Return and forget the commands of a stopped run."""
-        return self._unfinished.pop(run, [])
 
     def get(self, user: str, sha: bytes) -> Script | None:
         """Find a script, and record that it was used."""

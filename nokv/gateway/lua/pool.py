@@ -14,8 +14,9 @@ import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from importlib.util import find_spec
+from math import inf
 from pathlib import Path
-from time import monotonic
+from time import clock_gettime, monotonic
 from typing import Any, Final
 
 import msgspec
@@ -31,9 +32,10 @@ PROCESSES_MAX: Final = 16
 MEMORY_BYTES_MAX: Final = 64 << 20
 """Memory for Lua in one process, and so the maximum size of a message."""
 SCRIPT_MS_MAX: Final = 1500
-"""Half the time of a request, so that the commands that wait for the keys of an endless script still succeed."""
-COMMAND_S_MAX: Final = 0.0002
-"""A command counts with at most this time, because a slow cluster is not the fault of the script."""
+"""CPU time of the Lua process. It is half the time of a request, so that commands outlast an endless script."""
+KEY_S: Final = 0.0001
+"""Further CPU time for each stored key that the transaction reads or changes. Passing a command takes a fifth of it."""
+CHECK_S: Final = 0.05
 RECEIVE_BYTES: Final = 64 << 10
 
 Answer = Callable[[bytes, list[bytes]], Awaitable[tuple[Reply, int]]]
@@ -85,20 +87,49 @@ class _Process:
         self._socket.setblocking(False)
         self.close: Final = weakref.finalize(self, _end, self.child, self._socket)
         self._is_new = True
-        self._end_reason = "the Lua process has crashed: the script had no effect"
+        self._end_error: Exception = _stopped("the Lua process has crashed: the script had no effect")
+        self._sent_s = inf
+        """Since when the gateway waits for the child."""
 
-    def kill(self) -> None:
-        self._end_reason = "Script killed by user with SCRIPT KILL..."
+    def kill(self, error: Exception) -> None:
+        self._end_error = error
         self.child.kill()
+        self.child.wait()  # its result may be on the way, and the next script must not take this process
 
-    async def run(self, script: Script, task: Reply, answer: Answer | None, share: Share, due_s: float) -> Reply:
+    def _cpu_s(self) -> float:
+        with suppress(OSError):  # the child has ended
+            return clock_gettime(~self.child.pid << 3 | 2)  # clock_getcpuclockid(3), which Python lacks
+        return 0.0
+
+    async def run(
+        self, script: Script, task: Reply, answer: Answer | None, share: Share, wait_s: float, keys: Callable[[], int]
+    ) -> Reply:
         """Send a task, and answer questions until the result arrives. After an exception the process is unusable."""
         if self._is_new:  # the start does not count as time of the script
-            async with asyncio.timeout(due_s - monotonic()):
+            async with asyncio.timeout(wait_s):
                 await self._exchange(b"")
             self._is_new = False
-        reply, protocol, left_s = task, 2, SCRIPT_MS_MAX / 1000
-        while left_s > 0:
+        loop, limit_s = asyncio.get_running_loop(), self._cpu_s() + SCRIPT_MS_MAX / 1000
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            timer = loop.call_later(CHECK_S, check)
+            if self._cpu_s() > limit_s + keys() * KEY_S:
+                text = f"the script ran longer than script_ms_max, which is {SCRIPT_MS_MAX}, and had no effect"
+                self.kill(_stopped(text))
+            elif monotonic() > self._sent_s + wait_s:
+                self.kill(TimeoutError())
+
+        timer = loop.call_later(CHECK_S, check)
+        try:
+            return await self._converse(script, task, answer, share)
+        finally:
+            timer.cancel()
+
+    async def _converse(self, script: Script, reply: Reply, answer: Answer | None, share: Share) -> Reply:
+        protocol = 2
+        while True:
             message, time_slice = bytearray(), share.time_slice()
             for part in encode_parts([reply], protocol):
                 message += part
@@ -106,16 +137,9 @@ class _Process:
                     raise _out_of_memory()
                 if time_slice.is_over:
                     await time_slice.pause()
-            if (sent_s := monotonic()) >= due_s:
-                raise TimeoutError
-            try:
-                async with asyncio.timeout(min(left_s, due_s - sent_s)):
-                    name, *words = await self._exchange(len(message).to_bytes(4) + message)
-            except TimeoutError:
-                if left_s > due_s - sent_s:
-                    raise
-                break
-            received_s = monotonic()
+            self._sent_s = monotonic()
+            name, *words = await self._exchange(len(message).to_bytes(4) + message)
+            self._sent_s = inf
             if name == b"result":
                 result: Reply = words[0]
                 return result
@@ -128,8 +152,6 @@ class _Process:
             else:
                 assert answer is not None, "compiling asks for nothing else"
                 reply, protocol = await answer(name, words)
-            left_s -= min(monotonic(), received_s + COMMAND_S_MAX) - sent_s
-        raise _stopped(f"the script ran longer than script_ms_max, which is {SCRIPT_MS_MAX}, and had no effect")
 
     async def _exchange(self, message: bytes) -> Any:
         loop, received = asyncio.get_running_loop(), bytearray()
@@ -147,7 +169,7 @@ class _Process:
                         return msgspec.msgpack.decode(memoryview(received)[4:], ext_hook=_extension)
                     except (msgspec.DecodeError, TypeError) as error:  # such as a map that is the key of a map
                         raise _stopped(f"the reply of the script is invalid: {error}") from None
-        raise _stopped(self._end_reason)
+        raise self._end_error
 
 
 class LuaPool:
@@ -161,18 +183,25 @@ class LuaPool:
         self._released: Final = asyncio.Event()
 
     async def run(
-        self, user: str, share: Share, left_s: float, script: Script, inputs: list[Reply], answer: Answer | None = None
+        self,
+        user: str,
+        share: Share,
+        left_s: float,
+        script: Script,
+        inputs: list[Reply],
+        answer: Answer | None = None,
+        used_keys: Callable[[], int] = int,
     ) -> Reply:
         """Run a script with `inputs`, which are KEYS, ARGV and a random seed. Without them, only compile it.
+        `left_s` limits each wait for the process. `used_keys`: see KEY_S.
 
         Raises:
             CommandError: lupa is not installed.
             NokvError: the script was stopped, so its changes must not be committed.
         """
-        due_s = monotonic() + left_s
         process = await self._take(user, left_s / 2)
         try:
-            reply = await process.run(script, [script.sha, *inputs], answer, share, due_s)
+            reply = await process.run(script, [script.sha, *inputs], answer, share, left_s, used_keys)
         except BaseException as error:
             process.close()
             if type(error) is TimeoutError:
@@ -188,7 +217,7 @@ class LuaPool:
         """Stop the oldest running script of a user. Returns whether there is one."""
         for process in self._busy:
             if process.user == user:
-                process.kill()
+                process.kill(_stopped("Script killed by user with SCRIPT KILL..."))
                 return True
         return False
 

@@ -206,6 +206,11 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         if (left_s := began_s + self._delay_s - self._net.now()) > 0:
             await self._net.sleep(left_s)
 
+    async def keep_reserved(self) -> None:
+        """Run this in another task beside attempts that take longer than a reservation lasts."""
+        if self._reservation is not None and self._reservation.trace:
+            await self._parts.reservations.keep(self._reservation)
+
     def add_conflict(
         self, key: bytes, written: Iterable[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
     ) -> None:

@@ -89,6 +89,16 @@ class Reservations(Forkable):
             raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
         return outcome is _Outcome.GRANTED
 
+    async def keep(self, reservation: Reservation) -> None:
+        """Renew a reservation until the caller is cancelled or the client is closed."""
+        try:
+            while not self._net.is_closing:
+                with suppress(NokvError):
+                    await self._ask(self._sender.context("reserve", ATTEMPT_S), reservation, HOLD_MS_MAX, strict=True)
+                await self._net.sleep(HOLD_MS_MAX / 4000)
+        finally:
+            self.release(reservation)
+
     def release(self, reservation: Reservation, written: Collection[bytes] = ()) -> None:
         """End a reservation. `written` has the keys that the call has committed."""
         if reservation.is_queued and (reservation.ranges or not all(key in written for key in reservation.keys)):

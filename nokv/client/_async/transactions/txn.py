@@ -93,6 +93,7 @@ class AsyncTxn:
         self._serializable_reads = ReadSet()
         """The reads that are serializable at every level."""
         self._locked: set[bytes] = set()
+        self._checked_keys: list[bytes] = []
         self._has_updates = False
         self._conditions: list[Condition] = []
         self._write: Write | None = None
@@ -514,6 +515,11 @@ class AsyncTxn:
             for key in values:
                 reads.add_key(key, 0)
 
+    async def expect_unchanged(self, keys: Iterable[BytesLike]) -> None:
+        """Let the commit depend on any number of keys as after serializable reads. Raises as `start`."""
+        await self.start()
+        self._checked_keys += map(checked_key, keys)
+
     def before_commit(self, step: Callable[[], Awaitable[None]]) -> None:
         """Call `step` when the commit begins. It may still use the transaction. If it raises, nothing is written.
 
@@ -653,7 +659,12 @@ class AsyncTxn:
             else (self._serializable_reads,)
         )
         stable = {key: Condition(key, value) for (key, reads), value in view.stable_reads.items() if reads in sets}
-        depends = self._conditions, read_spans(sets, buffer.keys()), list(stable.values())
+        reads = read_spans(sets, buffer.keys())
+        depends = (
+            self._conditions,
+            reads.with_keys(self._checked_keys) if self._checked_keys else reads,
+            list(stable.values()),
+        )
         return Write(buffer.mutations(), *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts))
 
     def _check_age(self) -> None:

@@ -209,6 +209,11 @@ class Attempts(Iterator["Attempt"]):
         if (left_s := began_s + self._delay_s - self._net.now()) > 0:
             self._net.sleep(left_s)
 
+    def keep_reserved(self) -> None:
+        """Run this in another task beside attempts that take longer than a reservation lasts."""
+        if self._reservation is not None and self._reservation.trace:
+            self._parts.reservations.keep(self._reservation)
+
     def add_conflict(
         self, key: bytes, written: Iterable[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
     ) -> None:

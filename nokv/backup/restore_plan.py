@@ -30,7 +30,7 @@ from nokv.backup.source import Source, open_source
 from nokv.client.limits import Limits
 from nokv.client.routing.key_range import EVERYTHING, KeyRange
 from nokv.client.watching.tail import history_of
-from nokv.proto.gateway_keys import MARK, MESSAGES, NAME_BYTES_MAX
+from nokv.proto.gateway_keys import MARK, MESSAGES, NAME_BYTES_MAX, STEM, STEM_DIGEST_BYTES
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
@@ -304,7 +304,11 @@ def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tup
         name, bytes_max = key.removesuffix(MARK), KEY_BYTES_MAX
         if name != key:
             collections.add(name)
-            bytes_max = NAME_BYTES_MAX
+            is_stem = name[:-STEM_DIGEST_BYTES].endswith(STEM)
+            bytes_max = NAME_BYTES_MAX + is_stem
+            if is_stem and len(name) != bytes_max:
+                text = f"the Redis key {escaped(name):.80} has a long name, whose stored form depends on its length"
+                raise BackupRefusedError(f"{text}: restore under a prefix of the same length")
         if len(name) > bytes_max:
             text = f"the key {escaped(name):.80} would have {len(name)} bytes, and cannot exceed {bytes_max}"
             raise BackupRefusedError(f"{text}: restore under a shorter prefix")

@@ -9,11 +9,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from nokv.client.limits import VALUE_TTL_MS_MAX
-from nokv.proto.kv import INTEGER_MIN, integer_of
+from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 
 EXPIRY_OPTIONS: Final = {b"EX": (1000, False), b"PX": (1, False), b"EXAT": (1000, True), b"PXAT": (1, True)}
 """Option -> (milliseconds per unit, whether the number is a time since 1970 and not a duration)."""
+TTL_MS_MAX: Final = INTEGER_MAX - (1 << 42)
+"""As in Redis, the sum with the current time must fit into 64 bits."""
 SYNTAX_ERROR: Final = "ERR syntax error"
 
 
@@ -89,7 +90,7 @@ def ttl_ms_of(number: int, unit_ms: int, command: str, *, since_ms: int = 0) -> 
         CommandError: the time to live is above the maximum, or the number is out of range.
     """
     ttl_ms = number * unit_ms - since_ms
-    if ttl_ms > VALUE_TTL_MS_MAX or number * unit_ms < INTEGER_MIN:
+    if not INTEGER_MIN <= number * unit_ms <= (INTEGER_MAX if since_ms else TTL_MS_MAX):
         raise invalid_expiry(command)
     return ttl_ms
 

@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from nokv.gateway.arguments import CommandError
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.gateway.data.layout import LONG_NAME_BYTES_MAX
 
 PATTERN_BYTES_MAX: Final = 16 << 10
 """Maximum length of a pattern. Translating it takes up to 20 ms, and other clients wait meanwhile."""
@@ -21,7 +21,7 @@ _PARTS: Final = re.compile(
 _NOTHING: Final = b"(?!)"
 
 
-def pattern_of(glob: bytes, name_bytes_max: int = KEY_BYTES_MAX) -> re.Pattern[bytes]:
+def pattern_of(glob: bytes, name_bytes_max: int = LONG_NAME_BYTES_MAX) -> re.Pattern[bytes]:
     """The regular expression for `fullmatch` on names of up to `name_bytes_max` bytes.
 
     Raises:

@@ -16,7 +16,7 @@ from typing import Final
 ARGUMENTS_MAX: Final = 1 << 20
 """Maximum number of arguments, as in Redis."""
 ARGUMENT_BYTES_MAX: Final = 16 << 20
-"""Maximum length of an argument. No write request to the store may be longer (limits.txn_bytes_max)."""
+"""Maximum length of an argument. Commands hold whole values in memory."""
 REQUEST_BYTES_MAX: Final = 32 << 20
 """Maximum size of one request with all its arguments, and of the data that was received with it."""
 LINE_BYTES_MAX: Final = 64 << 10

@@ -23,6 +23,8 @@ FIRST_FORMAT: Final = 1
 EXPIRY_FORMAT: Final = 5
 SECONDARIES_FORMAT: Final = 5
 WIDE_LOOKUP_FORMAT: Final = 5
+LARGE_ENTRIES_FORMAT: Final = 5
+"""The Redis gateway stores long names, large values and distant expiry times."""
 NEWEST_FORMAT: Final = 5
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

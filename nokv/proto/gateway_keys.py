@@ -6,7 +6,10 @@ from typing import Final
 MARK: Final = b"\0\xffnokv"
 """Follows the name of a collection. No UTF-8 text contains these bytes, and two occurrences cannot overlap."""
 NAME_BYTES_MAX: Final = 256
-"""The longest name of a collection."""
+"""The longest name of a collection that its keys contain completely. A longer name has a stem of one byte more."""
+STEM: Final = b"\xfflong"
+STEM_DIGEST_BYTES: Final = 28
+"""A stem is the beginning of its name, STEM, and a digest of the rest of the name."""
 RECORDS: Final = b"\xff\xffdb."
 """Prefix of the gateways' own records. It lies among the prefixes of the databases, which database 0 does not list."""
 SWEEPS: Final = RECORDS + b"sweep:"

@@ -33,7 +33,7 @@ INVALID_EXPIRY = "ERR invalid expire time in 'set' command"
         ("EX ten", NOT_AN_INTEGER),
         ("EX 0", INVALID_EXPIRY),
         ("PX -1", INVALID_EXPIRY),
-        ("EX 99999999999999", INVALID_EXPIRY),
+        ("EX 9999999999999999", INVALID_EXPIRY),
     ],
 )
 def test_set_accepts_the_options_of_redis(options: str, result: SetOptions | str) -> None:

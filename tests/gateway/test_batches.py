@@ -63,7 +63,7 @@ async def test_a_transaction_that_hangs_delays_others_only_for_a_limited_time(mo
 
 
 @pytest.mark.parametrize("key", ["k", "k{}"])
-@pytest.mark.parametrize("bad", ["SETRANGE k 2000000 x", f"MSET k 9 {'x' * 401} 1", 'MSET k 9 "" 1'], ids=len)
+@pytest.mark.parametrize("bad", ["SETRANGE k 20000000 x", f"MSET k 9 {'x' * 9000} 1", 'MSET k 9 "" 1'], ids=len)
 async def test_a_command_beyond_a_limit_fails_alone(key, bad):
     gateway = MemoryGateway()
     async with gateway.db:

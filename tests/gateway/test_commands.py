@@ -134,8 +134,8 @@ async def test_an_invalid_read_does_not_affect_the_reads_beside_it() -> None:
     gateway = MemoryGateway()
     async with gateway.db:
         await gateway("SET a 1")
-        replies = await gateway("GET a", f"GET {'k' * 500}", "EXISTS a")
-        assert replies == [b"1", "ERR the limit key_bytes_max is 400, the actual value is 500", 1]
+        replies = await gateway("GET a", f"GET {'k' * 9000}", "EXISTS a")
+        assert replies == [b"1", "ERR the limit redis_key_bytes_max is 8200, the actual value is 9000", 1]
         assert gateway.metrics.errors == 1
 
 
@@ -187,7 +187,7 @@ async def test_pipelined_increments_get_the_same_replies_as_single_ones(seed: in
         for gateway in (together, alone):
             await gateway(f"MSET text x high {2**63 - 3}")
         for _ in range(15):
-            keys = random.sample(["a", "z", "high", "text", "k" * 500], random.choice([1, 1, 2, 3]))
+            keys = random.sample(["a", "z", "high", "text", "k" * 500, "k" * 9000], random.choice([1, 1, 2, 3]))
             name, choices = random.choice(["INCRBY", "DECRBY"]), numbers[: random.randint(3, len(numbers))]
             lines = [f"{name} {random.choice(keys)} {random.choice(choices)}" for _ in range(5)] + ["MGET a z high"]
             assert await together(*lines) == [reply for line in lines for reply in await alone(line)]
@@ -211,9 +211,9 @@ async def test_parallel_pipelines_count_each_increment_once() -> None:
 async def test_an_invalid_set_does_not_affect_the_sets_beside_it() -> None:
     gateway = MemoryGateway()
     async with gateway.db:
-        replies = await gateway("SET a 1", f"SET {'k' * 500} 1", "SET b 1")
+        replies = await gateway("SET a 1", f"SET {'k' * 9000} 1", "SET b 1")
         assert [replies[0], replies[2]] == [OK, OK]
-        assert replies[1] == "ERR the limit key_bytes_max is 400, the actual value is 500"
+        assert replies[1] == "ERR the limit redis_key_bytes_max is 8200, the actual value is 9000"
         assert await gateway("MGET a b") == [[b"1", b"1"]]
 
 

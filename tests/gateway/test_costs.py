@@ -51,7 +51,7 @@ async def test_a_value_that_is_too_large_is_refused_before_it_is_built() -> None
     async with gateway.db:
         with allocating_at_most(4):
             [refused] = await gateway("SETRANGE k 536870900 x")
-        assert refused == "ERR the limit value_bytes_max is 1048576, the actual value is 536870901"
+        assert refused == "ERR the limit redis_value_bytes_max is 17825792, the actual value is 536870901"
 
 
 @pytest.mark.parametrize(

@@ -38,9 +38,9 @@ async def test_a_command_with_a_wrong_type_fails_alone_but_a_limit_fails_the_tra
     async with gateway.db:
         replies = await gateway("MULTI", "SET a x", "INCR a", "SET b 1", "EXEC")
         assert replies[-1] == [OK, "ERR value is not an integer or out of range", OK]
-        long = "k" * 500
+        long = "k" * 9000
         refused = await gateway("MULTI", "SET a 2", f"SET {long} 1", "EXEC")
-        assert refused[-1] == "ERR the limit key_bytes_max is 400, the actual value is 500"
+        assert refused[-1] == "ERR the limit redis_key_bytes_max is 8200, the actual value is 9000"
         assert await gateway("MGET a b", f"SET {long[:400]} 7") == [[b"x", b"1"], OK]
         assert (await gateway("MULTI", f"GET {long[:400]}", "PING", "EXEC"))[-1] == [b"7", "PONG"]
 
@@ -48,7 +48,7 @@ async def test_a_command_with_a_wrong_type_fails_alone_but_a_limit_fails_the_tra
 async def test_a_select_in_a_failed_transaction_has_no_effect() -> None:
     gateway = MemoryGateway()
     async with gateway.db:
-        await gateway("SET a 1", "MULTI", "SELECT 1", f"SET {'k' * 500} 1", "EXEC")
+        await gateway("SET a 1", "MULTI", "SELECT 1", f"SET {'k' * 9000} 1", "EXEC")
         assert await gateway("GET a") == [b"1"]
 
 

@@ -92,6 +92,18 @@ async def test_a_push_wakes_the_first_waiters_and_no_others(
     assert (gateways.metrics.blocked, gateways.metrics.commands["blpop"]) == (3, 6 + 3)
 
 
+@pytest.mark.parametrize("watches", [8, 0], ids=["watched", "polled"])
+async def test_another_gateway_wakes_the_waiter_of_a_long_name(
+    gateways: Gateways, monkeypatch: pytest.MonkeyPatch, watches: int
+) -> None:
+    monkeypatch.setattr(changes, "WATCHES_MAX", watches)
+    waiter = await gateways.blocked(f"BLPOP {'n' * 8192} 0")
+
+    await (await gateways.connect(1)).send(f"RPUSH {'n' * 8192} job", 1)
+
+    await waiter.gets([b"n" * 8192, b"job"])
+
+
 async def test_a_client_that_disconnects_takes_no_element(gateways: Gateways) -> None:
     first, second = await gateways.blocked("BLPOP jobs 0"), await gateways.blocked("BLPOP jobs 0")
     first.writer.close()

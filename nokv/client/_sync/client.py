@@ -194,6 +194,11 @@ class Client:
             else:
                 self._sender.routes.connect(ctx)
 
+    def current_limits(self) -> Limits:
+        """`limits`, after asking a node for changes, which happens at most once a second. Raises as `connect`."""
+        (self._sender.refresh_limits() if self._sender.cache.knows_stores else self.connect())
+        return self.limits
+
     @property
     def limits(self) -> Limits:
         """The limits of the cluster, such as `value_bytes_max`. Before the first call, the defaults."""

@@ -47,7 +47,7 @@ FULL_DISK_S: Final = 30.0
 
 
 class _SeparateError(Exception):
-    """A shared transaction ends without an effect, because of only some of its jobs."""
+    """A transaction ends without an effect, because of only some of its jobs or because the limits have changed."""
 
 
 class Transactions:
@@ -162,7 +162,7 @@ class Transactions:
             with nokv.deadline(SHARED_READ_S if are_unrelated else inf):
                 values = await read_strings(db, keys, session.share)
             if values is not None:
-                return [(job, [values[one[1]] for one in job.requests]) for job in jobs if _may_start(job)]
+                return [(job, [values.get(one[1]) for one in job.requests]) for job in jobs if _may_start(job)]
         # A single INCR reads first. In an outage it then fails with a known outcome, and its client may repeat it.
         may_guess = not locks_reads and (access is Access.ELEMENTS or (access is Access.COUNTERS and len(jobs) > 1))
 
@@ -194,13 +194,17 @@ class Transactions:
                     await store.load(keys)
                     await self._prefetch(store, [request for job in jobs for request in job.requests])
             time_slice = session.share.time_slice()
-            for job in jobs:
-                if len(results) > SMALL_JOBS_MAX and time_slice.is_over:
-                    await time_slice.pause()
-                if _may_start(job):
-                    results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
-            if not jobs[0].only_reads:
-                await store.write(locks_reads=locks_reads)
+            try:
+                for job in jobs:
+                    if len(results) > SMALL_JOBS_MAX and time_slice.is_over:
+                        await time_slice.pause()
+                    if _may_start(job):
+                        results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
+                if not jobs[0].only_reads:
+                    await store.write(locks_reads=locks_reads)
+            finally:
+                if store.has_met_limit and await db.current_limits() != store.limits:
+                    raise _SeparateError
 
         attempts.reserves = _may_reserve(jobs, keys)
         try:
@@ -263,7 +267,7 @@ async def _run_job(job: Job, store: Keyspace, *, is_alone: bool) -> list[Reply]:
         return await job.run(store)
     except nokv.LimitError as error:
         await store.start()  # the error must not depend on an assumption
-        if is_alone or error.what in (*COMMIT_LIMITS, "user_buffer_bytes"):
+        if is_alone or store.has_met_limit or error.what in (*COMMIT_LIMITS, "user_buffer_bytes"):
             raise
         job.fail(error)
         raise _SeparateError from error

@@ -1,4 +1,4 @@
-"""Commands on the bits of a string. Bit 0 is the highest bit of the first byte. A change writes the whole string."""
+"""Commands on the bits of a string. Bit 0 is the highest bit of the first byte."""
 
 import operator
 from collections.abc import Callable, Sequence
@@ -79,7 +79,7 @@ def _bounds(value: bytes, first: int, last: int, unit: int) -> tuple[int, int]:
 
 
 async def _apply(call: Call, key: bytes, operations: Sequence[_Operation]) -> list[int | None]:
-    old = call.store.get(key) or b""
+    old = await call.store.get(key) or b""
     size_bytes = max(((one.offset + one.width + 7) // 8 for one in operations if one.name != b"GET"), default=0)
     call.store.count_write(size_bytes)
     value = bytearray(old.ljust(size_bytes, b"\0"))
@@ -91,7 +91,7 @@ async def _apply(call: Call, key: bytes, operations: Sequence[_Operation]) -> li
 
 async def getbit(call: Call, request: Request) -> Reply:
     offset = _offset_in(request[2])
-    return _bits(call.store.get(request[1]) or b"", offset, offset + 1)
+    return _bits(await call.store.get(request[1]) or b"", offset, offset + 1)
 
 
 async def setbit(call: Call, request: Request) -> Reply:
@@ -102,7 +102,7 @@ async def setbit(call: Call, request: Request) -> Reply:
 
 
 async def bitcount(call: Call, request: Request) -> Reply:
-    if (value := call.store.get(request[1])) is None:
+    if (value := await call.store.get(request[1])) is None:
         return 0
     if len(request) not in (2, 4, 5):
         raise CommandError(SYNTAX_ERROR)
@@ -114,7 +114,7 @@ async def bitpos(call: Call, request: Request) -> Reply:
     """Without an end of the range, the value counts as followed by zeros."""
     if (bit := number_in(request[2])) not in (0, 1):
         raise CommandError("ERR The bit argument must be 1 or 0.")
-    if (value := call.store.get(request[1])) is None:
+    if (value := await call.store.get(request[1])) is None:
         return -bit
     if len(request) > 6:
         raise CommandError(SYNTAX_ERROR)
@@ -129,7 +129,7 @@ async def bitop(call: Call, request: Request) -> Reply:
         raise CommandError(SYNTAX_ERROR)
     if name == b"NOT" and len(request) != 4:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
-    values = [call.store.get(key) or b"" for key in request[3:]]
+    values = [await call.store.get(key) or b"" for key in request[3:]]
     size_bytes = max(map(len, values))
     result = (1 << 8 * size_bytes) - 1 if name in (b"AND", b"NOT") else 0
     async for [value] in chunks(call, values, 1):

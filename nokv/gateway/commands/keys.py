@@ -6,8 +6,8 @@ from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Command, Request, Scope
+from nokv.gateway.data import layout
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.layout import Kind
 from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
 from nokv.gateway.data.usage import used_ranges
 from nokv.gateway.databases import DATABASES, Database, copy_options, database_of
@@ -16,7 +16,7 @@ from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
 from nokv.gateway.security.commands import check_keys
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.region import prefix_end
 
 SCAN_KEYS_MIN: Final = 1000
 """Minimum number of keys that one SCAN with MATCH examines, because most of them may not match."""
@@ -214,25 +214,28 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
         await call.services.run(call, [b"DEL", *(one.name for one in page)])
         return
     call.session.timer.resumed()
-    if collections := [one.name for one in page if one.kind is not Kind.STRING]:
+    if collections := [one.name for one in page if one.key != one.name]:
         await call.services.execute(call.session, [b"DEL", *collections])
-    await call.services.db.delete_many(one.name for one in page if one.kind is Kind.STRING)
+    await call.services.db.delete_many(one.name for one in page if one.key == one.name)
 
 
 async def _keys_of(
     call: Call, prefix: bytes = b"", *, start: bytes = b"", limit: int | None = None
 ) -> AsyncIterator[Listed]:
     """The keys of the database with this prefix that the user may read, from the stored key `start` on."""
-    if len(call.database.prefix + prefix) > KEY_BYTES_MAX:
-        return
-    count, readable = 0, call.session.login.rights.read
+    count, readable, wanted = 0, call.session.login.rights.read, call.database.prefix + prefix
     for first, end in (part for whole in call.database.ranges(prefix) for part in readable.parts_of(*whole)):
-        async with aclosing(_listed(call, max(first, start), end, limit or PAGE_KEYS)) as listed:
+        head = layout.HEAD_BYTES  # only this much of a long name decides where it is stored
+        low, high = max(first[:head], start), (prefix_end(end[:head]) or None) if end and len(end) > head else end
+        async with aclosing(_listed(call, low, high, limit or PAGE_KEYS)) as listed:
             async for found in listed:
-                if found.kind is not None and found.name >= first:
+                if found.kind is not None and found.name.startswith(wanted) and readable.has(found.name):
                     yield found
                     if (count := count + 1) == limit:
                         return
+        if high is None:
+            return
+        start = max(start, high)
 
 
 async def _listed(call: Call, start: bytes, end: bytes | None, expected: int = PAGE_KEYS) -> AsyncGenerator[Listed]:

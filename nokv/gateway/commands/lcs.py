@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 from nokv.gateway.call import Call, Command, Request
+from nokv.gateway.data.layout import Kind
 from nokv.gateway.resp import Reply
 
 LCS_BYTES_MAX: Final = 16 * 1024
@@ -27,9 +28,9 @@ class Match(NamedTuple):
 
 async def lcs(call: Call, request: Request) -> Reply:
     """LCS: the subsequence itself, its length (LEN), or the positions of its parts (IDX)."""
-    first, second = (call.store.value(key) or b"" for key in request[1:3])
-    if not isinstance(first, bytes) or not isinstance(second, bytes):
+    if any(call.store.kind(key) not in (None, Kind.STRING) for key in request[1:3]):
         raise CommandError("ERR The specified keys must contain string values")
+    first, second = [await call.store.get(key) or b"" for key in request[1:3]]
     flags: set[bytes] = set()
     length_min = 0
     words = iter(request[3:])

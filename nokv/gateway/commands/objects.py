@@ -6,7 +6,7 @@ from typing import Final
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.data.collection import Collection
-from nokv.gateway.data.layout import MARK, Kind, encode
+from nokv.gateway.data.layout import Kind, stored_keys
 from nokv.gateway.resp import Reply, Status
 
 DEFAULT_SAMPLES: Final = 5
@@ -27,7 +27,7 @@ async def memory(call: Call, request: Request) -> Reply:
     count = value.length * (2 if value.kind in (Kind.SET, Kind.ZSET) else 1)  # a member has a key in two indexes
     if 0 < len(pairs) == samples < count:
         size_bytes = size_bytes * count // samples
-    return len(name + MARK) + len(encode(value.stored)) + size_bytes
+    return len(stored_keys(name)[1]) + len(value.stored.record()) + size_bytes
 
 
 async def object_(call: Call, request: Request) -> Reply:

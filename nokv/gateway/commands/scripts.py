@@ -59,20 +59,20 @@ class Builtin(NamedTuple):
 
 
 async def _release(call: Call, key: bytes, arguments: Request) -> Reply:
-    return int(call.store.get(key) == arguments[0] and call.store.delete(key))
+    return int(await call.store.get(key) == arguments[0] and call.store.delete(key))
 
 
 async def _extend(call: Call, key: bytes, arguments: Request, *, can_delete: bool) -> Reply:
     """Extend the remaining time of a lock, or replace it if the third argument is not 0."""
     tx = call.store
-    if tx.get(key) != arguments[0] or not tx.expire_ms(key):
+    if await tx.get(key) != arguments[0] or not tx.expire_ms(key):
         return 0
     left_ms = tx.expire_ms(key) - tx.now_ms if arguments[2] == b"0" else 0
     return await _expire(call, key, left_ms + number_in(arguments[1]), can_delete=can_delete)
 
 
 async def _reacquire(call: Call, key: bytes, arguments: Request, *, can_delete: bool) -> Reply:
-    if call.store.get(key) != arguments[0]:
+    if await call.store.get(key) != arguments[0]:
         return 0
     return await _expire(call, key, number_in(arguments[1]), can_delete=can_delete)
 
@@ -94,7 +94,7 @@ async def _increment(call: Call, key: bytes, arguments: Request) -> Reply:
 
 
 async def _increment_existing(call: Call, key: bytes, arguments: Request) -> Reply:
-    if call.store.get(key) is None:
+    if await call.store.get(key) is None:
         return None
     return await call.services.run(call, (b"INCRBY", key, arguments[0]))
 

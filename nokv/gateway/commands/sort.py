@@ -12,12 +12,11 @@ from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.commands.strings import float_in
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import WRONG_TYPE
-from nokv.gateway.data.layout import Kind
+from nokv.gateway.data.layout import LONG_NAME_BYTES_MAX, Kind
 from nokv.gateway.resp import Reply
 from nokv.gateway.security.commands import check_keys
 from nokv.gateway.types import hashes, lists, sets, sorted_sets
 from nokv.gateway.types.counts import chunks
-from nokv.proto.region import KEY_BYTES_MAX
 
 LOOKUPS_MAX: Final = 1 << 18
 """Elements times GET patterns. Without a limit, a short request could build a reply of any length."""
@@ -131,7 +130,9 @@ async def _look_up(call: Call, pattern: bytes, elements: Sequence[bytes]) -> Seq
     after = after.partition(b"->")[0] if name else after
     store, subkeys, found = call.store, [hashes.subkey_of(name)], dict[bytes, bytes | None]()
     async for chunk in chunks(call, list(dict.fromkeys(elements)) if star else []):
-        keys = {one: before + one + after for one in chunk if 0 < len(before) + len(one) + len(after) <= KEY_BYTES_MAX}
+        keys = {
+            one: before + one + after for one in chunk if 0 < len(before) + len(one) + len(after) <= LONG_NAME_BYTES_MAX
+        }
         check_keys(call.session.login.rights.read, keys.values())
         await store.load(keys.values())
         if name:
@@ -139,7 +140,7 @@ async def _look_up(call: Call, pattern: bytes, elements: Sequence[bytes]) -> Seq
             await store.prefetch((fields, subkeys) for fields in owners.values())
             found |= {one: await hashes.value_of(fields, name) for one, fields in owners.items()}
         else:
-            found |= {one: store.get(key) for one, key in keys.items() if store.kind(key) is Kind.STRING}
+            found |= {one: await store.get(key) for one, key in keys.items() if store.kind(key) is Kind.STRING}
     return list(map(found.get, elements))
 
 

@@ -7,6 +7,8 @@ from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, invalid_expiry, number_in, set_options, ttl_ms_of
 from nokv.gateway.call import Call, Command, Request
+from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.layout import BOXED, Kind
 from nokv.gateway.resp import OK, Reply
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN
 
@@ -20,28 +22,31 @@ FLOAT_MAX: Final = Decimal("1.189731495357231765e4932")
 _DECIMAL: Final = re.compile(rb"[+-]?(?:(?:\d++\.?\d*+|\.\d++)(?:e[+-]?\d++)?|inf|infinity)", re.IGNORECASE)
 _HEXADECIMAL: Final = re.compile(rb"[+-]?0x[0-9a-f.]++(?:p[+-]?\d++)?", re.IGNORECASE)
 VALUE_BYTES_MAX: Final = 512 << 20
-"""The longest value of Redis. Below it, the limit of the cluster applies."""
+"""The longest value of Redis. Below it, the limit of the gateway applies."""
 
 # ---- reads ----------------------------------------------------------------------------------------------------------
 
 
 async def get(call: Call, request: Request) -> Reply:
-    return call.store.get(request[1])
+    return await call.store.get(request[1])
 
 
 async def mget(call: Call, request: Request) -> Reply:
-    return [value if isinstance(value, bytes) else None for value in map(call.store.value, request[1:])]
+    values = list(map(call.store.value, request[1:]))
+    boxes = dict.fromkeys(one for one in values if isinstance(one, Collection) and one.kind is Kind.STRING)
+    await call.store.prefetch((box, (BOXED,)) for box in boxes)
+    return [(await one.get(BOXED) if one in boxes else None) if isinstance(one, Collection) else one for one in values]
 
 
 async def strlen(call: Call, request: Request) -> Reply:
-    return len(call.store.get(request[1]) or b"")
+    return len(await call.store.get(request[1]) or b"")
 
 
 async def getrange(call: Call, request: Request) -> Reply:
     """GETRANGE and SUBSTR: both positions are included, and negative positions are counted from the
     end of the value."""
     start, end = number_in(request[2]), number_in(request[3])
-    value = call.store.get(request[1]) or b""
+    value = await call.store.get(request[1]) or b""
     if start < 0 and end < 0 and start > end:
         return b""
     first, last = (max(0, at + len(value)) if at < 0 else at for at in (start, end))
@@ -65,12 +70,12 @@ async def set_(call: Call, request: Request) -> Reply:
         store.put(key, value)
         return OK
     options = set_options(request[3:], call.now_ms)
-    old, exists = store.get(key) if options.get else None, store.kind(key) is not None
+    old, exists = await store.get(key) if options.get else None, store.kind(key) is not None
     allowed = not exists if options.if_absent else exists or not options.if_present
     if allowed and options.keep_ttl:
         store.replace(key, value)
     elif allowed:
-        store.put(key, value)
+        store.put(key, value, options.ttl_ms)
         store.set_expiry(key, options.ttl_ms, is_time=options.is_time)
     if options.get:
         return old
@@ -101,13 +106,13 @@ async def msetnx(call: Call, request: Request) -> Reply:
 
 
 async def getset(call: Call, request: Request) -> Reply:
-    old = call.store.get(request[1])
+    old = await call.store.get(request[1])
     call.store.put(request[1], request[2])
     return old
 
 
 async def getdel(call: Call, request: Request) -> Reply:
-    old = call.store.get(request[1])
+    old = await call.store.get(request[1])
     if old is not None:
         call.store.delete(request[1])
     return old
@@ -117,10 +122,10 @@ async def getex(call: Call, request: Request) -> Reply:
     try:
         options = set_options(request[2:], call.now_ms, "getex")
     except CommandError as error:
-        if str(error) != SYNTAX_ERROR and call.store.get(request[1]) is None:  # Redis checks the number last
+        if str(error) != SYNTAX_ERROR and await call.store.get(request[1]) is None:  # Redis checks the number last
             return None
         raise
-    value = call.store.get(request[1])
+    value = await call.store.get(request[1])
     if value is not None and options.ttl_ms is not None:
         call.store.set_expiry(request[1], options.ttl_ms, is_time=options.is_time)
     elif options.persist and call.store.expire_ms(request[1]):
@@ -131,7 +136,7 @@ async def getex(call: Call, request: Request) -> Reply:
 async def add(call: Call, request: Request) -> Reply:
     """INCR, DECR, INCRBY and DECRBY."""
     store, step = call.store, increment_of(request)
-    old = store.get(request[1])
+    old = await store.get(request[1])
     number = step + (0 if old is None else number_in(old))
     if not INTEGER_MIN <= number <= INTEGER_MAX:
         raise CommandError("ERR increment or decrement would overflow")
@@ -154,7 +159,7 @@ def increment_of(request: Request) -> int:
 
 
 async def incrbyfloat(call: Call, request: Request) -> Reply:
-    old = call.store.get(request[1])
+    old = await call.store.get(request[1])
     value = float_sum(float_in(b"0" if old is None else old), float_in(request[2]))
     call.store.replace(request[1], value)
     return value
@@ -170,7 +175,7 @@ def float_sum(first: Decimal, second: Decimal) -> bytes:
 
 
 async def append(call: Call, request: Request) -> Reply:
-    value = (call.store.get(request[1]) or b"") + request[2]
+    value = (await call.store.get(request[1]) or b"") + request[2]
     call.store.replace(request[1], value)
     return len(value)
 
@@ -181,7 +186,7 @@ async def setrange(call: Call, request: Request) -> Reply:
     offset = number_in(position)
     if offset < 0:
         raise CommandError("ERR offset is out of range")
-    value = call.store.get(key) or b""
+    value = await call.store.get(key) or b""
     if not part:
         return len(value)
     if offset + len(part) > VALUE_BYTES_MAX:

@@ -3,6 +3,7 @@
 layout           which stored keys a string or a collection has
 keyspace         the strings and collections that the commands of one transaction see
 collection       the elements of one collection, as an ordered map
+chunks           stores large elements as several values
 guesses          lets a transaction skip its reads
 listing          the names of all keys of a range
 usage            which stored elements a collection uses

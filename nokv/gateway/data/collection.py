@@ -35,7 +35,7 @@ class Collection:
         self.name: Final = name
         self.stored: Final = metadata
         self.kind: Final = metadata.kind
-        self.prefix: Final = name + MARK + metadata.generation
+        self.prefix: Final = metadata.stem(name) + MARK + metadata.generation
         self.length = metadata.length
         self.state = metadata.state
         self.expire_ms = metadata.expire_ms

@@ -64,8 +64,10 @@ class Guesses:
                 continue
             if value is None or element:
                 is_kept = value is not None or not element
+            elif mark:
+                is_kept = not ((metadata := decode_metadata(value)).expire_ms or metadata.has_chunks)
             else:
-                is_kept = not decode_metadata(value).expire_ms if mark else with_strings
+                is_kept = with_strings
             if is_kept:
                 entries[key] = streaks[name], value
         while len(entries) > KEYS_MAX:

@@ -16,22 +16,24 @@ from typing import Final, NamedTuple
 
 from nokv import AsyncClient, AsyncTxn
 from nokv.client.errors import LimitError, UsageError
-from nokv.client.limits import Limits, checked_key
+from nokv.client.limits import VALUE_TTL_MS_MAX, Limits, checked_key
 from nokv.client.lookup import Found, Query
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.transactions.write import ConditionError
 from nokv.gateway.arguments import CommandError
-from nokv.gateway.data import layout
+from nokv.gateway.data import chunks, layout
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.guesses import Guesses
-from nokv.gateway.data.layout import END, MARK, Kind, Metadata, Sweep, stored_keys
+from nokv.gateway.data.layout import BOXED, END, MARK, Kind, Metadata, Sweep, stored_keys
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
 from nokv.gateway.resp import OBJECT_BYTES
+from nokv.proto.formats import LARGE_ENTRIES_FORMAT, RAISE_COMMAND
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition, WithExpiry
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+NEEDS_FORMAT: Final = f"needs data format {LARGE_ENTRIES_FORMAT} ({RAISE_COMMAND})"
 MANY_KEYS: Final = 2000
 """This many keys are read in larger pages, because all round trips must fit into one deadline."""
 ASSUMED_KEYS_MAX: Final = 256
@@ -127,6 +129,12 @@ class Keyspace:
         """Stored keys with the values that nothing has checked yet."""
         self._records: Final[dict[bytes, tuple[bytes | None, float | None]]] = {}
         self._written_bytes = self._written_keys = self._small_drops = 0
+        self._chunks: chunks.Chunks | None = None
+        """None while no collection has chunks, so that other transactions do not look for pointers."""
+        self.has_met_limit = False
+        """Whether a higher limit or data format in `limits` would have changed a result or its stored form."""
+        self._is_blind = False
+        """Whether names are overwritten without any read."""
 
     # ---- reading from the store -------------------------------------------------------------------------------------
 
@@ -145,27 +153,32 @@ class Keyspace:
             NokvError: a name is invalid, the cluster does not answer, or the user may not hold that much memory.
         """
         if missing := [_checked_name(name) for name in dict.fromkeys(names) if name not in self._slots]:
-            found = await self._read([key for name in missing for key in stored_keys(name)])
-            for name in missing:
+            pairs = list(map(stored_keys, missing))
+            found = await self._read([key for pair in pairs for key in pair])
+            for name, (string_key, key) in zip(missing, pairs, strict=True):
                 expire_ms = found.expiries.get(name, 0)
                 if expire_ms is None:  # older nodes send it only in scans
-                    expire_ms = sum(pair.expire_ms for pair in await self.read_page(name, name + b"\0", 1))
-                self._add(name, found.values[name], expire_ms, found.values.get(name + MARK))
+                    page = await self._lookup(Query((), KeyRange(name, name + b"\0"), 1))
+                    expire_ms = sum(pair.expire_ms for pair in page.pairs)
+                self._add(name, found.values[string_key], expire_ms, found.values[key])
 
     async def load_to_overwrite(self, names: Sequence[bytes], *, assumes: bool) -> None:
         """Like `load`, for a transaction that only calls `put`. `assumes`: the names are probably no collections."""
-        keys = [key for name in names for key in stored_keys(_checked_name(name))[1:]]
+        keys = [stored_keys(_checked_name(name))[1] for name in names]
         if assumes and len(keys) <= ASSUMED_KEYS_MAX:
             self.tx.expect(records := dict.fromkeys(keys), isolation="snapshot")
+            self._is_blind = True
         else:
             records = (await self._read(keys)).values
-        for name in names:
-            self._add(name, None, 0, records.get(name + MARK))
+        for name, key in zip(names, keys, strict=True):
+            self._add(name, None, 0, records[key])
 
     def _add(self, name: bytes, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         slot = self._slots[name] = _Slot(string, expire_ms, record)
         if string is None and (metadata := slot.metadata) is not None and not metadata.has_expired(self.now_ms):
             slot.value = Collection(self, name, metadata)
+            if metadata.has_chunks and self._chunks is None:
+                self._chunks = chunks.Chunks(self._read_values)
 
     async def prefetch(self, wanted: Iterable[tuple[Collection, Iterable[bytes]]]) -> None:
         """Read elements of several collections together."""
@@ -176,14 +189,19 @@ class Keyspace:
                 collection.learn(own, values)
 
     async def read_elements(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
-        """The stored values of distinct keys."""
+        """The elements with these distinct keys."""
+        values = (await self._read(keys)).values
+        return await self._chunks.join_values(values) if self._chunks else values
+
+    async def _read_values(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
         return (await self._read(keys)).values
 
     async def read_page(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> list[KV]:
-        """The first stored pairs of a range."""
+        """The first elements of a range."""
+        end = chunks.before_chunks(end) if self._chunks else end
         found = await self._lookup(Query((), KeyRange(start, end), limit, reverse))
         await self._count_read([pair.value for pair in found.pairs])
-        return found.pairs
+        return await self._chunks.join_pairs(found.pairs) if self._chunks else found.pairs
 
     async def _read(self, keys: Sequence[bytes]) -> Found:
         page_keys = PAGE_KEYS if len(keys) < MANY_KEYS else 4 * PAGE_KEYS
@@ -226,7 +244,7 @@ class Keyspace:
     # ---- values of all types ----------------------------------------------------------------------------------------
 
     def value(self, name: bytes) -> bytes | Collection | None:
-        """The value of a name, of whatever type."""
+        """The value of a name, of whatever type. A boxed string is a collection until it is changed."""
         return self._slots[name].live
 
     def kind(self, name: bytes) -> Kind | None:
@@ -274,8 +292,8 @@ class Keyspace:
         """Give `destination` the value and the expiry of another name that exists. Of a collection, only the elements
         in these ranges of subkeys are copied."""
         slot = self._slots[source]
-        if not isinstance(value := slot.live, Collection):
-            self._set(destination, value, slot.expire_ms, slot.change or _Expiry.TIME)
+        if not isinstance(value := slot.live, Collection) or value.kind is Kind.STRING:
+            self._set(destination, await self.get(source), self.expire_ms(source), slot.change or _Expiry.TIME)
             return
         self.limits.check_commit(value.length * (2 if value.kind in (Kind.SET, Kind.ZSET) else 1), 0)
         copy = self.create(destination, value.kind)
@@ -287,12 +305,14 @@ class Keyspace:
 
     # ---- strings ----------------------------------------------------------------------------------------------------
 
-    def get(self, name: bytes) -> bytes | None:
+    async def get(self, name: bytes) -> bytes | None:
         """The value of a string. Raises CommandError if the name has another type."""
         value = self._slots[name].live
-        if isinstance(value, Collection):
+        if not isinstance(value, Collection):
+            return value
+        if value.kind is not Kind.STRING:
             raise CommandError(WRONG_TYPE)
-        return value
+        return await value.get(BOXED)
 
     def put(self, name: bytes, value: bytes, ttl_ms: int | None = None) -> None:
         """Replace a value of any type by a string."""
@@ -304,6 +324,9 @@ class Keyspace:
 
     def _set(self, name: bytes, value: bytes | None, expire_ms: int, origin: _Expiry) -> None:
         slot, size_bytes = self._slots[name], len(value or b"")
+        if self.limits.data_format < LARGE_ENTRIES_FORMAT and expire_ms - self.now_ms > VALUE_TTL_MS_MAX:
+            self.has_met_limit = True
+            raise CommandError(f"ERR invalid expire time: more than 34 years {NEEDS_FORMAT}")
         old = slot.value
         if isinstance(old, Collection):
             self.count_write(0, -sum(len(one or b"") for one in old.changes.values()), -len(old.changes))
@@ -328,13 +351,24 @@ class Keyspace:
         if isinstance(slot.value, Collection) and slot.value.kind is kind and not slot.value.discarded:
             slot.value.state, slot.value.expire_ms = b"", 0  # a busy queue often becomes empty within a batch
         else:
-            if len(name) > layout.NAME_BYTES_MAX:
-                raise LimitError("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
             if slot.value is not None and slot.metadata is not None:
                 self._set(name, None, 0, _Expiry.TTL)
-            generation = b"\1" + os.urandom(layout.GENERATION_BYTES - 1)
-            slot.value = Collection(self, name, Metadata(kind, generation))
+            slot.value = Collection(self, name, self._new_metadata(name, kind))
         return slot.value
+
+    def _new_metadata(self, name: bytes, kind: Kind) -> Metadata:
+        if rest := name[layout.HEAD_BYTES :] if len(name) > layout.NAME_BYTES_MAX else b"":
+            if len(name) > layout.KEY_BYTES_MAX:
+                self._check_format("key_bytes_max", layout.KEY_BYTES_MAX, len(name))
+            self._check_format("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
+        return Metadata(kind, b"\1" + os.urandom(layout.GENERATION_BYTES - 1), rest=rest)
+
+    def _check_format(self, what: str, limit: int, actual: int) -> None:
+        """Raise LimitError for a limit that applies only to the older data formats."""
+        if self.limits.data_format < LARGE_ENTRIES_FORMAT:
+            self.has_met_limit, error = True, LimitError(what, limit, actual)
+            error.args = (f"{error}: more {NEEDS_FORMAT}",)
+            raise error
 
     def create(self, name: bytes, kind: Kind) -> Collection:
         """Replace a value of any type and size by an empty collection. The former collection can still be read."""
@@ -348,7 +382,10 @@ class Keyspace:
         """Check the size of a value, and that of the transaction after a change. Raises LimitError."""
         limits = self.limits
         if value_bytes > limits.value_bytes_max:
-            raise LimitError("value_bytes_max", limits.value_bytes_max, value_bytes)
+            self.has_met_limit = True
+            if value_bytes > (bytes_max := max(limits.value_bytes_max, layout.LARGE_VALUE_BYTES_MAX)):
+                raise LimitError("redis_value_bytes_max", bytes_max, value_bytes)
+            self._check_format("value_bytes_max", limits.value_bytes_max, value_bytes)
         self._written_bytes += added_bytes
         self._written_keys += added_keys
         limits.check_commit(self._written_keys, self._written_bytes)
@@ -384,11 +421,16 @@ class Keyspace:
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
             value, size_bytes = slot.live, tx.size_bytes
+            if isinstance(value, bytes):
+                if slot.change and not self._fits(name, len(value), slot.expire_ms):
+                    value = await self._box(name, slot, value)
+            elif value is not None and value.kind is Kind.STRING and value.is_changed:
+                value = await self._unbox(value)
             if isinstance(value, Collection) and value.stored.version:
                 await self._write_collection(value)
             elif isinstance(value, Collection):
                 await self._drop_stored(name, slot)
-                await (tx.delete(name) if slot.had_string else tx.lock(name))
+                await (tx.delete(name) if slot.had_string else tx.lock(stored_keys(name)[0]))
                 await self._write_collection(value)
             elif slot.is_changed:
                 await self._drop_stored(name, slot)
@@ -411,6 +453,31 @@ class Keyspace:
         self._assumed.clear()
         return unchanged
 
+    def _fits(self, name: bytes, size_bytes: int, expire_ms: int) -> bool:
+        """Whether a string is stored under its name."""
+        is_near = expire_ms - self.now_ms <= VALUE_TTL_MS_MAX
+        return is_near and len(name) <= layout.KEY_BYTES_MAX and chunks.fits(size_bytes, self.limits)
+
+    async def _box(self, name: bytes, slot: _Slot, value: bytes) -> Collection:
+        """Turn a string into a collection. It keeps the generation of a former box, and so its unchanged chunks."""
+        if self._is_blind:  # the expiry needs the oracle's time, and a failed condition would waste a large commit
+            raise ConditionError(name)
+        metadata = slot.metadata
+        if metadata is None or metadata.kind is not Kind.STRING or metadata.has_expired(self.now_ms):
+            metadata = self._new_metadata(name, Kind.STRING)
+        slot.value = box = Collection(self, name, metadata)
+        box.length, box.state, box.expire_ms = 1, len(value).to_bytes(4), slot.expire_ms
+        self.count_write(0, -len(value))
+        box.put(BOXED, value)
+        await self.tx.delete(stored_keys(name)[0])  # `load_to_overwrite` has not read it
+        return box
+
+    async def _unbox(self, box: Collection) -> bytes | Collection | None:
+        """Return a string to its name, if only its former expiry time needed the box."""
+        if self._fits(box.name, int.from_bytes(box.state), box.expire_ms):
+            self._set(box.name, await box.get(BOXED), box.expire_ms, _Expiry.TIME)
+        return self.value(box.name)
+
     async def _write_string(self, name: bytes, slot: _Slot, value: bytes | None) -> None:
         if value is None:
             if slot.had_string:
@@ -426,41 +493,45 @@ class Keyspace:
         stored, expire_ms, sweep_ms = collection.stored, collection.expire_ms, collection.stored.sweep_ms
         if not collection.is_changed:
             return
-        sweep = Sweep(collection.name, stored.generation)
+        sweep = Sweep(stored.stem(collection.name), stored.generation)
         if expire_ms and not 0 < sweep_ms <= expire_ms:  # an earlier sweep finds a prolonged life by itself
             if sweep_ms:
                 self.write_record(sweep.key(sweep_ms), None)
             self._plan(sweep, sweep_ms := expire_ms)
-        version = stored.version + 1
-        metadata = Metadata(
-            stored.kind, stored.generation, version, collection.length, collection.state, expire_ms, sweep_ms
-        )
-        await self.tx.put(collection.name + MARK, layout.encode(metadata))
-        await self._write_elements(collection)
+        largest_bytes = max(map(len, filter(None, collection.changes.values())), default=0)
+        has_chunks = stored.has_chunks or not chunks.fits(largest_bytes, self.limits)
+        changed = stored.version + 1, collection.length, collection.state, expire_ms, sweep_ms
+        metadata = Metadata(stored.kind, stored.generation, *changed, stored.rest, has_chunks)
+        await self.tx.put(sweep.name + MARK, metadata.record())
+        await self._write_elements(collection, metadata)
 
-    async def _write_elements(self, collection: Collection) -> None:
+    async def _write_elements(self, collection: Collection, metadata: Metadata) -> None:
         changes = list(collection.changes.items())
         for at in range(0, len(changes), PAGE_KEYS):
             if at:
                 await self._share.time_slice().pause()
-            await self.tx.write_many({collection.prefix + key: value for key, value in changes[at : at + PAGE_KEYS]})
-        for start, end in collection.discarded:
-            self._plan(Sweep(collection.name, collection.stored.generation, start, end), self.now_ms)
+            page = {collection.prefix + key: value for key, value in changes[at : at + PAGE_KEYS]}
+            if metadata.has_chunks:
+                splitter = self._chunks or chunks.Chunks(self._read_values)
+                await splitter.split(page, self.limits, had_chunks=collection.stored.has_chunks)
+            await self.tx.write_many(page)
+        for start, end in chunks.with_chunks(collection.discarded) if metadata.has_chunks else collection.discarded:
+            self._plan(Sweep(metadata.stem(collection.name), metadata.generation, start, end), self.now_ms)
 
     async def _drop_stored(self, name: bytes, slot: _Slot) -> None:
         """Delete the collection that the name has in the store, if any."""
         if (metadata := slot.metadata) is None:
             return
-        sweep = Sweep(name, metadata.generation)
-        await self.tx.delete(name + MARK)
+        sweep = Sweep(metadata.stem(name), metadata.generation)
+        await self.tx.delete(sweep.name + MARK)
         if metadata.sweep_ms:
             self.write_record(sweep.key(metadata.sweep_ms), None)
         if isinstance(slot.value, Collection) and slot.value.stored is metadata:  # commands have removed all elements
-            await self._write_elements(slot.value)
+            await self._write_elements(slot.value, metadata)
             return
         if metadata.length <= SMALL_LENGTH_MAX and self._small_drops < SMALL_DROPS_MAX:
             self._small_drops += 1
-            prefix, limit = name + MARK + metadata.generation, 4 * SMALL_LENGTH_MAX
+            prefix, limit = sweep.name + MARK + metadata.generation, 4 * SMALL_LENGTH_MAX
             elements = self.tx.scan(prefix, prefix + END, limit=limit, keys_only=True, isolation="snapshot")
             if len(keys := [pair.key async for pair in elements]) < limit:
                 await self.tx.delete_many(keys)
@@ -473,7 +544,7 @@ class Keyspace:
 
 async def read_strings(db: AsyncClient, names: Iterable[bytes], share: Share) -> dict[bytes, bytes | None] | None:
     """Read strings without a transaction, and usually without a timestamp (ops/bench/compare_redis.py, GET). None: one
-    of the names may be a collection. Raises as `Keyspace.load`."""
+    of the names may be a collection. Long names without a value are left out. Raises as `Keyspace.load`."""
     values = (await db.lookup(Query([key for name in names for key in stored_keys(_checked_name(name))]))).values
     share.hold(Buffer.VALUES, sum([len(value) for value in values.values() if value]))
     return None if any(value and key.endswith(MARK) for key, value in values.items()) else values
@@ -482,4 +553,6 @@ async def read_strings(db: AsyncClient, names: Iterable[bytes], share: Share) ->
 def _checked_name(name: bytes) -> bytes:
     if MARK in name or name.startswith(layout.RECORDS):
         raise UsageError(f"the key contains {MARK!r} or begins with {layout.RECORDS!r}, which the gateway reserves")
-    return checked_key(name)
+    if len(name) > layout.LONG_NAME_BYTES_MAX:
+        raise LimitError("redis_key_bytes_max", layout.LONG_NAME_BYTES_MAX, len(name))
+    return name or checked_key(name)

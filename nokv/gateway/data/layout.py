@@ -10,8 +10,15 @@
 - Each change of a collection writes its metadata. So a transaction depends on no element, only on the metadata.
 - A new collection has a new generation. So deleting the metadata deletes the collection.
 - A string hides a collection of the same name. The Python client and gateways of version 0.3 can write such a string.
+
+Data format 5 adds forms for what does not fit these keys and values:
+
+- A long name is replaced by its *stem*, and the metadata has the rest of the name.
+- A large element has chunks (chunks.py).
+- A string whose name, value or expiry time does not fit is *boxed*: a collection of Kind.STRING with one element.
 """
 
+from base64 import b64encode
 from enum import StrEnum
 from hashlib import blake2b
 from typing import Final
@@ -23,10 +30,20 @@ from nokv.proto.gateway_keys import GENERATION_BYTES as GENERATION_BYTES
 from nokv.proto.gateway_keys import MARK as MARK
 from nokv.proto.gateway_keys import NAME_BYTES_MAX as NAME_BYTES_MAX
 from nokv.proto.gateway_keys import RECORDS as RECORDS
+from nokv.proto.gateway_keys import STEM, STEM_DIGEST_BYTES
 from nokv.proto.gateway_keys import SWEEPS as SWEEPS
+from nokv.proto.region import KEY_BYTES_MAX as KEY_BYTES_MAX
 
-SUBKEY_BYTES_MAX: Final = 130
-"""With a name and MARK, these two fill the longest key of the store."""
+SUBKEY_BYTES_MAX: Final = 129
+"""With a stem, MARK and a generation, this fills the longest key of the store."""
+HEAD_BYTES: Final = NAME_BYTES_MAX + 1 - len(STEM) - STEM_DIGEST_BYTES
+"""All stored keys of a name begin with this many of its bytes."""
+LONG_NAME_BYTES_MAX: Final = (8 << 10) + 8
+"""8 KiB and the prefix of a database. Each change of a collection writes the name again."""
+LARGE_VALUE_BYTES_MAX: Final = 17 << 20
+"""The longest argument, and space for the names of its fields. Commands hold whole values in memory."""
+BOXED: Final = b"v"
+"""The subkey of the value of a boxed string. The state is the size of the value."""
 END: Final = b"\xff"
 """All subkeys and generations are below this."""
 PLAIN_BYTES_MAX: Final = 80
@@ -58,6 +75,26 @@ class Metadata(Struct, array_like=True, frozen=True):
     """The record itself has no TTL, which would move with each write."""
     sweep_ms: int = 0
     """The time of the collection's Sweep. It is never after `expire_ms`."""
+    rest: bytes = b""
+    """The bytes of a long name after HEAD_BYTES."""
+    has_chunks: bool = False
+    """Whether an element of this generation has ever had chunks."""
+
+    def stem(self, name: bytes) -> bytes:
+        """What precedes MARK in the keys of this collection. `name` may be the stem already."""
+        return _stem(name, self.rest) if self.rest else name
+
+    def name(self, stem: bytes) -> bytes:
+        """The inverse of `stem`."""
+        return stem[:HEAD_BYTES] + self.rest if self.rest else stem
+
+    def record(self) -> bytes:
+        """The stored form. The fields of format 5 are inside the state of a Kind.STRING. So a gateway of version 0.4
+        keeps them, and replies WRONGTYPE instead of returning pointers to chunks."""
+        kind, state = self.kind, self.state
+        if self.rest or self.has_chunks or kind is Kind.STRING:
+            kind, state = Kind.STRING, encode((kind, state, self.rest, self.has_chunks))
+        return encode((kind, self.generation, self.version, self.length, state, self.expire_ms, self.sweep_ms))
 
     def has_expired(self, now_ms: int) -> bool:
         """Whether the collection counts as deleted."""
@@ -78,8 +115,17 @@ class Sweep(Struct, array_like=True, frozen=True):
 
 
 encode: Final = msgspec.msgpack.Encoder().encode
-decode_metadata: Final = msgspec.msgpack.Decoder(Metadata).decode
+_decode_record: Final = msgspec.msgpack.Decoder(Metadata).decode
+_decode_state: Final = msgspec.msgpack.Decoder(tuple[Kind, bytes, bytes, bool]).decode
 decode_sweep: Final = msgspec.msgpack.Decoder(Sweep).decode
+
+
+def decode_metadata(record: bytes) -> Metadata:
+    """The inverse of `Metadata.record`."""
+    if (metadata := _decode_record(record)).kind is not Kind.STRING:
+        return metadata
+    kind, state, rest, has_chunks = _decode_state(metadata.state)
+    return msgspec.structs.replace(metadata, kind=kind, state=state, rest=rest, has_chunks=has_chunks)
 
 
 def sweeps_at(due_ms: int) -> bytes:
@@ -87,9 +133,16 @@ def sweeps_at(due_ms: int) -> bytes:
     return SWEEPS + due_ms.to_bytes(8)
 
 
-def stored_keys(name: bytes) -> tuple[bytes, ...]:
-    """The keys of which one changes whenever the value of a name changes."""
-    return (name, name + MARK) if len(name) <= NAME_BYTES_MAX else (name,)
+def stored_keys(name: bytes) -> tuple[bytes, bytes]:
+    """The keys of the string and of the metadata of a name. If the name is no valid key, the first has no value."""
+    if len(name) <= NAME_BYTES_MAX:
+        return name, name + MARK
+    key = _stem(name, name[HEAD_BYTES:]) + MARK
+    return name if len(name) <= KEY_BYTES_MAX else key + b"\2", key
+
+
+def _stem(name: bytes, rest: bytes) -> bytes:
+    return name[:HEAD_BYTES] + STEM + b64encode(blake2b(rest).digest())[:STEM_DIGEST_BYTES]
 
 
 def shortened(member: bytes) -> bytes:

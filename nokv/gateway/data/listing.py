@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import nokv
 from nokv import AsyncClient, AsyncSnapshot, AsyncTxn
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.layout import END, MARK, Kind, Sweep, decode_metadata, encode
+from nokv.gateway.data.layout import END, MARK, Kind, Sweep, decode_metadata, encode, stored_keys
 
 PAGE_KEYS: Final = 512
 OVERDUE_MS: Final = 60_000
@@ -44,13 +44,16 @@ async def stored_names(
         found = await source.get_many([name + MARK for name in names]) if names else {}
         if db is not None:
             await _plan_overdue_sweeps(db, found, now_ms)
-        strings = {*keys, *await source.get_many([name for name in names if name < start])} if names else set()
+        records = {key: decode_metadata(record) for key, record in found.items()}
+        whole = {key: metadata.name(key.removesuffix(MARK)) for key, metadata in records.items()}
+        outside = [name for name in whole.values() if not start <= name <= keys[-1] and name in stored_keys(name)]
+        strings = {*keys, *(await source.get_many(outside) if outside else ())}
         for key, (name, mark, _rest) in zip(keys, parts, strict=True):
             if not mark:
                 yield Listed(key, name, Kind.STRING)
             elif key in found:
-                metadata = decode_metadata(found[key])
-                yield Listed(key, name, None if name in strings or metadata.has_expired(now_ms) else metadata.kind)
+                is_gone = whole[key] in strings or records[key].has_expired(now_ms)
+                yield Listed(key, whole[key], None if is_gone else records[key].kind)
         if len(keys) < limit:
             return
         name, mark, _rest = parts[-1]
@@ -74,7 +77,7 @@ async def current_names(store: Keyspace, start: bytes, end: bytes | None) -> Asy
     store.tx.make_serializable()
     await store.start()
     kinds = {name: store.kind(name) for name in store.loaded()}
-    own = [Listed(name if kind is Kind.STRING else name + MARK, name, kind) for name, kind in kinds.items() if kind]
+    own = [Listed(stored_keys(name)[kind is not Kind.STRING], name, kind) for name, kind in kinds.items() if kind]
     own = sorted((one for one in own if start <= one.key and (end is None or one.key < end)), reverse=True)
     async for stored in stored_names(store.tx, start, end, store.now_ms):
         while own and own[-1].key <= stored.key:

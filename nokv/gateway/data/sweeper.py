@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 import nokv
 from nokv import AsyncClient, AsyncTxn
+from nokv.gateway.data.chunks import with_chunks
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import (
     END,
@@ -124,12 +125,12 @@ async def _spared(tx: AsyncTxn, planned: Sweep, now_ms: int) -> list[tuple[bytes
     if not record or (metadata := decode_metadata(record)).generation != planned.generation:
         return []
     if planned.end != END:
-        used = await used_ranges(Collection(ReadOnlyStore(tx), name, metadata))
+        used = with_chunks(await used_ranges(Collection(ReadOnlyStore(tx), name, metadata)))
         return [(start, end) for start, end in used if start < planned.end and planned.start < end]
     if metadata.has_expired(now_ms):
         await tx.delete(name + MARK)
         return []
-    await tx.put(name + MARK, encode(replace(metadata, sweep_ms=metadata.expire_ms)))
+    await tx.put(name + MARK, replace(metadata, sweep_ms=metadata.expire_ms).record())
     if metadata.expire_ms:
         whole = Sweep(name, planned.generation)
         await tx.put(whole.key(metadata.expire_ms), encode(whole))

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from nokv import AsyncSnapshot, AsyncTxn
 from nokv.client.results import KV
+from nokv.gateway.data.chunks import Chunks, before_chunks, chunks_of
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import END, MARK, Kind, decode_metadata
 from nokv.gateway.data.listing import stored_names
@@ -22,10 +23,11 @@ class ReadOnlyStore(NamedTuple):
     source: AsyncSnapshot | AsyncTxn
 
     async def read_elements(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
-        return {**dict.fromkeys(keys), **await self.source.get_many(keys)}
+        return dict.fromkeys(keys) | await Chunks(self.source.get_many).join_values(await self.source.get_many(keys))
 
     async def read_page(self, start: bytes, end: bytes, limit: int, *, reverse: bool) -> list[KV]:
-        return [pair async for pair in self.source.scan(start, end, limit=limit, reverse=reverse)]
+        pairs = [pair async for pair in self.source.scan(start, before_chunks(end), limit=limit, reverse=reverse)]
+        return await Chunks(self.source.get_many).join_pairs(pairs)
 
     def count_write(self, value_bytes: int, added_bytes: int, added_keys: int) -> None:
         raise AssertionError("the collection is read-only")
@@ -58,7 +60,10 @@ async def _is_complete(snapshot: AsyncSnapshot, collection: Collection) -> bool:
     if collection.kind is Kind.STREAM:
         groups = await Group.all_of(stream := Stream(collection))
         missing += stream.state.groups + sum(group.state.consumers + group.state.pending for group in groups)
+    prefix, keys_only = collection.prefix, not collection.stored.has_chunks
     for start, end in ranges:
-        async for _pair in snapshot.scan(collection.prefix + start, collection.prefix + end, keys_only=True):
+        async for key, value in snapshot.scan(prefix + start, before_chunks(prefix + end), keys_only=keys_only):
             missing -= 1
+            if (chunks := chunks_of(key, value)) and len(await snapshot.get_many(chunks)) < len(chunks):
+                return False
     return not missing

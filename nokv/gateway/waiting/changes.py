@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from nokv import AsyncClient, NokvError
-from nokv.gateway.data.layout import MARK, Kind, decode_metadata
+from nokv.gateway.data.layout import Kind, decode_metadata, stored_keys
 
 WATCHES_MAX: Final = 512
 """A small part of the waiting requests that a worker accepts from all clients."""
@@ -115,7 +115,7 @@ class Changes:
 
     async def _watch(self, name: bytes, since: int, is_used: asyncio.Event) -> None:
         with suppress(NokvError):
-            async with self._db.watch(name + MARK, since=since) as changes:
+            async with self._db.watch(stored_keys(name)[1], since=since) as changes:
                 async for change in changes:
                     self.learn(name, change.commit_ts, _content_of(change.value))
                     await is_used.wait()  # meanwhile a busy key causes no requests
@@ -136,11 +136,11 @@ class Changes:
                 self._polled.move_to_end(name)
             try:
                 async with self._db.snapshot() as snapshot:
-                    records, ts = await snapshot.get_many([name + MARK for name in names]), snapshot.ts
+                    records, ts = await snapshot.get_many([stored_keys(name)[1] for name in names]), snapshot.ts
             except NokvError:
                 continue
             for name in filter(self._polled.__contains__, names):
-                followed, record = self.followed[name], records.get(name + MARK)
+                followed, record = self.followed[name], records.get(stored_keys(name)[1])
                 if record != followed.polled and ts > followed.ts:
                     followed.polled = record
                     self.learn(name, ts, _content_of(record))

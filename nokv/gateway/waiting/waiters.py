@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from nokv import AsyncClient
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.layout import NAME_BYTES_MAX, Kind
+from nokv.gateway.data.layout import Kind
 from nokv.gateway.waiting.changes import Changes, Content
 from nokv.gateway.waiting.handovers import Handovers
 
@@ -79,8 +79,6 @@ class Waiters:
     def found_nothing(self, waiter: Waiter, keys: Iterable[bytes], read_ts: int) -> None:
         """Let a command wait for changes above `read_ts`. The first call gives it its place."""
         for key in keys:
-            if len(key) > NAME_BYTES_MAX:  # it can never be a collection
-                continue
             if key not in self._queues:
                 self._queues[key] = {}
                 self.changes.follow(key, read_ts)

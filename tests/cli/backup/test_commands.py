@@ -19,6 +19,7 @@ from nokv.cli import node as node_cli
 from nokv.cli.common import entry, questions
 from nokv.cli.data import data
 from nokv.client.limits import Limits
+from nokv.gateway.data.layout import stored_keys
 from nokv.proto.gateway_keys import MARK
 from nokv.recipes import Queue
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
@@ -147,6 +148,15 @@ def test_a_new_prefix_that_makes_a_key_too_long_is_refused(run: Run, db: MemoryC
     run("backup b")
     code, output = run("restore b --prefix user: --to-prefix former-user:")
     assert (code, "shorter prefix" in output) == (3, True), output
+
+
+def test_a_long_redis_name_is_restored_only_under_a_prefix_of_the_same_length(run: Run, db: MemoryClient) -> None:
+    db.put(stored_keys(b"user:" + b"x" * 999)[1], b"metadata")
+    run("backup b")
+    code, output = run("restore b --prefix user: --to-prefix u:")
+    assert (code, "same length" in output) == (3, True), output
+    assert run("restore b --prefix user: --to-prefix copy:")[0] == 0
+    assert db.get(stored_keys(b"copy:" + b"x" * 999)[1]) == b"metadata"
 
 
 def test_a_key_that_is_given_instead_of_its_file_is_not_printed(run: Run) -> None:

@@ -15,7 +15,7 @@ from nokv.gateway.data.layout import NAME_BYTES_MAX, PLAIN_BYTES_MAX
 Request = list[bytes]
 
 KEYS: Final = {
-    kind: [kind.encode(), kind.encode(), kind.encode() + b"\0"]
+    kind: [*[kind.encode()] * 3, kind.encode() + b"\0", kind.encode() + b":long"]
     for kind in ("string", "hash", "list", "set", "zset", "stream")
 }
 PLAIN: Final = b"m" * PLAIN_BYTES_MAX

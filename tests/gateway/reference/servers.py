@@ -10,8 +10,10 @@ from contextlib import contextmanager
 from io import BytesIO
 from typing import Final
 
+from nokv.gateway.data.chunks import CHUNKS, chunks_of
 from nokv.gateway.data.layout import GENERATION_BYTES, MARK, SWEEPS, decode_metadata
 from nokv.gateway.data.sweeper import sweep
+from nokv.gateway.data.usage import checked_collections
 from nokv.gateway.resp import encode
 from tests.gateway.memory_gateway import MemoryGateway, answers
 from tests.gateway.reference.grammar import Request
@@ -125,8 +127,11 @@ class Servers:
             )
 
     def check_sweep(self) -> None:
-        """Run the sweeper, and assert that all remaining elements belong to a collection that exists."""
+        """Run the sweeper, and assert that all remaining elements belong to a collection that exists, all chunks to
+        an element, and that none are missing."""
         stored = self._runner.run(self._swept())
+        used = {chunk for key, value in stored.items() for chunk in chunks_of(key, value)}
+        assert used == {key for key in stored if key.partition(MARK)[2].startswith(CHUNKS, GENERATION_BYTES)}
         for key in stored:
             name, mark, rest = key.partition(MARK)
             if mark and not key.startswith(SWEEPS):
@@ -137,4 +142,6 @@ class Servers:
 
     async def _swept(self) -> dict[bytes, bytes]:
         await sweep(self._gateway.db)
+        async with self._gateway.db.snapshot() as snapshot:
+            assert [name async for name, is_complete in checked_collections(snapshot) if not is_complete] == []
         return {pair.key: pair.value async for pair in self._gateway.db.scan()}

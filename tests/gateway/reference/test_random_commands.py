@@ -11,6 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.data import chunks, keyspace, layout
+from nokv.gateway.databases import Database
+from nokv.gateway.types import lists
 from tests.gateway.reference.grammar import GRAMMAR, SUBJECTS, WORDS, Request, initial_requests, random_request
 from tests.gateway.reference.servers import CALLS, Servers
 
@@ -91,8 +94,30 @@ class Comparison(RuleBasedStateMachine):
             self.servers.close()
 
 
-@pytest.mark.parametrize("examples", [25, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
-def test_random_commands_have_the_same_replies_and_effects_as_in_redis(redis_path: str, examples: int) -> None:
+def use_tiny_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the names, values and times of the grammar lie on both sides of each limit."""
+    monkeypatch.setattr(layout, "HEAD_BYTES", len(Database(1).prefix))
+    monkeypatch.setattr(layout, "NAME_BYTES_MAX", len(b"stream"))
+    monkeypatch.setattr(layout, "KEY_BYTES_MAX", len(b"decimal"))
+    monkeypatch.setattr(chunks, "fits", lambda size_bytes, _limits: size_bytes <= 16)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 32)
+    monkeypatch.setattr(chunks, "PAGE_CHUNKS", 8)
+    monkeypatch.setattr(keyspace, "VALUE_TTL_MS_MAX", 200_000_000)
+    monkeypatch.setattr(lists, "DELETES_MAX", 2)
+
+
+SOAK: Final = [pytest.mark.soak, pytest.mark.timeout(1800)]
+
+
+@pytest.mark.parametrize(
+    ("limits", "examples"),
+    [("default", 25), ("tiny", 10), pytest.param("default", 1000, marks=SOAK), pytest.param("tiny", 400, marks=SOAK)],
+)
+def test_random_commands_have_the_same_replies_and_effects_as_in_redis(
+    redis_path: str, monkeypatch: pytest.MonkeyPatch, limits: str, examples: int
+) -> None:
+    if limits == "tiny":
+        use_tiny_limits(monkeypatch)
     options = settings(
         max_examples=examples,
         stateful_step_count=25,

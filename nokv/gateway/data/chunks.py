@@ -1,0 +1,110 @@
+"""Stores an element that exceeds a value of the store as several chunks. Collections see only whole elements.
+
+    prefix subkey                               POINTER generation size chunk_size
+    prefix CHUNKS hex(subkey) "." digest at     the bytes from the offset `at` on
+
+- The generation is random and no command shows it, so no other element begins like a pointer.
+- Chunks have the order of their elements. So a range of elements has one range of chunks, which a sweep can remove.
+- A change of an element that was read writes only the chunks that differ.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from hashlib import blake2b
+from typing import Final
+
+from nokv.client.errors import UsageError
+from nokv.client.limits import Limits
+from nokv.client.results import KV
+from nokv.gateway.data.layout import DIGEST_BYTES, GENERATION_BYTES, MARK
+from nokv.proto.key_text import escaped
+
+CHUNKS: Final = b"\xfe"
+"""The subkeys of all types are below this."""
+POINTER: Final = MARK + b"chunks"
+CHUNK_BYTES: Final = 64 << 10
+PAGE_CHUNKS: Final = 16
+"""Chunks in one read. Other connections wait while the gateway handles them."""
+ORDERED_BYTES: Final = 48
+"""This much of a subkey orders its chunks. The bounds of discarded ranges are shorter."""
+
+
+def fits(size_bytes: int, limits: Limits) -> bool:
+    """Whether a string or an element is stored as one value."""
+    return size_bytes <= limits.value_bytes_max
+
+
+def with_chunks(ranges: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Ranges of subkeys, and the ranges that have the chunks of their elements."""
+    return [*ranges, *((_position(start), _position(end)) for start, end in ranges)]
+
+
+def before_chunks(end: bytes) -> bytes:
+    """The end of a range of stored keys of a collection, without its chunks."""
+    return min(end, _prefix(end) + CHUNKS)
+
+
+def chunks_of(key: bytes, stored: bytes | None) -> dict[bytes, slice]:
+    """The keys of the chunks of an element, with their parts of it. Empty if the stored value is no pointer."""
+    if not stored or not stored.startswith(POINTER) or stored[:-8] != _pointer_head(key):
+        return {}
+    prefix, size_bytes, step = _prefix(key), int.from_bytes(stored[-8:-4]), int.from_bytes(stored[-4:])
+    subkey = key[len(prefix) :]
+    first = prefix + _position(subkey) + b"." + blake2b(subkey, digest_size=DIGEST_BYTES).digest()
+    offsets = range(0, size_bytes, step or 1)[: 1 << 16]  # a damaged pointer must not take all memory
+    return {first + at.to_bytes(4): slice(at, at + step) for at in offsets}
+
+
+class Chunks:
+    """Translates between elements and the stored values of one snapshot, which `read` returns."""
+
+    def __init__(self, read: Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, bytes | None]]]) -> None:
+        self._read: Final = read
+        self._joined: Final[dict[bytes, bytes]] = {}
+
+    async def join(self, key: bytes, stored: bytes) -> bytes:
+        """The element with this stored value. Raises NokvError."""
+        if not (keys := list(chunks_of(key, stored))):
+            return stored
+        parts: list[bytes] = []
+        for at in range(0, len(keys), PAGE_CHUNKS):
+            page = keys[at : at + PAGE_CHUNKS]
+            parts += filter(None, map((await self._read(page)).get, page))
+            if len(parts) < at + len(page):
+                raise UsageError(f"a value of the key {escaped(key.partition(MARK)[0]):.80} lacks a chunk: restore it")
+        self._joined[key] = b"".join(parts)
+        return self._joined[key]
+
+    async def join_values(self, values: Mapping[bytes, bytes | None]) -> dict[bytes, bytes | None]:
+        """`join` for the result of a read."""
+        return {key: value and await self.join(key, value) for key, value in values.items()}
+
+    async def join_pairs(self, pairs: Sequence[KV]) -> list[KV]:
+        """`join` for the result of a scan."""
+        return [KV(key, await self.join(key, value)) for key, value in pairs]
+
+    async def split(self, changes: dict[bytes, bytes | None], limits: Limits, *, had_chunks: bool) -> None:
+        """Turn changes of elements into changes of stored keys."""
+        stored = await self._read(list(changes)) if had_chunks and changes else {}
+        for key, value in list(changes.items()):
+            old_chunks, old = chunks_of(key, stored.get(key)), self._joined.get(key)
+            changes.update(dict.fromkeys(old_chunks))
+            if value is None or fits(len(value), limits):
+                continue
+            step = min(CHUNK_BYTES, limits.value_bytes_max)
+            changes[key] = _pointer_head(key) + len(value).to_bytes(4) + step.to_bytes(4)
+            for chunk, part in chunks_of(key, changes[key]).items():
+                changes[chunk] = value[part]
+                if old and chunk in old_chunks and old[old_chunks[chunk]] == changes[chunk]:
+                    del changes[chunk]
+
+
+def _prefix(key: bytes) -> bytes:
+    return key[: key.index(MARK) + len(MARK) + GENERATION_BYTES]
+
+
+def _pointer_head(key: bytes) -> bytes:
+    return POINTER + _prefix(key)[-GENERATION_BYTES:]
+
+
+def _position(subkey: bytes) -> bytes:
+    return CHUNKS + subkey[:ORDERED_BYTES].hex().encode()

@@ -282,6 +282,10 @@ class CallContext:
             self._backoff = Backoff(self._random)
         return self._backoff.next(at_least_s, at_most_s)
 
+    def reset_backoff(self) -> None:
+        """Begin with short delays again, because a long call has made progress."""
+        self._backoff = None
+
     # ---- history ----------------------------------------------------------------------------------------------------
 
     def attempts_in(self, region_id: RegionId) -> RegionAttempts:

@@ -9,6 +9,9 @@ The protocol has two forms:
 - **Two phases**, as in Percolator: lock all keys, take a timestamp, refresh the reads, and commit the primary. The
   first form changes to this one if it meets a lock or takes long, because only a locked primary can have heartbeats.
 
+A large write is locked, and later finished, one *window* of keys at a time. This bounds the requests in flight and the
+work of each step.
+
 Invariants:
 
 1. The commit timestamp is taken after the last prewrite was answered. It is not below the `min_commit_ts` of any
@@ -21,15 +24,17 @@ Invariants:
    Otherwise its arguments may come from outdated values, and the commit fails with a conflict.
 """
 
+from collections import deque
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Final
 
 from msgspec.structs import replace
 
+from nokv.client.limits import Limits
 from nokv.client.routing.retry import RegionRequest, is_failed_update, is_temporary
 from nokv.client.transactions.refresh_progress import RefreshProgress
-from nokv.client.transactions.write import Outcome, Write, chunks_of
+from nokv.client.transactions.write import BATCH_BYTES_MAX, BATCH_KEYS_MAX, WINDOW_BATCHES, Outcome, Write, chunks_of
 from nokv.proto import errors, kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
@@ -44,6 +49,8 @@ LOCK_TTL_MS_MAX: Final = 20_000
 """Lifetime for the largest transactions, whose prewrites take longer."""
 LARGE_TXN_BYTES: Final = 1 << 20
 """Above this size the lifetime grows with the square root of the size, as in TiKV."""
+SIZED_KEYS_MAX: Final = 16_384
+"""Only the bytes of this many keys count for the lifetime, because heartbeats pass between the windows."""
 HEARTBEAT_MS: Final = LOCK_TTL_MS // 3
 """Heartbeat interval: two heartbeats may be lost."""
 
@@ -119,7 +126,7 @@ def lock_ttl_ms(elapsed_s: float, size_bytes: int) -> int:
 class CommitMachine:
     """The commit of one write. The driver sends `requests` and reports each answer. It only reads the attributes."""
 
-    def __init__(self, write: Write, last_region: Region | None, *, delegates: bool = False) -> None:
+    def __init__(self, write: Write, last_region: Region | None, limits: Limits, *, delegates: bool = False) -> None:
         """`last_region`: the region that commits in one phase. None: two phases. `delegates`: the deciding request
         names the secondaries, so that the leaders commit them.
 
@@ -127,18 +134,25 @@ class CommitMachine:
         """
         self.write: Final = write
         self.primary: Final = write.mutations[0].key
-        self._mutations: Final = {mutation.key: mutation for mutation in write.mutations}
+        self._chunk_max: Final = min(BATCH_KEYS_MAX, limits.txn_keys_max), min(BATCH_BYTES_MAX, limits.txn_bytes_max)
+        window_max = WINDOW_BATCHES * self._chunk_max[0], WINDOW_BATCHES * self._chunk_max[1]
+        self._windows: Final = iter([write.mutations]) if last_region else chunks_of(write.mutations, *window_max)
+        self._mutations = {mutation.key: mutation for mutation in next(self._windows)}
+        """The current window."""
+        self.locked_windows: Final[deque[list[kv.Mutation]]] = deque()
+        """The other windows that have locks."""
         self._last_region: Final = last_region
-        self._size_bytes: Final = write.size_bytes
+        self._size_bytes: Final = sum([len(one.key) + len(one.value) for one in write.mutations[:SIZED_KEYS_MAX]])
         self._delegates: Final = delegates and len(write.mutations) <= kv.SECONDARIES_MAX
 
         self.phase = Phase.PREWRITE if last_region is None else Phase.PREWRITE_OTHERS
         self.commit_ts = write.min_commit_ts
         """The lowest possible commit timestamp. After the decision: the commit timestamp, or 0."""
         self.failure: ErrorDetail | None = None
+        self._life_limit: errors.LimitExceeded | None = None
         self.locked: Final[set[bytes]] = set()
         self._prewrites: Final[dict[bytes, int]] = {}
-        """For each key that may have a lock, the number of requests that may have written it."""
+        """For each key of the window that may have a lock, the number of requests that may have written it."""
         self._refresh = RefreshProgress(())
         self._expiries: Final[list[tuple[int, bytes]]] = []
         """When updated values expire, with their keys. The commit must come before."""
@@ -157,11 +171,12 @@ class CommitMachine:
     # ---- requests ---------------------------------------------------------------------------------------------------
 
     def keys(self) -> Sequence[bytes]:
-        """The keys that the phase still has to process."""
+        """The keys that the phase has to process next."""
         if self.phase is Phase.REFRESH:
             return self._refresh.starts()
         if self.phase not in _LOCKING:
-            return list(self._prewrites if self.phase in _SECONDARIES else {self.primary: 0} | self._prewrites)
+            others = {} if self.locked_windows else self._prewrites
+            return list(self._prewrites if self.phase in _SECONDARIES else {self.primary: 0} | others)
         last = self._last_region if self.phase is Phase.PREWRITE_OTHERS else None
         unlocked = [key for key in self._mutations if key not in self.locked and not (last and last.covers(key))]
         return [key for key in unlocked if self._mutations[key].op is kv.MutationOp.UPDATE] or unlocked
@@ -170,9 +185,10 @@ class CommitMachine:
         """The requests to send now. `groups` are the `keys()` by region, in their order."""
         if self.phase is Phase.REFRESH:
             return self._refresh.requests(groups, self.write.snapshot_ts, self.commit_ts)
-        chunks = [
-            (route, chunk) for route, keys in groups for chunk in chunks_of(map(self._mutations.__getitem__, keys))
-        ]
+        if self.locked_windows and self.phase not in (*_LOCKING, *_SECONDARIES):
+            return [self._finish(groups[0][0], [self.write.mutations[0]])]  # a small request does not queue
+        find = self._mutations.__getitem__
+        chunks = [(route, chunk) for route, keys in groups for chunk in chunks_of(map(find, keys), *self._chunk_max)]
         if self.phase in _LOCKING:
             ttl_ms, are_updates = self.lock_ttl_ms(now_s), chunks[0][1][0].op is kv.MutationOp.UPDATE
             return [self._prewrite(*chunk, ttl_ms) for chunk in (chunks[:1] if are_updates else chunks)]
@@ -199,7 +215,7 @@ class CommitMachine:
         # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. But each push
         # would make a commit refresh its reads again, so their locks have no min_commit_ts.
         min_commit_ts = 0 if self.write.reads.spans else start_ts + 1
-        lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self._mutations)
+        lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.write.mutations)
         return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
 
     def _finish(self, route: RegionRoute, chunk: list[kv.Mutation], others: Sequence[KeyGroup] = ()) -> RegionRequest:
@@ -227,7 +243,7 @@ class CommitMachine:
         write, reads = self.write, self.write.reads
         self.commit_ts = max(self.commit_ts, ts)  # a read in the future can push min_commit_ts above `ts`
         if self.failure is not None:
-            reads = reads.with_keys(self._mutations.keys() - write.updates)
+            reads = reads.with_keys(write.conflicting_keys)
         elif self._expiries and physical_ms(self.commit_ts) >= (first := min(self._expiries))[0]:
             self._fail(errors.ReadConflict(first[1], write.snapshot_ts))
             return
@@ -247,6 +263,11 @@ class CommitMachine:
             for key in keys:
                 self._prewrites.pop(key, None)
         self._move(Event.COMMITTED)
+
+    def heartbeat_answered(self, result: kv.KvReply | ErrorDetail) -> None:
+        """Record a limit on the life of locks. A large commit that exceeds it would do so in each attempt."""
+        if isinstance(result, errors.LimitExceeded) and self.locked_windows:
+            self._life_limit = result
 
     def give_up(self) -> None:
         """Stop the commit. Its locks are rolled back unless the transaction may be committed."""
@@ -317,7 +338,7 @@ class CommitMachine:
             self._move(Event.OUTDATED)
         elif isinstance(detail, errors.RolledBack | errors.LockNotFound | errors.KeyIsLocked):
             # Neither our lock nor a commit record exists: the lock expired, and another client rolled it back for good.
-            self._fail(errors.RolledBack(self.primary, self.write.snapshot_ts))
+            self._fail(self._life_limit or errors.RolledBack(self.primary, self.write.snapshot_ts))
         else:
             self.failure = detail
             self._move(Event.REFUSED)
@@ -329,7 +350,7 @@ class CommitMachine:
             self._prewrites.pop(key, None)
         if isinstance(result, kv.CommitReply | errors.AlreadyCommitted) and self.phase not in _SECONDARIES:
             self.committed(result.commit_ts)  # in a rollback: a duplicate of a blocked request has committed since
-        elif self.phase is Phase.ROLLBACK_PRIMARY or not self._prewrites:
+        elif self.phase is Phase.ROLLBACK_PRIMARY or not (self._prewrites or self._next_window()):
             self._move(Event.FINISHED)
 
     def _count_prewrite(self, body: kv.PrewriteRequest, change: int) -> None:
@@ -350,9 +371,22 @@ class CommitMachine:
             self.phase = phase
             self._skip_empty_phase()
 
+    def _next_window(self) -> bool:
+        """Continue the phase with another window, if there is one."""
+        if self.phase is Phase.PREWRITE and (window := next(self._windows, None)):
+            self.locked_windows.append(list(self._mutations.values()))
+            self._prewrites.clear()
+            self._mutations = {mutation.key: mutation for mutation in window}
+        elif self.phase in _SECONDARIES and self.locked_windows:
+            self._mutations = {mutation.key: mutation for mutation in self.locked_windows.popleft()}
+            self._prewrites.update(dict.fromkeys(self._mutations, 1))
+        else:
+            return False
+        return True
+
     def _skip_empty_phase(self) -> None:
         if self.phase is Phase.ROLLBACK_PRIMARY:
-            if not self._prewrites and self.write.progress.outcome is not Outcome.BLOCKED:
+            if not (self._prewrites or self.locked_windows) and self.write.progress.outcome is not Outcome.BLOCKED:
                 self._move(Event.FINISHED)
-        elif self.phase in _MAY_BE_EMPTY and not self.keys():
+        elif self.phase in _MAY_BE_EMPTY and not self.keys() and not self._next_window():
             self._move(Event.FAILED if self.is_open and self.failure is not None else Event.FINISHED)

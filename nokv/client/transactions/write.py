@@ -6,8 +6,9 @@ An insert into a table, for example, is::
     Write([put of the record, put of its entry], [the record has no value], stable=[the definition is unchanged])
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum
+from itertools import takewhile
 from operator import attrgetter
 from typing import Final, Literal
 
@@ -25,7 +26,10 @@ ONE_PHASE_BYTES_MAX: Final = 4 << 20
 """Larger transactions take two phases even inside one region, because one large log entry delays all other writes."""
 BATCH_KEYS_MAX: Final = 1024
 BATCH_BYTES_MAX: Final = 1 << 20
-"""Limits of one prewrite, commit or rollback request. Larger ones are split into several, which are sent together."""
+"""Limits of one prewrite, commit or rollback request."""
+WINDOW_BATCHES: Final = 8
+WINDOW_KEYS_MAX: Final = WINDOW_BATCHES * BATCH_KEYS_MAX
+"""A commit has this much in flight. A worker admits no more at once."""
 
 _SPAN: Final = attrgetter("key", "end")
 
@@ -106,12 +110,12 @@ class Write(Struct, frozen=True):
     @property
     def updates(self) -> list[bytes]:
         """The keys of the atomic operations."""
-        return [mutation.key for mutation in self.mutations if mutation.op is MutationOp.UPDATE]
+        return [mutation.key for mutation in takewhile(lambda one: one.op is MutationOp.UPDATE, self.mutations)]
 
     @property
-    def conflicting_keys(self) -> set[bytes]:
+    def conflicting_keys(self) -> Collection[bytes]:
         """The keys to reserve after a conflict. Reserving those of updates would make them wait for each other."""
-        return {mutation.key for mutation in self.mutations if mutation.op is not MutationOp.UPDATE}
+        return {mutation.key: None for mutation in self.mutations if mutation.op is not MutationOp.UPDATE}
 
     @property
     def has_only_updates(self) -> bool:
@@ -177,13 +181,15 @@ class Write(Struct, frozen=True):
             error.primary, error.start_ts = self.mutations[0].key, self.progress.start_ts
 
 
-def chunks_of(mutations: Iterable[Mutation], keys_max: int = BATCH_KEYS_MAX) -> Iterator[list[Mutation]]:
+def chunks_of(
+    mutations: Iterable[Mutation], keys_max: int, bytes_max: int = BATCH_BYTES_MAX
+) -> Iterator[list[Mutation]]:
     """Divide mutations into as few parts as possible that each fit into one request."""
     chunk: list[Mutation] = []
     chunk_bytes = 0
     for mutation in mutations:
         size_bytes = len(mutation.key) + len(mutation.value)
-        if chunk and (len(chunk) == keys_max or chunk_bytes + size_bytes > BATCH_BYTES_MAX):
+        if chunk and (len(chunk) == keys_max or chunk_bytes + size_bytes > bytes_max):
             yield chunk
             chunk, chunk_bytes = [], 0
         chunk.append(mutation)

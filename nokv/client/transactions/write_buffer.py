@@ -14,6 +14,7 @@ from sortedcontainers import SortedList
 from nokv.client.errors import LimitError, error_of
 from nokv.client.limits import BytesLike, Limits, checked_key, checked_ttl, checked_value
 from nokv.client.routing.key_range import KeyRange
+from nokv.client.transactions.write import WINDOW_KEYS_MAX
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, Mutation, MutationOp
 from nokv.proto.updates import STEPS_MAX, Add, Append, Max, Min, Step, apply_steps, decode_steps, encode_steps
 
@@ -25,12 +26,13 @@ _UPDATE: Final = MutationOp.UPDATE
 class WriteBuffer:
     """Mutations by key."""
 
-    __slots__ = ("_by_key", "_in_order", "size_bytes")
+    __slots__ = ("_by_key", "_in_order", "has_updates", "size_bytes")
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, Mutation] = {}
-        # The sorted keys, from the first scan on. Most transactions never scan.
+        # The sorted keys, from the first scan on, or once sorting all of them at the commit would take long.
         self._in_order: SortedList[bytes] | None = None
+        self.has_updates = False
         self.size_bytes = 0
         """Bytes of keys and values, as counted for `commit_bytes_max`."""
 
@@ -55,11 +57,13 @@ class WriteBuffer:
             return  # a write locks the key, too
         else:
             size_bytes = self.size_bytes + len(mutation.value) - len(old.value)
-        limits.check_commit(len(self._by_key) + (old is None), size_bytes)
+        limits.check_commit(count := len(self._by_key) + (old is None), size_bytes)
         self.size_bytes = size_bytes
         self._by_key[key] = mutation
         if old is None and self._in_order is not None:
             self._in_order.add(key)
+        elif old is None and count > WINDOW_KEYS_MAX:
+            self._in_order = SortedList(self._by_key)
 
     def write_all(self, mutations: Collection[Mutation], limits: Limits) -> None:
         """Add puts and deletes of distinct keys, all or none.
@@ -74,6 +78,8 @@ class WriteBuffer:
             size_bytes += len(mutation.value) + (len(mutation.key) if old is None else -len(old.value))
         limits.check_commit(count, size_bytes)
         self.size_bytes = size_bytes
+        if self._in_order is None and count > WINDOW_KEYS_MAX:
+            self._in_order = SortedList(self._by_key)
         if self._in_order is not None:
             self._in_order.update([mutation.key for mutation in mutations if mutation.key not in self._by_key])
         self._by_key.update({mutation.key: mutation for mutation in mutations})
@@ -93,6 +99,7 @@ class WriteBuffer:
         if len(steps) > STEPS_MAX:
             raise LimitError("operations_per_key_max", STEPS_MAX, len(steps))
         self.write(Mutation(_UPDATE, key, encode_steps(steps)), limits)
+        self.has_updates = True
 
     def updates(self) -> list[Mutation]:
         """The atomic operations that the store has to evaluate."""
@@ -121,8 +128,8 @@ class WriteBuffer:
 
     def mutations(self) -> list[Mutation]:
         """The updates in key order, and then the other mutations in key order."""
-        ordered = sorted([(one.op is not _UPDATE, key, one) for key, one in self._by_key.items()])
-        return [mutation for _, _, mutation in ordered]
+        ordered = list(map(self._by_key.__getitem__, self._in_order or sorted(self._by_key)))
+        return sorted(ordered, key=lambda one: one.op is not _UPDATE) if self.has_updates else ordered
 
 
 def mutations_of(changes: Mapping[bytes, BytesLike | None], ttl: float | None, limits: Limits) -> list[Mutation]:

@@ -35,7 +35,11 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.secondaries import Secondaries
 
 QUERIES_MAX: Final = 256
-"""Maximum number of pending status queries of one region, and maximum number of locks that one reply resolves."""
+"""Maximum number of pending status queries of one region."""
+
+RESOLVED_MAX: Final = 4096
+"""Maximum number of locks that one reply resolves. After a reply for many locks, the next step of the scan reads this
+many. Resolving them takes about half of a turn."""
 
 RETRY_MS: Final = 3000
 """Time after which a request or a proposal without a result is repeated."""
@@ -77,7 +81,7 @@ class _TxnQuery:
     """An inquiry about a transaction, and the locks that wait for the reply."""
 
     expires_ms: int
-    locks: list[tuple[bytes, LockRecord]]
+    locks: dict[bytes, LockRecord]
 
 
 class _LockScans:
@@ -90,6 +94,7 @@ class _LockScans:
         "cleared_ts",
         "expired_cursor",
         "grace_ms",
+        "has_backlog",
         "lock_free_index",
         "next_expired_scan_ms",
         "next_old_scan_ms",
@@ -106,6 +111,7 @@ class _LockScans:
         self.expired_cursor = b""
         self.grace_ms = GRACE_MS
         self.asks_early = False  # the next scan includes overdue locks
+        self.has_backlog = False  # a large transaction has ended and left its locks
         self.lock_free_index = LogIndex(-1)  # the region had no lock at all at this applied index
 
         # the scan for locks from below the safe point
@@ -208,15 +214,18 @@ class LockCleanup:
         scans = self._scans_of(replica.region_id)
         if now_ms < scans.next_expired_scan_ms or scans.lock_free_index == replica.applied:
             return
-        scans.next_expired_scan_ms = now_ms + EXPIRED_SCAN_MS
         scans.drop_expired_queries(now_ms)
+        if any(len(query.locks) >= RESOLVED_MAX for query in scans.queries.values()):
+            return  # the scan would pass further locks of this transaction
+        scans.next_expired_scan_ms = now_ms + EXPIRED_SCAN_MS
+        locks_max, scans.has_backlog = max(self.config.locks_per_turn, RESOLVED_MAX * scans.has_backlog), False
         oracle_ms = physical_ms(replica.proposals.max_known_ts)
         low, high = encode_bounds(max(replica.region.start, scans.expired_cursor), replica.region.end)
         from_start, scans.expired_cursor = not scans.expired_cursor, b""
         found, grace_ms, scans.grace_ms = False, scans.grace_ms, GRACE_MS
         asks_early, scans.asks_early = scans.asks_early, False
         for count, (encoded, raw) in enumerate(self._reader.scan(ColumnFamily.LOCK, low, high)):
-            if count >= self.config.locks_per_turn or len(scans.queries) >= QUERIES_MAX:
+            if count >= locks_max or len(scans.queries) >= QUERIES_MAX:
                 scans.expired_cursor = decode_key(encoded)
                 scans.next_expired_scan_ms = now_ms + self.config.turn_ms
                 break
@@ -255,10 +264,10 @@ class LockCleanup:
         """Request the status of a lock's transaction. One request covers all locks of the transaction."""
         query = scans.queries.get((lock.start_ts, lock.primary))
         if query is not None:
-            if len(query.locks) < QUERIES_MAX and all(known != key for known, _ in query.locks):
-                query.locks.append((key, lock))
+            if len(query.locks) < RESOLVED_MAX:
+                query.locks.setdefault(key, lock)
             return
-        scans.queries[lock.start_ts, lock.primary] = _TxnQuery(now_ms + RETRY_MS, [(key, lock)])
+        scans.queries[lock.start_ts, lock.primary] = _TxnQuery(now_ms + RETRY_MS, {key: lock})
         self.queries_sent += 1
         current_ts = Ts(0) if is_live else max(scans.old_ts, replica.proposals.max_known_ts)
         body = PeerTxnStatusRequest(self._store_id, replica.region_id, lock.primary, lock.start_ts, current_ts)
@@ -273,11 +282,12 @@ class LockCleanup:
         query, scans.unanswered = scans.queries.pop((status.start_ts, status.primary), None), 0
         if query is None or status.alive:
             return
+        scans.has_backlog |= len(query.locks) > QUERIES_MAX
         # Clients must commit at or above the min_commit_ts of each of their locks. If a client has committed lower, the
         # lock is committed at its min_commit_ts. Otherwise the lock could never be resolved, and would stop garbage
         # collection in the whole cluster.
         by_commit_ts: dict[Ts, list[bytes]] = {}
-        for key, lock in query.locks:
+        for key, lock in query.locks.items():
             if not replica.region.covers(key):
                 continue  # a split has moved the key to another region, whose leader will find the lock
             commit_ts = max(status.commit_ts, lock.min_commit_ts) if status.commit_ts else Ts(0)

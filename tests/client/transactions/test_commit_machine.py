@@ -9,6 +9,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from nokv.client.limits import Limits
 from nokv.client.routing.retry import RegionRequest
 from nokv.client.transactions.commit_machine import (
     LOCK_TTL_MS,
@@ -166,7 +167,7 @@ START = Ts(1000)
 
 def new_commit(*keys: bytes, two_phases: bool = False, value: bytes = b"v", ttl_ms: int = 0) -> CommitMachine:
     write = Write([Mutation(MutationOp.PUT, key, value, ttl_ms) for key in keys], snapshot_ts=START, begun_s=5.0)
-    return CommitMachine(write, None if two_phases else ONE.region)
+    return CommitMachine(write, None if two_phases else ONE.region, Limits())
 
 
 def keys_in(request: RegionRequest) -> tuple[bytes, ...]:

@@ -38,7 +38,7 @@ from nokv.client.transactions.read_set import (
     range_with,
     read_spans,
 )
-from nokv.client.transactions.write import Progress, Write
+from nokv.client.transactions.write import BATCH_KEYS_MAX, Progress, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import physical_ms
@@ -94,7 +94,6 @@ class AsyncTxn:
         """The reads that are serializable at every level."""
         self._locked: set[bytes] = set()
         self._checked_keys: list[bytes] = []
-        self._has_updates = False
         self._conditions: list[Condition] = []
         self._write: Write | None = None
         """What the commit has sent."""
@@ -588,7 +587,9 @@ class AsyncTxn:
         bounds of updates that the writes replace. These writes conflict if the value changes."""
         if not self._view.ts and not self._conditions:
             await self._view.start()
-        for key in keys if self._has_updates else ():
+        if (count := len(self._buffer)) > self._session.limits.txn_keys_max and not count % BATCH_KEYS_MAX:
+            await self._net.sleep(0)  # a long loop of writes must let other tasks run
+        for key in keys if self._buffer.has_updates else ():
             own = self._buffer.written(key)
             if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
                 await self._own_value(own, self._reads)
@@ -598,7 +599,6 @@ class AsyncTxn:
         limits = self._session.limits
         key = checked_key(key, limits.key_bytes_max)
         self._buffer.update(key, step, limits)
-        self._has_updates = True
 
     async def _evaluate_read_updates(self) -> None:
         """Turn the updates of keys that were read or locked into puts."""
@@ -646,7 +646,7 @@ class AsyncTxn:
         view, buffer = self._view, self._buffer
         while self._before_commit:
             await self._before_commit.pop(0)()
-        if self._has_updates:
+        if self._buffer.has_updates:
             await self._evaluate_read_updates()
         if not len(buffer):
             if self._conditions:

@@ -6,7 +6,7 @@
 - Locks of a commit that takes long are kept alive by heartbeats. Heartbeats do not wait for cleanup, which may take
   seconds.
 - At most QUEUE_MAX commits wait for cleanup. If the queue is full, the caller does its own cleanup.
-- Cleanup that does not succeed within CLEANUP_S is left to the clients that meet the locks, which is always safe.
+- Cleanup that does not finish a window of keys within CLEANUP_S is left to the clients that meet the locks, which is always safe.
 """
 
 from collections import deque
@@ -79,6 +79,7 @@ class BackgroundCommits(Forkable):
     def _run_cleanup(self) -> None:
         while self._queue:
             taken = [self._queue.popleft() for _ in range(min(ROUND_MAX, len(self._queue)))]
+            windows = {machine: len(machine.locked_windows) for _, machine in taken}
             if due := [(ctx, machine) for ctx, machine in taken if self._now() < ctx.deadline]:
                 ctx = due[0][0]  # the oldest commit knows which stores have failed
                 for other, _ in due:  # the round has only the flags that all its commits have
@@ -90,7 +91,9 @@ class BackgroundCommits(Forkable):
                     txn_log.debug("a cleanup is left to the clients that meet its locks: %s", error)
                     ctx.deadline = 0.0
             for ctx, machine in taken:
-                if machine.has_cleanup and self._now() < ctx.deadline:
+                if len(machine.locked_windows) < windows[machine]:
+                    self._queue.append((self._sender.context("rest", CLEANUP_S, ctx.trace), machine))
+                elif machine.has_cleanup and self._now() < ctx.deadline:
                     self._queue.append((ctx, machine))
                 else:
                     self._finishing.discard(machine.write.snapshot_ts)
@@ -152,6 +155,7 @@ class BackgroundCommits(Forkable):
                 requests.append(RegionRequest(Kind.KV_TXN_HEARTBEAT, route, body))
             exchanges = sender.send_all(ctx, requests)
             for machine, exchange in zip(due, exchanges, strict=True):
+                machine.heartbeat_answered(exchange.result)
                 if not is_temporary(exchange.result):  # if the lock is gone, the commit will learn that
                     self._heartbeats[machine] = now + HEARTBEAT_S
                 if not machine.is_open:

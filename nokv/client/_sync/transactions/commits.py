@@ -215,21 +215,19 @@ class Commits:
 
     def _send(self, ctx: CallContext, write: Write) -> None:
         result: object = Declined.TOO_LARGE
+        limits = self._sender.session.limits
+        fits_request = len(write.mutations) <= limits.txn_keys_max and write.size_bytes <= limits.txn_bytes_max
         try:
             # Plain puts may fill a whole request, because locks would cost them more than a large entry.
-            if write.fits_entry if write.snapshot_ts or write.conditions else len(write.mutations) <= self._keys_max:
+            if fits_request and (not (write.snapshot_ts or write.conditions) or write.fits_entry):
                 result = OnePhaseCommit(self._parts, ctx, write).run()
         finally:
             if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
-                (machine := CommitMachine(write, None)).give_up()  # its rollback stops duplicates of the request
+                (machine := CommitMachine(write, None, limits)).give_up()  # the rollback stops duplicate requests
                 self._background.clean_up(machine, ctx.trace)
         if isinstance(result, Declined):
             general = self._commit_generally if write.snapshot_ts else self._commit_blindly
             general(ctx, write, two_phases=result is Declined.TOO_LARGE)
-
-    @property
-    def _keys_max(self) -> int:
-        return self._sender.session.limits.txn_keys_max
 
     # ---- the general protocol ---------------------------------------------------------------------------------------
 
@@ -300,8 +298,8 @@ class Commits:
     def _run_machine(self, ctx: CallContext, write: Write, last_region: Region | None) -> None:
         """Steps b to d."""
         write.progress.start_ts, write.progress.outcome = write.snapshot_ts, Outcome.NOT_APPLIED
-        delegates = self._sender.session.limits.data_format >= SECONDARIES_FORMAT
-        machine = CommitMachine(write, last_region, delegates=delegates)
+        delegates = (limits := self._sender.session.limits).data_format >= SECONDARIES_FORMAT
+        machine = CommitMachine(write, last_region, limits, delegates=delegates)
         error, is_queued = None, False
         try:
             self._decide(ctx, machine)
@@ -310,7 +308,7 @@ class Commits:
                 self._parts.resolver.remember((write.snapshot_ts, machine.primary), machine.commit_ts)
             # Others wait for the locks, or the next read would have to resolve very many of them.
             if machine.commit_ts and (
-                (ctx.reservation and ctx.reservation.contended) or len(write.mutations) > self._keys_max
+                (ctx.reservation and ctx.reservation.contended) or len(write.mutations) > limits.txn_keys_max
             ):
                 self._background.clean_up_now(ctx, machine)
         except NokvError as failure:
@@ -358,7 +356,7 @@ class Commits:
 
     def _run_round(self, ctx: CallContext, machine: CommitMachine, precedence: Precedence) -> None:
         """Send the machine's requests together, report their answers, and wait for whatever blocks the commit."""
-        sender = self._sender
+        sender, windows = self._sender, len(machine.locked_windows)
         requests = machine.requests(sender.group_by_region(ctx, machine.keys()), self._now())
         exchanges = sender.send_all(ctx, requests, machine.sent)
         locks: list[KeyIsLocked] = []
@@ -367,6 +365,8 @@ class Commits:
                 locks += machine.answered(one.request, one.result)
         if not machine.is_open:
             return
+        if len(machine.locked_windows) > windows:
+            ctx.reset_backoff()
         for one in exchanges:
             if needs_format(one.request.kind, one.result):
                 request_format(sender, ctx, one.request.kind)

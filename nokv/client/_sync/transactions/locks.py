@@ -30,6 +30,7 @@ from nokv.client.routing.retry import RegionRequest, txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
 from nokv.client.transactions.contention import WAIT_MS_MIN
 from nokv.client.transactions.precedence import Precedence
+from nokv.client.transactions.write import WINDOW_KEYS_MAX
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, TxnNotFound
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms
@@ -45,7 +46,7 @@ from nokv.proto.waiting.reservations import AwaitUnlockRequest, decode_await_unl
 
 SMALL_TXN_KEYS: Final = 16
 """For a transaction up to this size, resolve only the locks that were met. For a larger one, resolve all its locks in
-the region."""
+the region, or one page of them if there may be more than WINDOW_KEYS_MAX."""
 OUTCOMES_MAX: Final = 2048
 """Outcomes of transactions to remember. A client that meets one lock of a transaction often meets others soon."""
 NEW_LOCK_MS: Final = 500
@@ -55,6 +56,7 @@ NEW_LOCK_WAIT_S: Final = 0.05
 TIME_LEFT_S_MIN: Final = 0.5
 """A call with less time does not wait at a leader, whose answer may come a tick late."""
 
+_KeysIn = Callable[[Region], tuple[bytes, ...]]
 _decode_status: Final = msgspec.msgpack.Decoder(CheckTxnStatusReply).decode
 _decode_resolved: Final = msgspec.msgpack.Decoder(ResolveLockReply).decode
 
@@ -278,20 +280,19 @@ class LockResolver:
         return status if status is not None else CheckTxnStatusReply(TxnAction.NONE, Ts(0), max(1, left_ms))
 
     def _finish_met(self, ctx: CallContext, met: Sequence[KeyIsLocked], commit_ts: Ts) -> None:
-        """Resolve the given locks of one transaction. For a large transaction, resolve all its locks in these
-        regions."""
-        start_ts = met[0].start_ts
+        """Resolve the given locks of one transaction. For a large transaction, also resolve their neighbours."""
+        start_ts, one_page = met[0].start_ts, met[0].txn_size > WINDOW_KEYS_MAX
         if 0 < met[0].txn_size <= SMALL_TXN_KEYS:
             self.finish(ctx, [lock.key for lock in met], start_ts, commit_ts)
             return
         for _, keys in self._sender.group_by_region(ctx, [lock.key for lock in met]):
-            self._finish_in_region(ctx, keys[0], start_ts, commit_ts, lambda _region: ())
+            self._finish_in_region(ctx, min(keys), start_ts, commit_ts, lambda _region: (), one_page=one_page)
 
     def _finish_in_region(
-        self, ctx: CallContext, at: bytes, start_ts: Ts, commit_ts: Ts, keys_in: Callable[[Region], tuple[bytes, ...]]
+        self, ctx: CallContext, at: bytes, start_ts: Ts, commit_ts: Ts, keys_in: _KeysIn, *, one_page: bool = False
     ) -> int:
         """Resolve the transaction's locks on `keys_in(region)` in the region of `at`. No keys means all its locks."""
-        count, start, more = 0, b"", True
+        count, start, more = 0, at if one_page else b"", True
 
         def build(region: Region) -> bytes:
             # A store accepts only ranges inside the region, so the default start is the region's own.
@@ -302,7 +303,7 @@ class LockResolver:
             lookup = self._cache.lookup
             reply = self._sender.call(ctx, Kind.KV_RESOLVE_LOCK, lookup, at, build, _decode_resolved)
             count += reply.resolved
-            more, start = reply.more, reply.resume
+            more, start = reply.more and not one_page, reply.resume
         return count
 
     def remember(self, txn: tuple[Ts, bytes], commit_ts: Ts) -> None:

@@ -33,7 +33,7 @@ VERSION: Final = 1
 HEADER: Final = Struct(">2sBBIIIQQ")
 HEADER_BYTES: Final = HEADER.size
 FRAME_BYTES_MAX: Final = 64 << 20
-"""Longest frame, in bytes. A transaction has at most 16 MiB and a Raft append at most 1 MiB. The remaining room is for
+"""Longest frame, in bytes. A write has at most 16 MiB and a Raft append at most 1 MiB. The remaining room is for
 one oversized entry, which must be sent in one frame."""
 LOW_PRIORITY: Final = 1 << 31
 """The bit of `deadline_ms` by which a read or write yields to other requests. Nodes of version 0.3 take it for a long

@@ -8,7 +8,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from msgspec import Struct, field
+from msgspec import Struct, field, structs
 
 import nokv
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
@@ -105,13 +105,14 @@ def test_a_write_that_keeps_the_index_values_writes_no_entry(users: Users, db: M
         ([User(2, "x"), User(3, "a")], nokv.UniqueError),
         ([User(2, "x"), User(3, "y", "z" * 400)], nokv.LimitError),
         ([User(2, "x"), User(3, 5)], nokv.CodecError),  # type: ignore[arg-type]
-        ([User(number) for number in range(2, 3400)], nokv.LimitError),
+        ([User(number) for number in range(2, 40)], nokv.LimitError),
     ],
 )
 def test_a_failed_write_leaves_nothing_in_its_transaction(
     users: Users, db: MemoryClient, refused: list[User], error: type[Exception]
 ) -> None:
     users.put_many([User(1, "a"), User(2, "b")])
+    db._session.limits = structs.replace(db.limits, commit_keys_max=100)
     with db.begin() as tx:
         users.on(tx).delete(1), users.on(tx).put(User(0, "a"))
         with pytest.raises(error):

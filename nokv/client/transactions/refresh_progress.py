@@ -5,9 +5,11 @@ The remaining spans are disjoint. So each is identified by its first key, which 
 """
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from nokv.client.routing.retry import RegionRequest
+from nokv.client.transactions.write import WINDOW_KEYS_MAX
 from nokv.proto.control import RegionRoute
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
@@ -24,8 +26,8 @@ class RefreshProgress:
         self._ends: Final = dict(spans)
 
     def starts(self) -> Sequence[bytes]:
-        """The first key of each span."""
-        return tuple(self._ends)
+        """The first key of each span of the next round."""
+        return tuple(islice(self._ends, WINDOW_KEYS_MAX))
 
     def requests(
         self, groups: Sequence[tuple[RegionRoute, Sequence[bytes]]], start_ts: Ts, ts: Ts

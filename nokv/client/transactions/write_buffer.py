@@ -126,10 +126,10 @@ class WriteBuffer:
         keys = self._in_order.irange(wanted.start, wanted.end or None, (True, False), reverse=reverse)
         return map(self._by_key.__getitem__, keys)
 
-    def mutations(self) -> list[Mutation]:
+    def mutations(self) -> Iterator[Mutation]:
         """The updates in key order, and then the other mutations in key order."""
-        ordered = list(map(self._by_key.__getitem__, self._in_order or sorted(self._by_key)))
-        return sorted(ordered, key=lambda one: one.op is not _UPDATE) if self.has_updates else ordered
+        ordered = map(self._by_key.__getitem__, self._in_order or sorted(self._by_key))
+        return iter(sorted(ordered, key=lambda one: one.op is not _UPDATE)) if self.has_updates else ordered
 
 
 def mutations_of(changes: Mapping[bytes, BytesLike | None], ttl: float | None, limits: Limits) -> list[Mutation]:

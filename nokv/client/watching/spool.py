@@ -53,12 +53,13 @@ class Spool:
         self._file: IO[bytes] | None = None
         self._chunks: list[_Chunk] = []
         """A heap."""
+        self._bytes_max = MEMORY_BYTES_MAX if in_memory else FILE_BYTES_MAX
         self._size_bytes = 0
 
     @property
     def is_full(self) -> bool:
         """Whether the changes exceed the limit."""
-        return self._size_bytes > (MEMORY_BYTES_MAX if self._in_memory else FILE_BYTES_MAX)
+        return self._size_bytes > self._bytes_max
 
     @property
     def next_ts(self) -> Ts:
@@ -105,6 +106,8 @@ class Spool:
             offset += chunk.length
         self._file.truncate(offset)
         heapify(self._chunks)
+        if self.is_full:  # one transaction cannot be divided, and must not be moved again for each page
+            self._bytes_max = 2 * self._size_bytes
         return until
 
     def close(self) -> None:

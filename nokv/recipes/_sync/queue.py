@@ -112,7 +112,7 @@ class Queue(Iterator[Job[V]]):
         """Add all these jobs or none, in their order, and return their ids. See `put`.
 
         Raises:
-            LimitError: the jobs exceed the limits of a transaction (10,000 keys; a delayed job has two).
+            LimitError: the jobs exceed the limits of one request (10,000 keys; a delayed job has two).
         """
         if isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")

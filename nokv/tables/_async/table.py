@@ -361,7 +361,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
     async def put_many(self, records: Iterable[R], *, ttl: float | None = None) -> None:
         """Put all records or none; see `put`. They may exchange their unique values.
 
-        Records and entries together must not exceed the limits of a transaction (10,000 keys).
+        Records and entries together must not exceed the limits of a transaction (`limits.commit_keys_max`).
         """
         await self._write(records, (), ttl)
 

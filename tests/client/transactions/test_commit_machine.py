@@ -84,6 +84,12 @@ def test_commits_are_atomic_with_every_pair_of_faults(shape: str, kind: str) -> 
     assert min(ends["committed"], ends["failed"], ends["unknown"]) > 0, f"{ends} shows nothing"
 
 
+def test_commits_in_several_windows_are_atomic_with_every_pair_of_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.client.transactions.commit_machine.BATCH_KEYS_MAX", 1)
+    monkeypatch.setattr("nokv.client.transactions.commit_machine.WINDOW_BATCHES", 2)
+    test_commits_are_atomic_with_every_pair_of_faults("three keys in two regions", "two phases")
+
+
 RUNS, RUNS_MAX = 1500, 6000
 """Commits of one seed. Rare endings may need more of them."""
 

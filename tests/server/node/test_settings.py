@@ -364,6 +364,19 @@ def test_defaults_follow_a_setting_that_they_must_fit(tmp_path: Path, text: str)
     assert DEPENDENT_ORIGIN in loaded(tmp_path, sets=(text,)).origins.values()
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("limits.txn_keys_max=500 limits.txn_bytes_max=20MiB", (500, 20 << 20)),
+        ("limits.txn_keys_max=500 limits.commit_keys_max=900", (900, 256 << 20)),
+        ("limits.value_bytes_max=20MiB", (1 << 20, 256 << 20)),
+    ],
+)
+def test_a_chosen_limit_of_requests_also_limits_commits(tmp_path: Path, text: str, expected: tuple[int, int]) -> None:
+    limits = loaded(tmp_path, sets=tuple(text.split())).config.limits
+    assert (limits.commit_keys_max, limits.commit_bytes_max) == expected
+
+
 @pytest.mark.parametrize("path", ["router.message_bytes_max", "raft.uncommitted_bytes"])
 def test_a_default_does_not_follow_beyond_a_chosen_limit(tmp_path: Path, path: str) -> None:
     config = loaded(tmp_path, sets=("limits.value_bytes_max=16MiB", f"{path}=32MiB")).config

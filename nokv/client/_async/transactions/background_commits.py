@@ -3,7 +3,7 @@
 - Locks of a commit that takes long are kept alive by heartbeats. Heartbeats do not wait for cleanup, which may take
   seconds.
 - At most QUEUE_MAX commits wait for cleanup. If the queue is full, the caller does its own cleanup.
-- Cleanup that does not finish a window of keys within CLEANUP_S is left to the clients that meet the locks, which is always safe.
+- Cleanup that makes no progress within CLEANUP_S is left to the clients that meet the locks, which is always safe.
 """
 
 from collections import deque
@@ -68,10 +68,13 @@ class BackgroundCommits(Forkable):
         return has_space
 
     async def clean_up_now(self, ctx: CallContext, machine: CommitMachine) -> None:
-        """Process the remaining keys of a decided commit, as long as no request has to be repeated."""
+        """Process the remaining keys of a decided commit, as long as no request has to be repeated. A commit with
+        further windows continues as long as any request succeeds."""
         with suppress(NokvError):
-            while machine.has_cleanup and not await self._send(ctx, await self._batches_of(ctx, [machine])):
-                pass
+            while machine.has_cleanup:
+                failed = await self._send(ctx, batches := await self._batches_of(ctx, [machine]))
+                if len(failed) >= (len(batches) if machine.locked_windows else 1):
+                    return
 
     async def _run_cleanup(self) -> None:
         while self._queue:

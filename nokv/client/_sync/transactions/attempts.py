@@ -358,7 +358,7 @@ class Attempt(Txn):
         if at_commit and not isinstance(error, TransientError):
             return False
         if at_commit and attempts.reserves and isinstance(error, ConflictError | LockedError):
-            write = self._write or Write(self._buffer.mutations())  # a step of `before_commit` may raise a conflict
+            write = self._write or Write(list(self._buffer.mutations()))  # `before_commit` may raise a conflict
             written, spans = write.conflicting_keys, write.reads.spans
             attempts.add_conflict(error.key, written, spans, self._view.ts, self._net.now() - self._view.begun_s)
         return attempts.may_go_on(error)

@@ -16,6 +16,7 @@
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import islice
 from types import TracebackType
 from typing import Literal, TypeVar, overload
 
@@ -41,7 +42,7 @@ from nokv.client.transactions.read_set import (
     range_with,
     read_spans,
 )
-from nokv.client.transactions.write import BATCH_KEYS_MAX, Progress, Write
+from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, Progress, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import physical_ms
@@ -668,7 +669,11 @@ class Txn:
             reads.with_keys(self._checked_keys) if self._checked_keys else reads,
             list(stable.values()),
         )
-        return Write(buffer.mutations(), *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts))
+        mutations = list(islice(ordered := buffer.mutations(), WINDOW_KEYS_MAX))
+        while part := list(islice(ordered, WINDOW_KEYS_MAX)):
+            mutations += part
+            self._net.sleep(0)
+        return Write(mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts))
 
     def _check_age(self) -> None:
         """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""

@@ -431,6 +431,17 @@ def test_more_expired_locks_than_one_scan_reads_are_all_resolved() -> None:
     assert locks_left(cluster) == 0
 
 
+def test_the_locks_of_a_large_transaction_are_resolved_in_few_turns() -> None:
+    config = msgspec.structs.replace(CONFIG, gc=msgspec.structs.replace(CONFIG.gc, locks_per_turn=300))
+    cluster = Cluster(region(1, b"", b""), config=config)
+    puts = tuple(kv.Mutation(kv.MutationOp.PUT, b"a%04d" % number) for number in range(6000))
+    request = kv.PrewriteRequest(FIRST_EPOCH, puts, puts[0].key, cluster.timestamp(), 3000)
+    assert ask(cluster, Kind.KV_PREWRITE, request, b"a") == kv.PrewriteReply()
+    cluster.run(GONE_MS)
+    assert locks_left(cluster) == 0
+    assert cluster.core(cluster.leader(1)).gc.lock_cleanup.queries_sent == 3
+
+
 def test_a_region_without_locks_requests_no_timestamps() -> None:
     cluster = make_cluster()
     put(cluster, b"a", b"1")

@@ -198,9 +198,11 @@ def object_storage(rng: Random) -> Iterator[Command]:
 
 def redis_programs(rng: Random) -> Iterator[Command]:
     """Run each program that was written for Redis while the leader is killed, and those with workers in an outage.
-    Celery also runs during planned restarts."""
+    Celery also runs during planned restarts, and job queues clear backlogs."""
     command = ".venv/bin/python", "-m", "ops.redis_programs"
     yield *command, "--restarts=10", "celery-acks-late"
+    for name in ("rq", "bullmq", "commands"):
+        yield ".venv/bin/python", "-m", "ops.redis_programs.backlogs", name
     # Programs for Node.js run apart, so that a machine without npm skips only them.
     for installer in ("pip", "npm"):
         names = [name for name, program in REDIS_PROGRAMS.items() if program.libraries.installer == installer]

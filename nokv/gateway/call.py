@@ -1,6 +1,7 @@
 """The arguments of a command's function: the request, the state of its connection, and the transaction with
 which the function executes it."""
 
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -16,7 +17,7 @@ from nokv.gateway.lua.cache import ScriptCache
 from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
-from nokv.gateway.resp import NoList, Reply
+from nokv.gateway.resp import NoList, Push, Reply
 from nokv.gateway.security.login import Login
 from nokv.gateway.waiting.channels import Channels, Outlet, Subscriber
 
@@ -91,6 +92,12 @@ class SessionState:
     def port(self) -> int:
         """The port of the gateway to which the client is connected."""
         return int(self._addresses[1].rpartition(":")[2] or 0)
+
+    def keep_waiting(self) -> None:
+        """From version 8 on, redis-py repeats a command after 5 s of silence. It ignores unknown push messages."""
+        is_impatient = self.library.startswith(b"redis-py") and re.match(rb"[89]|\d\d", self.library_version)
+        if is_impatient and self.protocol == 3 and not self.subscriber.topics:
+            self.subscriber.outlet.push(Push([b"working"]))
 
     def description(self, now_ms: int) -> bytes:
         """The line of this connection in CLIENT LIST."""

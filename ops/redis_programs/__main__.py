@@ -8,7 +8,6 @@ Exit code: 0 if all programs have passed, 3 if not, 77 if a tool is missing.
 """
 
 import argparse
-import os
 import shutil
 import sys
 import tempfile
@@ -18,19 +17,19 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.cluster_tests.program import SKIPPED, Skipped
 from ops.redis_programs import failover, servers
 from ops.redis_programs.catalog import PROGRAMS
+from ops.redis_programs.libraries import CACHE
 
 DATABASES = 16
 
 
 def parse() -> argparse.Namespace:
     """The options of the command line."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "nokv" / "redis-programs"
     parser = argparse.ArgumentParser(
         prog="python -m ops.redis_programs", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
     add("names", nargs="*", metavar="NAME", help=f"default: all of {', '.join(PROGRAMS)}")
-    add("--cache", type=Path, default=cache, help="directory of the libraries; delete it to update them (%(default)s)")
+    add("--cache", type=Path, default=CACHE, help="directory of the libraries; delete it to update them (%(default)s)")
     add("--together", type=int, default=6, metavar="N", help="programs that share a cluster and a kill (%(default)s)")
     add("--timeout-s", type=float, default=120, help="limit for each phase of a run (%(default)s)")
     add = parser.add_mutually_exclusive_group().add_argument

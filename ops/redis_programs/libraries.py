@@ -13,6 +13,8 @@ from msgspec import Struct
 
 from ops.cluster_tests.program import Skipped, log_to_stderr
 
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "nokv" / "redis-programs"
+
 
 class Libraries(Struct, frozen=True):
     """Packages that are installed together, in the directory `name` of the cache."""

@@ -7,10 +7,13 @@ import pytest
 
 import nokv
 from nokv.client.hooks import Hooks
+from nokv.client.limits import Limits
 from nokv.gateway.batching import queues
 from nokv.gateway.call import Command
 from nokv.gateway.commands.table import COMMANDS
+from nokv.gateway.data import keyspace
 from nokv.gateway.resp import OK
+from nokv.gateway.waiting.channels import Outlet
 from nokv.proto.access import Role
 from tests.gateway.memory_gateway import MemoryGateway
 from tests.gateway.security.policies import apply, codes, logged_in
@@ -140,3 +143,26 @@ async def test_without_serializable_commits_the_keys_that_were_only_read_are_loc
         monkeypatch.setattr(nokv.AsyncTxn, "lock", lock)
         assert (await gateway(*lines))[-1] in (1, [OK])
         assert locked[0] in (b"k", b"missing")
+
+
+async def test_a_large_write_keeps_its_keys_and_lets_redis_py_wait(monkeypatch):
+    monkeypatch.setattr(queues, "PATIENCE_S", 0.001)
+    monkeypatch.setattr(keyspace, "PROGRESS_STEPS", 1)
+    gateway, pushes = MemoryGateway(), asyncio.Queue()
+    gateway.session.subscriber.outlet = Outlet(pushes.put_nowait, lambda: None)
+    async with gateway.db:
+        await gateway("HELLO 3", "CLIENT SETINFO LIB-NAME redis-py", "CLIENT SETINFO LIB-VER 8.0.0")
+        async with hanging(gateway, "hot"):
+            waiting = asyncio.create_task(gateway("INCR hot", "INCR other"))
+            assert [await pushes.get() for _ in range(3)] == [[b"working"]] * 3
+            assert await gateway("INCR other", session=gateway.connect()) == [1]
+        assert await waiting == [1, 2]
+
+
+async def test_a_command_changes_more_elements_than_one_request_up_to_the_limit_of_a_commit(monkeypatch):
+    gateway = MemoryGateway()
+    async with gateway.db:
+        assert await gateway("RPUSH a" + " x" * 10_001) == [10_001]
+        monkeypatch.setattr(type(gateway.db), "limits", Limits(commit_keys_max=9000))
+        assert "commit_keys_max is 9000, the actual value is 10001" in (await gateway("RENAME a b"))[0]
+        assert await gateway("LLEN a", "EXISTS b") == [10_001, 0]

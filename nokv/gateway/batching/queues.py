@@ -120,7 +120,7 @@ class Queues:
             waiting += batch.waiting
             batch.queues, batch.waiting = [], []
             if batch.is_large and not has_ended:
-                batch.queues = list({queue for job in batch.jobs for queue in job.queues})
+                batch.queues = list({queue for job in batch.jobs for queue in job.queues if queue not in self._owners})
                 self._owners.update(dict.fromkeys(batch.queues, batch))
         for batch in self._form(waiting):
             for job in batch.jobs:
@@ -140,14 +140,16 @@ class Queues:
 
         def end_patience() -> None:
             nonlocal timer
-            if jobs[0].is_large and not jobs[0].only_reads:
-                timer = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience)
-                for job in batches[0].waiting:
+            timer, first = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience), batches[0]
+            if is_large := any(job.is_large for job in jobs):
+                for job in first.waiting:
                     job.session.timer.extend()
-                if batches[0].is_large:
-                    return
-                batches[0].is_large = True
-            self._release(batches, has_ended=False)
+                for job in jobs + first.waiting:
+                    if not job.result.done():
+                        job.session.keep_waiting()
+            if not first.is_large:
+                first.is_large = is_large and not jobs[0].only_reads
+                self._release(batches, has_ended=False)
 
         timer = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience)
         try:

@@ -155,7 +155,9 @@ class Keyspace:
         if missing := [_checked_name(name) for name in dict.fromkeys(names) if name not in self._slots]:
             pairs = list(map(stored_keys, missing))
             found = await self._read([key for pair in pairs for key in pair])
-            for name, (string_key, key) in zip(missing, pairs, strict=True):
+            for at, (name, (string_key, key)) in enumerate(zip(missing, pairs, strict=True), 1):
+                if not at % MANY_KEYS:
+                    await self._share.time_slice().pause()
                 expire_ms = found.expiries.get(name, 0)
                 if expire_ms is None:  # older nodes send it only in scans
                     page = await self._lookup(Query((), KeyRange(name, name + b"\0"), 1))

@@ -116,12 +116,17 @@ class Session(SessionState):
                 async for reply in self._answer_waiting(name, requests[at]):
                     self.timer.answered([reply])
                     yield [reply]
-            elif name in _SESSION_COMMANDS and (self._queue is None or name != b"UNWATCH"):
-                yield [await self._execute(name, requests[at])]
-            elif self._queue is not None:
-                while end < len(requests) and requests[end][0].upper() not in _SESSION_COMMANDS:
+            elif self._queue is not None or name in _SESSION_COMMANDS:
+                is_queued = self._queue is not None and (name not in _SESSION_COMMANDS or name == b"UNWATCH")
+                block = [self._enqueue(requests[at]) if is_queued else await self._execute(name, requests[at])]
+                while (
+                    self._queue is not None
+                    and end < len(requests)
+                    and requests[end][0].upper() not in _SESSION_COMMANDS
+                ):
+                    block.append(self._enqueue(requests[end]))
                     end += 1
-                yield list(map(self._enqueue, requests[at:end]))  # in one write
+                yield block  # in one write
             else:
                 if at >= alone_until and end < len(requests) and _can_join(requests[at]):
                     while end < len(requests) and _can_join(requests[end]):

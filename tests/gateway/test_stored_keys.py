@@ -66,6 +66,13 @@ async def test_a_refused_sweep_does_not_hold_back_the_others_of_its_step(gateway
     assert {key[:1] for key in await stored(gateway)} == {b"h", SWEEPS[:1]}
 
 
+async def test_the_messages_of_one_second_expire_together(gateway):
+    for _ in range(8):
+        await gateway("PUBLISH channel text")
+        gateway.clock.advance(0.125)
+    assert len({pair.expire_ms async for pair in gateway.db.scan(prefix=RECORDS)}) in (1, 2)
+
+
 async def test_a_sweep_follows_a_prolonged_life(gateway):
     await gateway("EXPIRE h 1")
     await gateway("EXPIRE h 3")

@@ -105,7 +105,8 @@ class Channels:
     async def publish(self, store: Keyspace, channel: bytes, message: bytes, time_slice: TimeSlice) -> int:
         """Add a message to a transaction. Returns the number of its receivers on this gateway."""
         check_channel(channel)
-        store.write_record(self._prefix + next(self._numbers).to_bytes(8), encode((channel, message)), MESSAGE_TTL_S)
+        ttl_s = MESSAGE_TTL_S - store.now_ms % 1000 / 1000  # each distinct expiry time costs the watches a read
+        store.write_record(self._prefix + next(self._numbers).to_bytes(8), encode((channel, message)), ttl_s)
         topics = await self._topics_of(channel, time_slice)
 
         def committed() -> None:

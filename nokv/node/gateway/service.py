@@ -6,6 +6,7 @@ share this module, so the same rules protect both.
 """
 
 import asyncio
+import gc
 import logging
 import signal
 from collections.abc import Awaitable, Callable
@@ -75,6 +76,7 @@ class GatewayService:
             raise ProcessRefused(str(error), EXIT_USAGE) from error
         raise_descriptor_limit()  # each client needs one
         logging.getLogger("nokv.net").setLevel(logging.WARNING)  # it reports every attempt to reach a node that is down
+        gc.freeze()  # a full collection would visit all modules while all connections wait
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(self._serve_until_signal(db, bulk_db, on_listening))
 

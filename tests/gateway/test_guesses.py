@@ -119,6 +119,7 @@ async def test_a_busy_counter_is_not_read_and_keeps_the_changes_of_others(change
 async def test_outdated_elements_change_no_reply(regions):
     lines = ["RPUSH l {}", "LPUSH l {}", "RPOP l", "LSET l 0 {}", "LMOVE l ~ LEFT LEFT", "HINCRBY h {} 1", "HDEL h {}"]
     lines += ["ZINCRBY z 1 {}", "ZREM z {}", "ZPOPMIN z", "SADD s {}", "SREM s {}"]
+    lines += ["ZADD z" + "".join(f" {{0}} {at}" for at in range(guesses.ELEMENTS_MAX))]
 
     async def replies(*, with_guesses):
         gateway, random, found = MemoryGateway(regions=regions), Random(regions), []

@@ -20,6 +20,8 @@ VALUE_BYTES_MAX: Final = 1536
 """With these two, the guesses take less than 40 MiB. A Celery task with short arguments has about 1,000 bytes."""
 MUTATIONS_MAX: Final = 2048
 """Learning a larger commit would delay other connections."""
+ELEMENTS_MAX: Final = 16
+"""After a commit with more keys, the elements of its names are forgotten. A large batch shares the cost of a read."""
 HITS_NEEDED_AT_FIRST: Final = 1
 HITS_NEEDED_AFTER_MISS: Final = 4
 
@@ -39,24 +41,29 @@ class Guesses:
 
     def of(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
         """The probable values of all keys. Empty if one of them must be read, because that read can include all."""
-        found = {key: entry[1] for key in keys if (entry := self._valid(key)) and entry[0].hits_needed <= 0}
-        return found if len(found) == len(keys) else {}
+        is_known = all((entry := self._valid(key)) and entry[0].hits_needed <= 0 for key in keys)
+        return {key: self._entries[key][1] for key in keys} if is_known else {}
 
     def learn(self, read: Found, mutations: Sequence[Mutation], *, with_strings: bool) -> None:
         """Record what a transaction has read and committed."""
         if len(mutations) > MUTATIONS_MAX:
             return
         entries, streaks = self._entries, dict[bytes, _Streak]()
-        for key, value in read.values.items():
+        values = read.values
+        if is_large := len(mutations) > ELEMENTS_MAX:
+            values = {key: value for key, value in values.items() if key.endswith(MARK) or MARK not in key}
+            mutations = [one for one in mutations if one.key in values]
+        for key, value in values.items():
             name, entry = key.partition(MARK)[0], self._valid(key)
             if entry and entry[1] != value:
                 streaks[name] = _Streak(HITS_NEEDED_AFTER_MISS)
             elif key == name + MARK and name not in streaks:
-                streaks[name] = entry[0] if entry else _Streak(HITS_NEEDED_AT_FIRST + 1)
-                streaks[name].hits_needed -= 1
+                streak = entry[0] if entry else _Streak(HITS_NEEDED_AT_FIRST + 1)
+                streak.hits_needed -= 1
+                streaks[name] = _Streak(streak.hits_needed) if is_large else streak
         expiring = {*read.expiries, *[one.key for one in mutations if one.ttl_ms]}
         written = [one for one in mutations if one.op is not MutationOp.LOCK]
-        values = read.values | {one.key: one.value if one.op is MutationOp.PUT else None for one in written}
+        values = values | {one.key: one.value if one.op is MutationOp.PUT else None for one in written}
         for key, value in values.items():
             entries.pop(key, None)
             name, mark, element = key.partition(MARK)

@@ -355,7 +355,8 @@ class PermissionDeniedError(NokvError):
 
 
 class QuotaExceededError(NokvError):
-    """A role of the client's user stores more bytes than its limit allows. Reads and deletes still work."""
+    """A role of the client's user stores more bytes than its limit allows, or the old versions of the key would fill
+    the disk. Reads and deletes still work."""
 
     default_code = "quota_exceeded"
 

@@ -349,6 +349,8 @@ class HotKey(Struct, array_like=True, frozen=True):
     region_id: RegionId
     reads_per_s: float = 0.0
     writes_per_s: float = 0.0
+    old_bytes: int = 0
+    """Above 0: the entry has no rates, and reports the space that old versions of the key take."""
 
     @property
     def requests_per_s(self) -> float:

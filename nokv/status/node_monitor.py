@@ -214,9 +214,9 @@ class NodeMonitor:
         sync = mean_us(merge(difference(new.sync, old.sync) for old, new in raft_pairs))
         oldest = [worker.oldest_lock_ms for worker in metrics if worker.oldest_lock_ms]
         routers = [interval for name in self.router_names if (interval := self._live(name)) is not None]
-        hot = nlargest(
-            SUMMARY_HOT_MAX, (one for worker in metrics for one in worker.hot), key=attrgetter("requests_per_s")
-        )
+        keys = [one for worker in metrics for one in worker.hot]
+        hot = nlargest(SUMMARY_HOT_MAX, (one for one in keys if not one.old_bytes), key=attrgetter("requests_per_s"))
+        hot += nlargest(SUMMARY_HOT_MAX, (one for one in keys if one.old_bytes), key=attrgetter("old_bytes"))
         all_live = [interval for name in self.names if (interval := self._live(name)) is not None]
         return NodeSummary(
             wall_ms=self.wall_ms,

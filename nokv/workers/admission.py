@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.access.draining import Purpose, purpose_of
+from nokv.access.draining import Purpose, purpose_of, stored_pairs
 from nokv.access.shares import LimitedUsers
 from nokv.config import NodeConfig
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
@@ -64,6 +64,7 @@ from nokv.proto.kv import (
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.workers.effects import Effects
 from nokv.workers.fairness.costs import SMALL_COST_MAX
+from nokv.workers.gc.old_versions import LARGE_BYTES, OldVersions
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.metrics.watchers import Watchers
@@ -178,6 +179,7 @@ class Admission:
         """The data format that the cluster is known to have."""
 
         self.watchers: Final = Watchers()
+        self.old_versions: Final = OldVersions()
 
     def apply_settings(self, config: NodeConfig) -> None:
         """Use other settings from now on."""
@@ -329,6 +331,13 @@ class Admission:
             return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
         if self.draining and replica.leads and len(replica.region.peers) > 1:
             return errors.ShuttingDown(self._store_id)
+        large: Sequence[tuple[bytes, bytes]] = ()
+        if frame.end - frame.start > LARGE_BYTES and replica.leads:
+            large = [pair for pair in stored_pairs(request) if len(pair[1]) >= LARGE_BYTES]
+            needed_bytes = self._config.storage.free_bytes_resume
+            is_scarce = 0 <= self.free_bytes < 2 * needed_bytes and not frame.drains
+            if is_scarce and (wasteful := self.old_versions.refusal(large, self.free_bytes - needed_bytes)):
+                return wasteful
         throttle = self._throttle
         if throttle and type(request) in BEGINNINGS and (busy := throttle.refusal(footprint.keys, now_ms)):
             self.meter.throttled += 1
@@ -378,6 +387,8 @@ class Admission:
         if (refusal := replica.offer_write(write)) is not None:
             queues.note_refused(address, frame)
             return refusal
+        if large:
+            self.old_versions.add(large, replica.region_id, max(start_ts, replica.proposals.max_known_ts))
         if prefetched:
             self._timestamps.waiting[replica.region_id] = replica
         if overtaken:

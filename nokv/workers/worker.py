@@ -466,6 +466,7 @@ class Worker:
         elif frame.kind == Kind.SAFE_POINTS:
             self.gc.safe_points = _safe_points_decoder.decode(frame.body)
             self.sizes.roles.set_safe_points(self.gc.safe_points)
+            self.admission.old_versions.collect(self.gc.safe_points.collect_ts)
             self._reports.manifest_heard(self.gc.safe_points.incarnation)
         elif frame.kind == Kind.PEER_REMOVED:
             self._changes.removals.receive(frame)

@@ -61,7 +61,7 @@ def cluster_facts(
             asked.setdefault(seed.client_addr, seed)
 
     def ask(some: Sequence[StoreInfo]) -> dict[str, StatusReply | str]:
-        requests = {store.client_addr: status_request(_address(store), regions=True) for store in some}
+        requests = {store.client_addr: status_request(_address(store), regions=True, summary=True) for store in some}
         return answers_of(admin.request_all(requests, StatusReply, timeout_ms=timeout_ms))
 
     answers = with_current_heartbeats(list(asked.values()), ask)

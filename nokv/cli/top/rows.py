@@ -452,10 +452,12 @@ def _with_load(row: RegionRow, skew: str, load: RegionLoad | None) -> RegionRow:
 
 
 def _hottest(after: ClusterSample) -> dict[int, str]:
-    """The busiest key of each region as text, by region id."""
+    """The key with the most old versions and the busiest key as text, by region id."""
     keys = [key for summary in after.summaries().values() for key in summary.hot]
-    keys.sort(key=attrgetter("requests_per_s"))
-    return {key.region_id: f"{key.key} {key.requests_per_s:,.0f}/s" for key in keys}
+    keys.sort(key=attrgetter("requests_per_s", "old_bytes"))
+    busy = {key.region_id: f"{key.key} {key.requests_per_s:,.0f}/s" for key in keys if not key.old_bytes}
+    old = {key.region_id: f"{key.key} {key.old_bytes >> 20:,} MiB of old versions" for key in keys if key.old_bytes}
+    return {id_: ", ".join(texts[id_] for texts in (old, busy) if id_ in texts) for id_ in busy | old}
 
 
 def _busy(traffic: RegionTraffic) -> bool:

@@ -236,10 +236,10 @@ class Keyspace:
         return found
 
     async def _count_read(self, values: list[bytes | None]) -> None:
-        self.read_bytes += sum([len(value) + 2 * OBJECT_BYTES for value in values if value is not None])
+        self.read_bytes += (size_bytes := sum([len(value) + 2 * OBJECT_BYTES for value in values if value is not None]))
         self._share.hold(Buffer.VALUES, self.read_bytes)
         self.read_keys += (count := len(values))
-        self.advance(count)
+        self.advance(max(count, size_bytes >> 12))
         if count >= PAGE_KEYS:
             await self._share.time_slice().pause()
 

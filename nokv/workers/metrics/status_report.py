@@ -159,7 +159,7 @@ class WorkerReporter:
             txn=meter.txns.duration.histogram(),
             oldest_lock_ms=self._locks.oldest_ms,
             log=self._log_metrics(),
-            hot=self._loads.hot(),
+            hot=self._loads.hot() + self._admission.old_versions.largest(),
             skewed=self._loads.skewed(),
             dials=meter.dials,
         )

@@ -25,7 +25,7 @@ from nokv.cli.inspect.doctor import script
 from nokv.proto.control import RegionRoute, RoutesReply, StatusReply
 from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, LogIndex, StoreId
-from nokv.proto.stats import GcStats, OracleStats
+from nokv.proto.stats import GcStats, HotKey, NodeSummary, OracleStats
 from nokv.status.answers import Unasked
 from nokv.storage.lmdb_engine.reader import ReaderSlot, parse_reader_table
 from tests.cli.top.sample_maker import REGIONS, STORES, node, replica, worker
@@ -244,6 +244,12 @@ def test_an_oracle_that_is_ahead_of_all_clocks_is_not_a_wrong_clock_of_this_mach
         (cluster(node(1, worker(0, state="disk_full")), node(2), node(3)), "disk-space", Level.FAIL, "refuses writes"),
         (cluster(node(1, worker(0, map_bytes=100, map_used_bytes=95))), "map", Level.WARN, "map 95% full"),
         (cluster(node(1, worker(0, disk_wait_percent=60))), "disk-reads", Level.WARN, "waits 60% of the time"),
+        (
+            cluster(node(1, summary=NodeSummary(1, hot=(HotKey('"bits"', REGIONS[0].id, old_bytes=200 << 20),)))),
+            "old-versions",
+            Level.WARN,
+            '"bits" again: its old versions take 200 MiB',
+        ),
         (cluster(*GOOD, clock_offset_ms=None), "clock-offset", Level.UNKNOWN, "no timestamp"),
         (cluster(*GOOD, clock_offset_ms=-CLOCK_SLACK_MS - 1), "clock-offset", Level.FAIL, "ahead of"),
         (cluster(*GOOD, clock_offset_ms=60_000), "clock-offset", Level.FAIL, "60.0 s behind"),

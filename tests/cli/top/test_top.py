@@ -168,6 +168,12 @@ def test_a_region_is_shown_with_its_busiest_key() -> None:
     assert 'its busiest key: "b" 1,234/s' in describe(board.regions[0], board)
 
 
+def test_a_region_is_shown_with_the_key_that_has_the_most_old_versions() -> None:
+    keys = HotKey('"bits"', REGIONS[0].id, old_bytes=200 << 20), HotKey('"a"', REGIONS[0].id, 5, 2)
+    board = compare(sample(0.0, node(1)), sample(1.0, node(1, summary=told(1, hot=keys))))
+    assert board.regions[0].hot == '"bits" 200 MiB of old versions, "a" 7/s'
+
+
 # ---- causes ---------------------------------------------------------------------------------------------------------
 
 

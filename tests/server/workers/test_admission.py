@@ -6,10 +6,11 @@ from msgspec.structs import replace
 from nokv.config import LimitsSection, NodeConfig
 from nokv.proto import control, errors, kv
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import Ts
+from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.updates import Add, Assign, encode_steps
 from nokv.workers.admission import KeyThrottle
+from nokv.workers.gc import old_versions
 from tests.server.workers.cluster import Answer, Cluster
 
 
@@ -24,6 +25,27 @@ def test_the_writes_of_a_key_per_second_are_limited() -> None:
     assert throttle.refusal((b"other", b"k"), 1500) == busy(500), "the refusal must name the key with too many writes"
     assert throttle.refusal((b"other",), 1500) is None, "refused writes must not count"
     assert throttle.refusal((b"k",), 2000) is None
+
+
+def test_a_nearly_full_disk_refuses_only_the_key_whose_old_versions_fill_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(old_versions, "NOTED_BYTES", 10_000)
+    cluster, needed_bytes = Cluster(), NodeConfig().storage.free_bytes_resume
+    core = cluster.core(leader := cluster.leader())
+
+    def put(key: bytes, size_bytes: int = 5000) -> Answer:
+        mutation = kv.Mutation(kv.MutationOp.PUT, key, bytes(size_bytes))
+        request = kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), cluster.timestamp(), True)
+        return cluster.answer(cluster.send(leader, Kind.KV_ONE_PHASE, request))
+
+    assert not any(put(b"bits").refused for _ in range(5))
+    assert [(one.key, one.old_bytes) for one in core.metrics.report().hot] == [('"bits"', 20_000)]
+
+    core.set_disk(free_bytes=needed_bytes + 19_000, full=False)
+    assert 'old versions of the key "bits"' in str(put(b"bits").detail)
+    assert not any(answer.refused for answer in (put(b"other"), put(b"other"), put(b"bits", 1)))
+
+    core.admission.old_versions.collect(ts_of(physical_ms(cluster.timestamp()) + old_versions.PERIOD_MS))
+    assert not put(b"bits").refused
 
 
 def test_a_throttled_key_refuses_new_writes_but_not_the_end_of_transactions() -> None:

@@ -196,6 +196,16 @@ async def test_messages_reach_another_gateway_once_and_in_order(gateways: Gatewa
     await subscriber.send("RESET; GET a; PUBSUB NUMPAT", Status("RESET"), b"1", 0)
 
 
+async def test_a_message_that_exceeds_a_value_arrives_whole(gateways: Gateways) -> None:
+    subscriber, publisher, text = await gateways.connect(), await gateways.connect(1), b"\xc1" * 2_200_000
+    await subscriber.send("SUBSCRIBE news", [b"subscribe", b"news", 1])
+
+    publisher.writer.write(b"".join(encode([b"PUBLISH", b"news", one], 2) for one in (text, b"next")))
+
+    expected = b"".join(encode([b"message", b"news", one], 2) for one in (text, b"next"))
+    assert await asyncio.wait_for(subscriber.reader.readexactly(len(expected)), PATIENCE_S) == expected
+
+
 async def test_a_subscription_covers_exactly_the_messages_between_its_confirmations(gateways: Gateways) -> None:
     subscriber, publisher = await gateways.connect(), await gateways.connect()
     await subscriber.send("SUBSCRIBE other", [b"subscribe", b"other", 1])

@@ -6,7 +6,7 @@ The first cause in RULES that holds is shown; the rules are ordered by severity.
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from nokv.cli.top.rows import RegionRow, WorkerRow
+from nokv.cli.top.rows import OLD_VERSIONS, RegionRow, WorkerRow
 from nokv.config import ScheduleSection
 from nokv.proto.stats import COLD_WAIT_PERCENT
 
@@ -45,7 +45,12 @@ def cause_of(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[Reg
         text = rule(row)
         if text:
             return indivisible if indivisible and rule is _full else text
-    return indivisible or _skew(row, workers, regions)
+    return indivisible or _skew(row, workers, regions) or _old_versions(row, regions)
+
+
+def _old_versions(row: WorkerRow, regions: Sequence[RegionRow]) -> str:
+    own = (r.hot for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id)
+    return next((f"stores a large value again with each change ({hot})" for hot in own if OLD_VERSIONS in hot), "")
 
 
 def _stopped(row: WorkerRow) -> str:

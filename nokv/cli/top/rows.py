@@ -155,6 +155,7 @@ class RegionRow(Struct, frozen=True):
     """Both are 0 if no leader has reported the size."""
 
 
+OLD_VERSIONS: Final = "MiB of old versions"
 SKEWS: Final = {
     Skew.NONE: "",
     Skew.HOT_KEY: "one key gets most requests; divide it into several keys, or cache it",
@@ -456,7 +457,7 @@ def _hottest(after: ClusterSample) -> dict[int, str]:
     keys = [key for summary in after.summaries().values() for key in summary.hot]
     keys.sort(key=attrgetter("requests_per_s", "old_bytes"))
     busy = {key.region_id: f"{key.key} {key.requests_per_s:,.0f}/s" for key in keys if not key.old_bytes}
-    old = {key.region_id: f"{key.key} {key.old_bytes >> 20:,} MiB of old versions" for key in keys if key.old_bytes}
+    old = {key.region_id: f"{key.key} {key.old_bytes >> 20:,} {OLD_VERSIONS}" for key in keys if key.old_bytes}
     return {id_: ", ".join(texts[id_] for texts in (old, busy) if id_ in texts) for id_ in busy | old}
 
 

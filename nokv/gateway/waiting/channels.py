@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
-from itertools import count
+from itertools import count, groupby
 from typing import Final, NamedTuple
 
 import msgspec
@@ -37,6 +37,8 @@ log = logging.getLogger("nokv.gateway")
 
 MESSAGE_TTL_S: Final = 5.0
 """It only frees the space. A watch that is behind also returns records that have expired."""
+CONTINUED: Final = b"\xc1"
+"""Begins each further record of a large message, whose key also has its offset. No MessagePack value begins so."""
 CHANNEL_BYTES_MAX: Final = 4096
 """Maximum length of a channel or a pattern, which bounds the time of a match."""
 SUBSCRIPTION_BYTES: Final = 512
@@ -106,7 +108,11 @@ class Channels:
         """Add a message to a transaction. Returns the number of its receivers on this gateway."""
         check_channel(channel)
         ttl_s = MESSAGE_TTL_S - store.now_ms % 1000 / 1000  # each distinct expiry time costs the watches a read
-        store.write_record(self._prefix + next(self._numbers).to_bytes(8), encode((channel, message)), ttl_s)
+        key, record = self._prefix + next(self._numbers).to_bytes(8), encode((channel, message))
+        store.count_write(len(record))
+        store.write_record(key, record[: (step := store.limits.value_bytes_max)], ttl_s)
+        for at in range(step, len(record), step - len(CONTINUED)):
+            store.write_record(key + at.to_bytes(4), CONTINUED + record[at : at + step - len(CONTINUED)], ttl_s)
         topics = await self._topics_of(channel, time_slice)
 
         def committed() -> None:
@@ -188,8 +194,9 @@ class Channels:
                 self._stop_later()
                 async for changes in commits:
                     ts = changes[0].commit_ts
-                    for _key, record in sorted((one.key, one.value) for one in changes if one.value is not None):
-                        await self._deliver(record, ts)
+                    records = sorted((one.key, one.value) for one in changes if one.value is not None)
+                    for _key, parts in groupby(records, lambda pair: pair[0][: len(self._prefix) + 8]):
+                        await self._deliver(b"".join([part.removeprefix(CONTINUED) for _, part in parts]), ts)
                     self._delivered_ts = ts
                     self._delivered.set()
         except nokv.NokvError as error:

@@ -172,6 +172,8 @@ def test_a_region_is_shown_with_the_key_that_has_the_most_old_versions() -> None
     keys = HotKey('"bits"', REGIONS[0].id, old_bytes=200 << 20), HotKey('"a"', REGIONS[0].id, 5, 2)
     board = compare(sample(0.0, node(1)), sample(1.0, node(1, summary=told(1, hot=keys))))
     assert board.regions[0].hot == '"bits" 200 MiB of old versions, "a" 7/s'
+    led = msgspec.structs.replace(board.regions[0], leader_store=1, worker_id=0)
+    assert '"bits" 200 MiB' in causes(board.workers, [led])[1, 0]
 
 
 # ---- causes ---------------------------------------------------------------------------------------------------------

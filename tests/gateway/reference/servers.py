@@ -58,6 +58,7 @@ class Servers:
         self._stream = self._socket.makefile("rb")
         self._runner = asyncio.Runner()
         self._gateway = MemoryGateway()
+        self._runner.run(self._gateway.db.connect())
         self._other = self._gateway.other_gateway()
         self.ask_redis([b"FLUSHALL"])
 

@@ -9,11 +9,15 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from msgspec.structs import replace
 
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data import chunks, keyspace, layout
 from nokv.gateway.databases import Database
 from nokv.gateway.types import lists
+from nokv.mvcc.limits import LIMITS
+from nokv.proto.control import HelloReply
+from nokv.testing.memory import leader, store
 from tests.gateway.reference.grammar import GRAMMAR, SUBJECTS, WORDS, Request, initial_requests, random_request
 from tests.gateway.reference.servers import CALLS, Servers
 
@@ -95,7 +99,11 @@ class Comparison(RuleBasedStateMachine):
 
 
 def use_tiny_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the names, values and times of the grammar lie on both sides of each limit."""
+    """Let the commits, names, values and times of the grammar lie on both sides of each limit."""
+    entry = {"txn_keys_max": 16, "txn_bytes_max": 8192, "value_bytes_max": 4096}
+    limits = entry | {"commit_keys_max": 100_000, "commit_bytes_max": 1 << 24}
+    monkeypatch.setattr(leader, "LIMITS", replace(LIMITS, **entry))
+    monkeypatch.setattr(store, "HelloReply", lambda *fields: replace(HelloReply(*fields), limits=fields[-1] | limits))
     monkeypatch.setattr(layout, "HEAD_BYTES", len(Database(1).prefix))
     monkeypatch.setattr(layout, "NAME_BYTES_MAX", len(b"stream"))
     monkeypatch.setattr(layout, "KEY_BYTES_MAX", len(b"decimal"))

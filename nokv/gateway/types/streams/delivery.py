@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from nokv.client.limits import Limits
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 from nokv.gateway.call import Blocked, Call, Command, Request, Resumed
 from nokv.gateway.commands.info import COMMAND_INFO
@@ -107,7 +108,7 @@ async def xreadgroup(call: Call, request: Request) -> Reply:
             )
         positions.append(None if word == b">" else id_in(word))
     # Each delivery is a write. Without this limit, a consumer without COUNT could never read a long backlog.
-    read.count = min(read.count, max(1, call.store.limits.txn_keys_max // (2 * len(read.keys))))
+    read.count = min(read.count, max(1, _keys_max(call) // (2 * len(read.keys))))
     results = _Results(call)
     for key, after in zip(read.keys, positions, strict=True):
         group = groups[key]
@@ -257,7 +258,7 @@ async def xautoclaim(call: Call, request: Request) -> Reply:
         elif not 0 < (count := integer_of(value) or 0) <= CLAIM_COUNT_MAX:
             raise CommandError("ERR COUNT must be > 0")
     group = await _group(call, request[1], request[2])
-    count = min(count, call.store.limits.txn_keys_max // 2)
+    count = min(count, _keys_max(call) // 2)
     pending = await group.pending(ATTEMPTS_FACTOR * count + 1, first)
     ids, entries, claimed, deleted = list(pending), dict[int, Entry](), dict[int, Delivery](), list[int]()
     cursor = 0
@@ -324,6 +325,11 @@ def _named_records(collection: Collection, requests: Sequence[Request]) -> Itera
         if name == b"XCLAIM":
             for entry_id in _leading_ids(request[5:]):
                 yield from (stream.subkey(entry_id), group.delivery_subkey(entry_id))
+
+
+def _keys_max(call: Call) -> int:
+    """The stored keys that one delivery may change. Small log entries do not lower this number."""
+    return min(call.store.limits.commit_keys_max, max(call.store.limits.txn_keys_max, Limits().txn_keys_max))
 
 
 COMMANDS: Final = {

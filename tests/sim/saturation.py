@@ -31,8 +31,9 @@ from tests.sim.scaling import ScalingWorld, draw_cluster
 from tests.sim.watch import Broken
 
 LEASE_S: Final = 1200
-CALL_US: Final = 16_000
-"""The simulated CPU time of a call in one region."""
+CALL_US: Final = {"insert": 4_000, "find": 16_000, "page": 16_000}
+"""The simulated CPU time of a call in one region. With slower inserts, each of eight workers gets so few requests
+that the schedulers follow the noise of its load."""
 CLIENTS_PER_PART: Final = 8
 """Enough to saturate the workers. With all clients from the start, the slowed calls would time out."""
 RESTS_FOR_S: Final = 50
@@ -73,7 +74,7 @@ class SaturatedWorld(ScalingWorld):
         self._call: Final = call
         self._costs: Final = costs
         self._calls = self._requests = 0
-        self._request_us = CALL_US
+        self._request_us = CALL_US[call]
         self._parts = 1
 
     def _run_faults(self) -> None:
@@ -98,7 +99,7 @@ class SaturatedWorld(ScalingWorld):
             if self._calls > calls and self._requests > requests:
                 self._request_us = round(self._call_us() * (self._calls - calls) / (self._requests - requests))
             counts.append((self._calls, self._requests))
-        rate = (self._calls - counts[-1 - MEASURED_S][0]) / MEASURED_S * CALL_US / self._costs[1]
+        rate = (self._calls - counts[-1 - MEASURED_S][0]) / MEASURED_S * CALL_US[self._call] / self._costs[1]
         self.outcome = Outcome(rate, regions, regions_max, changed_s)
         self._is_loaded, self._request_us = False, 0
         loop.run_until(lambda: all(task.done() for task in tasks), until_us=loop.now_us + 30 * US_PER_S)
@@ -113,7 +114,11 @@ class SaturatedWorld(ScalingWorld):
         """The simulated CPU time of a call, interpolated between the measured numbers of workers."""
         costs, parts = self._costs, self._parts
         low, high = max(one for one in costs if one <= parts), min(one for one in costs if one >= parts)
-        return (costs[low] + (costs[high] - costs[low]) * (parts - low) / max(1, high - low)) * CALL_US / costs[1]
+        return (
+            (costs[low] + (costs[high] - costs[low]) * (parts - low) / max(1, high - low))
+            * CALL_US[self._call]
+            / costs[1]
+        )
 
     def _charge_request(self) -> int:
         self._requests += 1

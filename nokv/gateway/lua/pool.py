@@ -33,8 +33,8 @@ MEMORY_BYTES_MAX: Final = 64 << 20
 """Memory for Lua in one process, and so the maximum size of a message."""
 SCRIPT_MS_MAX: Final = 1500
 """CPU time of the Lua process. It is half the time of a request, so that commands outlast an endless script."""
-KEY_S: Final = 0.0001
-"""Further CPU time for each stored key that the transaction reads or changes. Passing a command takes a fifth of it."""
+KEY_S: Final = 0.0005
+"""Further CPU time for each stored key that the transaction reads or changes. Passing a command takes up to 0.1 ms."""
 CHECK_S: Final = 0.05
 RECEIVE_BYTES: Final = 64 << 10
 

@@ -171,7 +171,7 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     require_auth: bool = False
     """Require AUTH even while the cluster's access rights are disabled."""
     metrics_addr: str = ""
-    """HTTP address of the gateway's /metrics, /debug/vars and /livez. "": none."""
+    """HTTP address of the gateway's /metrics, /debug/vars, /livez and /readyz. "": none."""
     metrics_hosts: str = ""
     """Further host names for `redis.metrics_addr`, separated by commas."""
     metrics_token_file: str = ""
@@ -179,6 +179,10 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     key_file: str = ""
     """CURVE key file of the user as which the gateway connects. "": the node's key, which has all rights, so that the
     limits of bytes of roles do not apply to Redis clients."""
+    sentinel_names: str = "mymaster"
+    """Names of the master that Sentinel clients ask for, separated by commas."""
+    advertise: str = ""
+    """HOST:PORT that Sentinel clients get for this gateway. "": the IP address at which their connection arrives."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):

@@ -203,6 +203,7 @@ def redis_programs(rng: Random) -> Iterator[Command]:
     yield *command, "--restarts=10", "celery-acks-late"
     for name in ("rq", "bullmq", "commands"):
         yield ".venv/bin/python", "-m", "ops.redis_programs.backlogs", name
+    yield *command, "--sentinel", "celery-acks-late"
     # Programs for Node.js run apart, so that a machine without npm skips only them.
     for installer in ("pip", "npm"):
         names = [name for name, program in REDIS_PROGRAMS.items() if program.libraries.installer == installer]

@@ -275,6 +275,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.HOLD_SAFE_POINT: READER,
     Kind.PREPARE_LOAD: _rule(PrepareLoadRequest, _prepare_load),
     Kind.RAISE_FORMAT: _rule(RaiseFormatRequest, _raise_format),
+    Kind.NOTE: Rule(lambda rights, _body: "" if rights.gateway else "use notes without the right gateway"),
     Kind.STATUS: MONITOR,
     Kind.STORE_LIST: MONITOR,
     Kind.SETTINGS: MONITOR,

@@ -1,14 +1,16 @@
 """The arguments of a command's function: the request, the state of its connection, and the transaction with
 which the function executes it."""
 
+import os
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple, TypeAlias
 
 from nokv import AsyncClient
 from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.key_counts import KeyCounts
 from nokv.gateway.data.keyspace import Keyspace, KeyState
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.databases import DEFAULT, Cursors, Database
@@ -89,9 +91,10 @@ class SessionState:
         return names_bytes + (self._queue_bytes if self._queue else 0) + (self._watched_bytes if self._watched else 0)
 
     @property
-    def port(self) -> int:
-        """The port of the gateway to which the client is connected."""
-        return int(self._addresses[1].rpartition(":")[2] or 0)
+    def server_address(self) -> tuple[str, int]:
+        """Host and port of the gateway to which the client is connected."""
+        host, _, port = self._addresses[1].rpartition(":")
+        return host, int(port or 0)
 
     def keep_waiting(self) -> None:
         """From version 8 on, redis-py repeats a command after 5 s of silence. It ignores unknown push messages."""
@@ -125,11 +128,22 @@ class SessionState:
 
 
 @dataclass(frozen=True)
+class Identity:
+    """How a gateway describes itself. Without `address`, a client learns the address that it has connected to."""
+
+    sentinel_names: Sequence[str] = ("mymaster",)
+    address: tuple[str, int] | None = None
+    run_id: str = field(default_factory=lambda: os.urandom(20).hex())
+
+
+@dataclass(frozen=True)
 class Services:
     """What the commands of all connections share."""
 
     db: AsyncClient
     cursors: Cursors
+    key_counts: KeyCounts
+    identity: Identity
     scripts: ScriptCache
     lua: LuaPool
     prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]]

@@ -10,6 +10,7 @@ from random import Random
 from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
+from nokv.gateway.notes import Notes
 
 DATABASES: Final = 16
 """Number of databases, which is the default of Redis."""
@@ -18,6 +19,7 @@ PREFIX: Final = b"\xff\xffdb"
 PREFIX_END: Final = b"\xff\xffdc"
 CURSORS_MAX: Final = 65_536
 """Maximum number of stored SCAN cursors. A cursor takes up to 0.5 KB. The user with the most loses its oldest."""
+CURSOR_TTL_S: Final = 24 * 3600
 CURSOR_BITS: Final = 52
 """Number of bits of a cursor. JavaScript clients read a cursor as a float, which cannot hold more bits exactly."""
 
@@ -88,24 +90,26 @@ class Cursors:
     """The keys at which SCAN calls continue.
 
     Redis defines a cursor as a number of at most 64 bits, which cannot hold a key. So the gateway keeps the keys in
-    memory.
+    memory, and leaves them as notes for the other gateways.
     """
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, notes: Notes) -> None:
+        self._notes: Final = notes
         self.random: Final = random
         self._next_keys: Final[dict[int, bytes]] = {}
         self._of_user: Final[defaultdict[str, deque[int]]] = defaultdict(deque)
 
-    def add(self, next_key: bytes, user: str = "") -> int:
+    async def add(self, next_key: bytes, user: str = "") -> int:
         """Create a cursor that continues at this key."""
         cursor = self.random.randrange(1, 1 << CURSOR_BITS)
         self._next_keys[cursor] = next_key
         self._of_user[user].append(cursor)
         if len(self._next_keys) > CURSORS_MAX:
             self._next_keys.pop(max(self._of_user.values(), key=len).popleft(), None)
+        await self._notes.write(b"cursor %d" % cursor, next_key, CURSOR_TTL_S)
         return cursor
 
-    def next_key(self, cursor: bytes) -> bytes:
+    async def next_key(self, cursor: bytes) -> bytes:
         """The key at which a cursor continues. b"" means the beginning.
 
         Raises:
@@ -115,6 +119,8 @@ class Cursors:
             raise CommandError("ERR invalid cursor")
         if not int(cursor):
             return b""
-        if int(cursor) not in self._next_keys:
-            raise CommandError("ERR unknown cursor: it belongs to another gateway or is too old; begin with 0 again")
-        return self._next_keys[int(cursor)]
+        if int(cursor) in self._next_keys:
+            return self._next_keys[int(cursor)]
+        if found := await self._notes.read(b"cursor %d" % int(cursor)):
+            return found[0]
+        raise CommandError("ERR unknown cursor: it is too old, or its gateway could not share it; begin with 0 again")

@@ -12,17 +12,19 @@ from nokv.gateway.batching.draining import growth_of
 from nokv.gateway.batching.jobs import Access, Job
 from nokv.gateway.batching.queues import Queues
 from nokv.gateway.batching.transactions import Transactions
-from nokv.gateway.call import Blocked, Call, Request, Scope, Services, SessionState
+from nokv.gateway.call import Blocked, Call, Identity, Request, Scope, Services, SessionState
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.strings import overwrites
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data.collection import Collection
+from nokv.gateway.data.key_counts import KeyCounts
 from nokv.gateway.data.keyspace import Keyspace, KeyState
 from nokv.gateway.databases import Cursors, Database
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.lua.cache import ScriptCache
 from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import OTHER, GatewayMetrics
+from nokv.gateway.notes import Notes
 from nokv.gateway.outcomes import error_reply
 from nokv.gateway.requests import can_repeat, check_words
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
@@ -66,6 +68,7 @@ class Commands:
         random: Random | None = None,
         *,
         bulk_db: AsyncClient | None = None,
+        identity: Identity | None = None,
     ) -> None:
         random, bulk_db = random or Random(), bulk_db or db
         self.db: Final = db
@@ -76,7 +79,9 @@ class Commands:
         self._queues: Final = Queues(Transactions(db, bulk_db, now_ms, _prefetch, self.waiters.committed))
         self.services: Final = Services(
             db=bulk_db,
-            cursors=Cursors(random),
+            cursors=Cursors(random, Notes(db)),
+            key_counts=KeyCounts(bulk_db),
+            identity=identity or Identity(),
             scripts=ScriptCache(),
             lua=LuaPool(),
             prefetch=_prefetch,
@@ -209,9 +214,12 @@ class Commands:
         """Count requests that were executed together, and return their replies."""
         commands = self._metrics.commands
         for request, reply in zip(requests, replies, strict=True):
-            commands[_METRIC_NAMES.get(request[0].upper(), OTHER)] += 1
+            commands[name := _METRIC_NAMES.get(request[0].upper(), OTHER)] += 1
             if isinstance(reply, ErrorReply):
                 self._metrics.errors += 1
+            elif name in ("get", "mget"):
+                for value in reply if name == "mget" and isinstance(reply, list) else (reply,):
+                    self._metrics.lookups[value is not None] += 1
         return replies
 
 

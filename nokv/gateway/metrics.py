@@ -21,6 +21,8 @@ class GatewayMetrics(Collector):
 
     def __init__(self) -> None:
         self.commands: Counter[str] = Counter()
+        self.lookups = {True: 0, False: 0}
+        """The keys of GET and MGET, by whether they had a value."""
         self.errors = 0
         self.accepted = 0
         self.active = 0
@@ -71,4 +73,4 @@ class GatewayMetrics(Collector):
             registry = CollectorRegistry(auto_describe=False)
             registry.register(self)
             return Response(200, CONTENT_TYPE_LATEST, generate_latest(registry))
-        return Response(404, _TEXT, b"there are /metrics, /debug/vars and /livez\n")
+        return Response(404, _TEXT, b"there are /metrics, /debug/vars, /livez and /readyz\n")

@@ -47,6 +47,7 @@ from nokv.proto import access, control, errors, formats, stores
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_ms
 from nokv.proto.labels import Layout
+from nokv.proto.notes import NoteRequest, NoteStore
 from nokv.proto.placement import compaction, moves, scheduling
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
 from nokv.proto.replication.link import (
@@ -96,6 +97,7 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.ACCESS: msgspec.msgpack.Decoder(access.AccessRequest),
     Kind.CHANGE_ACCESS: msgspec.msgpack.Decoder(access.ChangeAccessRequest),
     Kind.RAISE_FORMAT: msgspec.msgpack.Decoder(formats.RaiseFormatRequest),
+    Kind.NOTE: msgspec.msgpack.Decoder(NoteRequest),
     Kind.SETTINGS: msgspec.msgpack.Decoder(SettingsRequest),
     Kind.CHANGE_SETTINGS: msgspec.msgpack.Decoder(ChangeSettingsRequest),
 }
@@ -229,6 +231,7 @@ class ManifestCore:
         self._access: Final = AccessDriver(
             state, replica, self.heartbeats, has_curve=bool(config.curve.dir), is_allowed_client=is_allowed_client
         )
+        self._notes: Final = NoteStore()
         self._usage: Final = UsageBoard(state, self.heartbeats)
 
         # Attributes that the loop reads
@@ -532,6 +535,8 @@ class ManifestCore:
             case formats.RaiseFormatRequest():
                 outcome = self._format.request(request.data_format, now_ms, by_operator=request.by_operator)
                 self._answer(address, frame, outcome)
+            case NoteRequest():
+                self._answer(address, frame, self._notes.answer(request, now_ms))
             case SettingsRequest():
                 self._answer(address, frame, self._settings.reply())
             case ChangeSettingsRequest():

@@ -142,6 +142,7 @@ class Kind(IntEnum):
     ACCESS = 76
     """Requests users and roles. Group 0's leader answers ACCESS and CHANGE_ACCESS."""
     CHANGE_ACCESS = 77
+    NOTE = 78
 
     # -- peer plane: 96..111, one-way, never answered on the connection they came by
     RAFT = 96

@@ -36,7 +36,10 @@ def parse() -> argparse.Namespace:
     add("--redis-server", action="store_true", help="test the programs themselves: use Redis, and kill nothing")
     add("--outage-s", type=float, default=0, help="delay the election by suspending a second node; calls may then fail")
     add("--restarts", type=int, default=0, metavar="N", help="restart a node with its gateway instead; calls may fail")
+    add("--sentinel", action="store_true", help="use Sentinel URLs, and kill the gateway with its node; calls may fail")
     options = parser.parse_args()
+    if options.sentinel and options.names != ["celery-acks-late"]:
+        parser.error("--sentinel works only with the program celery-acks-late")
     if unknown := [name for name in options.names if name not in PROGRAMS]:
         parser.error(f"there is no program {unknown[0]!r}; choose from {', '.join(PROGRAMS)}")
     if not 1 <= options.together <= DATABASES:
@@ -52,10 +55,12 @@ def run_together(names: list[str], options: argparse.Namespace) -> bool:
     """Run programs on one new server and print their results. Returns whether all have passed."""
     environments = {name: PROGRAMS[name].libraries.install(options.cache.absolute()) for name in names}
     directory = Path(tempfile.mkdtemp(prefix="nokv-programs-"))
-    passed, calls_may_fail = False, bool(options.outage_s or options.restarts)
+    passed, calls_may_fail = False, bool(options.outage_s or options.restarts or options.sentinel)
     try:
         if options.redis_server:
             starting = servers.redis(directory)
+        elif options.sentinel:
+            starting = servers.sentinels(directory)
         elif options.restarts:
             starting = servers.restarting_node(directory, options.restarts)
         else:

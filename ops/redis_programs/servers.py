@@ -18,6 +18,7 @@ from msgspec import Struct
 import nokv
 from nokv.testing.cluster import READY_TIMEOUT_S, ClusterError, LocalCluster
 from nokv.testing.faults import kill_processes, suspended
+from nokv.testing.local_node import LocalNode
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.program import Skipped
 
@@ -32,6 +33,8 @@ class Server(Struct, frozen=True):
     """Kills the leader, or restarts the node."""
     has_outage: bool = False
     interruptions: int = 1
+    sentinels: Sequence[int] = ()
+    """The ports of all gateways, if programs have to find them as Sentinel clients."""
 
 
 @contextmanager
@@ -57,6 +60,22 @@ def restarting_node(directory: Path, restarts: int) -> Iterator[Server]:
         with LocalCluster(nodes=1, data_dir=directory, settings={"listen.redis": f"127.0.0.1:{port}"}) as nodes:
             _wait_for_port(nodes.nodes[0].is_running, port)
             yield Server(port, restart, interruptions=restarts)
+
+
+@contextmanager
+def sentinels(directory: Path) -> Iterator[Server]:
+    """Run three nodes with their own gateways. The leader's gateway is listed first, and dies with its node."""
+    with closing(PortLease(3)) as lease:
+        nodes = LocalCluster(nodes=3, data_dir=directory, settings={"schedule.spread_leaders": False})
+        ports = dict(zip(nodes.nodes, lease.ports, strict=True))
+        for node, port in ports.items():
+            node.add_arguments("--redis", f"127.0.0.1:{port}")
+        with nodes:
+            for node, port in ports.items():
+                _wait_for_port(node.is_running, port)
+            leader = _only_leader(nodes)
+            first = ports.pop(leader)
+            yield Server(first, leader.kill, sentinels=[first, *ports.values()])
 
 
 @contextmanager
@@ -109,13 +128,18 @@ def running(
         process.wait()
 
 
-def _kill_leader(nodes: LocalCluster, outage_s: float) -> None:
-    """Make the node that serves timestamps the leader of all regions, and kill it. Every program then needs it."""
+def _only_leader(nodes: LocalCluster) -> LocalNode:
+    """Make the node that serves timestamps the leader of all regions. Every program then needs it."""
     status = nodes.admin.status(nodes.nodes[0].address, timeout_ms=int(READY_TIMEOUT_S * 1000))
     leader = nodes.node(status.node.control_leader)
     with nokv.Client(nodes.url, timeout=READY_TIMEOUT_S) as db:
         for route in db.cluster.regions():
             db.cluster.transfer_leader(route.region.id, leader.store_id)
+    return leader
+
+
+def _kill_leader(nodes: LocalCluster, outage_s: float) -> None:
+    leader = _only_leader(nodes)
     with ExitStack() as outage:
         if outage_s:
             for process in next(node for node in nodes.nodes if node is not leader).processes():

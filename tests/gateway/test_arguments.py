@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 from nokv.gateway import databases
 from nokv.gateway.arguments import CommandError, SetOptions, set_options
 from nokv.gateway.databases import DATABASES, Cursors, Database, database_of
+from nokv.gateway.notes import Notes
 from nokv.gateway.patterns import literal_prefix, pattern_of
+from nokv.testing import AsyncMemoryClient
 
 NOW_MS = 1_000_000
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
@@ -98,10 +100,10 @@ def test_a_database_finds_its_keys_by_their_prefix(number: int, prefix: bytes, r
     assert sum(start <= key and (end is None or key < end) for start, end in database.ranges(prefix)) == 1
 
 
-def test_the_oldest_cursors_of_scan_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_oldest_cursors_of_scan_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(databases, "CURSORS_MAX", 2)
-    cursors = Cursors(Random(1))
-    first, second, third = (b"%d" % cursors.add(key) for key in (b"a", b"b", b"c"))
-    assert [cursors.next_key(cursor) for cursor in (b"0", second, third)] == [b"", b"b", b"c"]
+    cursors = Cursors(Random(1), Notes(AsyncMemoryClient()))
+    first, second, third = [b"%d" % await cursors.add(key) for key in (b"a", b"b", b"c")]
+    assert [await cursors.next_key(cursor) for cursor in (b"0", second, third)] == [b"", b"b", b"c"]
     with pytest.raises(CommandError, match="unknown cursor"):
-        cursors.next_key(first)
+        await cursors.next_key(first)

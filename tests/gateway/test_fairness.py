@@ -19,9 +19,11 @@ from nokv.gateway.fairness import share, turns, window
 from nokv.gateway.fairness.pools import Holding, Pool
 from nokv.gateway.fairness.share import Demand, Resources
 from nokv.gateway.fairness.turns import SLICE_S, Turns
+from nokv.gateway.notes import Notes
 from nokv.gateway.resp import Requests
 from nokv.gateway.security.users import Users
 from nokv.proto.access import Role
+from nokv.testing import AsyncMemoryClient
 from tests.gateway.memory_gateway import MemoryGateway, serving
 from tests.gateway.security.policies import apply
 
@@ -185,13 +187,13 @@ async def test_a_user_cannot_take_all_memory(users: Users, data: bytes, monkeypa
             assert await web.mget("a", "b") == [b"v" * 50_000] * 2
 
 
-def test_the_cursors_of_one_user_do_not_displace_those_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_cursors_of_one_user_do_not_displace_those_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(databases, "CURSORS_MAX", 4)
-    cursors = Cursors(Random(1))
-    kept = cursors.add(b"w", "web")
+    cursors = Cursors(Random(1), Notes(AsyncMemoryClient()))
+    kept = await cursors.add(b"w", "web")
     for _ in range(10):
-        cursors.add(b"b", "batch")
-    assert cursors.next_key(b"%d" % kept) == b"w"
+        await cursors.add(b"b", "batch")
+    assert await cursors.next_key(b"%d" % kept) == b"w"
 
 
 def test_a_long_request_is_parsed_in_steps() -> None:

@@ -28,6 +28,13 @@ class Client:
         self.writer.write(b"".join(encode(one.encode().split(), 2) for one in line.split(";")))
         await self.gets(*replies)
 
+    async def repeat(self, line: str, count: int) -> None:
+        """Send a command until it returns this number."""
+        async with asyncio.timeout(PATIENCE_S):
+            await self.send(line)
+            while await self.line() != encode(count, 2):
+                await self.send(line)
+
     async def gets(self, *replies: Reply) -> None:
         for line in b"".join(encode(reply, self.protocol) for reply in replies).splitlines(keepends=True):
             assert await self.line() == line
@@ -69,6 +76,7 @@ async def gateways(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Gateways]:
         both = Gateways(clients)
         for _ in range(2):
             commands = Commands(await servers.enter_async_context(AsyncMemoryClient(store)), both.metrics, lambda: 0)
+            await commands.db.connect()
             one = server.Server("127.0.0.1", 0, commands, both.metrics, users=both.users)
             both.ports.append(await one.start())
             both.servers.append(one)
@@ -185,9 +193,10 @@ async def test_messages_reach_another_gateway_once_and_in_order(gateways: Gatewa
     subscriber, publisher, queued = await gateways.connect(), await gateways.connect(1), Status("QUEUED")
     await subscriber.send("SUBSCRIBE news; PSUBSCRIBE n*", [b"subscribe", b"news", 1], [b"psubscribe", b"n*", 2])
 
+    await publisher.repeat("PUBSUB NUMPAT", 1)
     await publisher.send("MULTI; PUBLISH news never; DISCARD", OK, queued, OK)
-    await publisher.send("MULTI; SET a 1; PUBLISH news 0; EXEC", OK, queued, queued, [OK, 0])
-    await publisher.send("PUBLISH news 1; PUBLISH other x; PUBLISH news 2", 0, 0, 0)
+    await publisher.send("MULTI; SET a 1; PUBLISH news 0; EXEC", OK, queued, queued, [OK, 2])
+    await publisher.send("PUBLISH news 1; PUBLISH other x; PUBLISH news 2", 2, 0, 2)
 
     for text in (b"0", b"1", b"2"):
         await subscriber.gets([b"message", b"news", text], [b"pmessage", b"n*", b"news", text])
@@ -204,6 +213,29 @@ async def test_a_message_that_exceeds_a_value_arrives_whole(gateways: Gateways) 
 
     expected = b"".join(encode([b"message", b"news", one], 2) for one in (text, b"next"))
     assert await asyncio.wait_for(subscriber.reader.readexactly(len(expected)), PATIENCE_S) == expected
+
+
+async def test_subscribers_count_on_other_gateways_until_their_gateway_stops(gateways: Gateways) -> None:
+    client = await gateways.connect(1)
+    for gateway in (0, 0, 1):
+        await (await gateways.connect(gateway)).send("SUBSCRIBE news", [b"subscribe", b"news", 1])
+    await (await gateways.connect()).send("PSUBSCRIBE x*", [b"psubscribe", b"x*", 1])
+    await client.repeat("PUBSUB NUMPAT", 1)
+    await client.send("PUBSUB NUMSUB news; PUBSUB CHANNELS; PUBLISH news a", [b"news", 3], [b"news"], 3)
+
+    await gateways.servers[0].close()
+
+    await client.send("PUBSUB NUMSUB news; PUBSUB NUMPAT", [b"news", 1], 0)
+
+
+async def test_a_pattern_on_another_gateway_counts_only_for_readable_channels(gateways: Gateways) -> None:
+    await apply(gateways.users, Role("root", write=(b"",)), Role("ada", write=(b"a:",)))
+    subscriber, admin = await gateways.connect(), await gateways.connect(1)
+    await subscriber.send("AUTH ada ada-secret; PSUBSCRIBE *", OK, [b"psubscribe", b"*", 1])
+    await admin.send("AUTH root root-secret", OK)
+    await admin.repeat("PUBSUB NUMPAT", 1)
+
+    await admin.send("PUBLISH a:1 x; PUBLISH b x", 1, 0)
 
 
 async def test_a_subscription_covers_exactly_the_messages_between_its_confirmations(gateways: Gateways) -> None:

@@ -3,6 +3,8 @@
 An address outside loopback needs protection, or --insecure-bind. Ctrl-C and SIGTERM end the gateway with exit code 0.
 """
 
+from typing import Any
+
 import click
 
 from nokv.cli.common.doubts import warn_of_ignored
@@ -29,31 +31,22 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
     "--metrics-addr",
     default="127.0.0.1:6381",
     show_default=True,
-    help='HTTP address of /metrics, /debug/vars and /livez; "": none.',
+    help='HTTP address of /metrics, /debug/vars, /livez and /readyz; "": none.',
 )
 @click.option("--metrics-hosts", default="", help="Further host names for --metrics-addr, separated by commas.")
 @click.option("--metrics-token-file", metavar="FILE", default="", help="Metrics need one of the tokens in this file.")
+@click.option("--sentinel-names", default="mymaster", show_default=True, help="Master names, separated by commas.")
+@click.option(
+    "--advertise", metavar="HOST:PORT", default="", help="Address that Sentinel clients get for this gateway."
+)
 @click.option("--insecure-bind", is_flag=True, help="Allow addresses outside loopback without TLS or a token.")
-def redis(
-    url: str,
-    topology: str,
-    addr: str,
-    tls_cert: str,
-    tls_key: str,
-    tls_client_ca: str,
-    require_auth: bool,
-    metrics_addr: str,
-    metrics_hosts: str,
-    metrics_token_file: str,
-    insecure_bind: bool,
-) -> int:
+def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: Any) -> int:
     """Serve the Redis protocol in front of a cluster."""
-    settings = RedisSection(
-        tls_cert, tls_key, tls_client_ca, require_auth, metrics_addr, metrics_hosts, metrics_token_file
-    )
+    settings = RedisSection(**options)
+    metrics_addr = settings.metrics_addr
 
     async def announce(address: str) -> None:
-        shown = " with TLS" if tls_cert else ""
+        shown = " with TLS" if settings.tls_cert else ""
         shown += f"; counters on http://{metrics_addr}/metrics" if metrics_addr else ""
         click.echo(f"redis protocol on {address}{shown}; Ctrl-C stops it")
 

@@ -1,10 +1,13 @@
 """Commands about the connection and the server: client libraries send them when they connect, and monitoring tools use
 them."""
 
+import os
 import re
 from collections.abc import Collection, Iterable, Mapping
 from itertools import product
 from typing import Final
+
+import psutil
 
 import nokv
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, subcommand_syntax_error
@@ -253,7 +256,7 @@ def checked_name(name: bytes, what: str) -> bytes:
     return name
 
 
-# ---- COMMAND and INFO -----------------------------------------------------------------------------------------------
+# ---- COMMAND, INFO and SENTINEL -------------------------------------------------------------------------------------
 
 
 async def command(_call: Call, request: Request) -> Reply:
@@ -303,7 +306,8 @@ def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
 async def info(call: Call, request: Request) -> Reply:
     """INFO: all sections, or the requested ones. The counters of all connections need the right to monitor."""
     session = call.session
-    metrics = session.metrics
+    metrics, process = session.metrics, psutil.Process()
+    rss, cpu, clients_max = process.memory_info().rss, os.times(), session.share.resources.connections.size
     uptime_s = (call.now_ms - session.server_started_ms) // 1000
     sections: dict[str, dict[str, object]] = {
         "Server": {
@@ -312,37 +316,72 @@ async def info(call: Call, request: Request) -> Reply:
             "server_name": "nokv",
             "nokv_version": nokv.__version__,
             "arch_bits": 64,
-            "tcp_port": session.port,
+            "tcp_port": session.server_address[1],
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86_400,
         },
-        "Clients": {"connected_clients": metrics.active, "blocked_clients": metrics.blocked},
+        "Clients": {"connected_clients": metrics.active, "blocked_clients": metrics.blocked, "maxclients": clients_max},
         "Memory": {
             "number_of_cached_scripts": call.services.scripts.count(session.login.name),
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
         },
-        "Persistence": {"loading": 0, "aof_enabled": 1},
+        "Persistence": {"loading": 0, "aof_enabled": 1, "rdb_bgsave_in_progress": 0, "aof_rewrite_in_progress": 0},
         "Stats": {
             "total_connections_received": metrics.accepted,
             "total_commands_processed": metrics.commands.total(),
             "rejected_connections": metrics.refused,
             "total_error_replies": metrics.errors,
+            "evicted_keys": 0,
+            "keyspace_hits": metrics.lookups[True],
+            "keyspace_misses": metrics.lookups[False],
         },
         "Replication": {"role": "master", "connected_slaves": 0},
+        "CPU": {"used_cpu_sys": cpu.system, "used_cpu_user": cpu.user},
         "Cluster": {"cluster_enabled": 0},
+        "Keyspace": {},
     }
-    if not session.login.rights.monitor:
-        del sections["Clients"], sections["Stats"]
+    if session.login.rights.monitor:
+        sections["Server"].update(process_id=process.pid, run_id=call.services.identity.run_id)
+        sections["Memory"].update(used_memory=rss, used_memory_human=f"{rss / (1 << 20):.2f}M", used_memory_rss=rss)
+    else:
+        del sections["Clients"], sections["Stats"], sections["CPU"], sections["Keyspace"]
     wanted = {word.decode("latin-1").lower() for word in request[1:]}
     if wanted and wanted.isdisjoint(("all", "default", "everything")):
         sections = {name: fields for name, fields in sections.items() if name.lower() in wanted}
+    if "Keyspace" in sections:
+        sections["Keyspace"] = await call.services.key_counts.fields()
     return Text(
         "\r\n".join(
             f"# {name}\r\n" + "".join(f"{field}:{value}\r\n" for field, value in fields.items())
             for name, fields in sections.items()
         ).encode()
     )
+
+
+async def sentinel(call: Call, request: Request) -> Reply:
+    """A gateway that reaches a quorum names itself as the master. Otherwise clients ask their next address."""
+    identity, is_up = call.services.identity, call.session.login.users.reaches_quorum
+    host, port = identity.address or call.session.server_address
+    nodes = len(call.services.channels.db.cluster.known_nodes())  # they vote, as sentinels do
+    fields = {"ip": host, "port": port, "runid": identity.run_id, "flags": "master" if is_up else "s_down,master"}
+    fields |= {"num-slaves": 0, "num-other-sentinels": max(0, nodes - 1), "quorum": nodes // 2 + 1}
+    state = {name.encode(): str(value).encode() for name, value in fields.items()}
+    masters: dict[bytes, Reply] = {name: {b"name": name, **state} for name in map(str.encode, identity.sentinel_names)}
+    match request[1].upper(), request[2:]:
+        case b"MASTERS", []:
+            return list(masters.values())
+        case b"GET-MASTER-ADDR-BY-NAME", [name]:
+            return [state[b"ip"], state[b"port"]] if is_up and name in masters else NO_LIST
+        case b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS" as subcommand, [name]:
+            if name not in masters:
+                raise CommandError("ERR No such master with that name")
+            return masters[name] if subcommand == b"MASTER" else []
+        case b"HELP", []:
+            return _help(request)
+        case b"MASTERS" | b"GET-MASTER-ADDR-BY-NAME" | b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS" | b"HELP", _:
+            raise _wrong_number(request)
+    raise _unknown_subcommand(request)
 
 
 SUBCOMMANDS: Final = {
@@ -359,6 +398,7 @@ SUBCOMMANDS: Final = {
     b"COMMAND": ("COUNT", "GETKEYS command ...", "INFO [command ...]", "LIST [FILTERBY ACLCAT | PATTERN word]"),
     b"CONFIG": ("GET pattern ...", "SET name value ..."),
     b"FUNCTION": ("FLUSH [ASYNC | SYNC]", "LIST"),
+    b"SENTINEL": ("GET-MASTER-ADDR-BY-NAME name", "MASTER name", "MASTERS", "REPLICAS name", "SENTINELS name"),
 }
 """The subcommands that HELP names."""
 
@@ -389,5 +429,6 @@ COMMANDS: Final = {
     b"COMMAND": Command(command, scope=Scope.LOCAL),
     b"CONFIG": Command(config, scope=Scope.LOCAL),
     b"FUNCTION": Command(function, scope=Scope.LOCAL),
+    b"SENTINEL": Command(sentinel, scope=Scope.LOCAL),
     b"TIME": Command(time, scope=Scope.LOCAL),
 }

@@ -171,17 +171,17 @@ async def randomkey(call: Call, _request: Request) -> Reply:
 
 async def scan(call: Call, request: Request) -> Reply:
     """SCAN returns keys in their order. A key that exists during the whole iteration is returned exactly once."""
-    next_key = call.services.cursors.next_key(request[1])
+    next_key = await call.services.cursors.next_key(request[1])
     options = scan_options(request[2:])
     pattern = pattern_of(options.pattern)
     limit = min(SCAN_KEYS_MAX, options.count if options.pattern == b"*" else max(options.count, SCAN_KEYS_MIN))
     cursor, count, names = 0, 0, []
-    async for key, stored_name, kind in _keys_of(
+    async for key, stored_name, kind, _expire_ms in _keys_of(
         call, literal_prefix(options.pattern), start=next_key, limit=limit + 1
     ):
         count += 1
         if count > limit:
-            cursor = call.services.cursors.add(key, call.session.share.user)
+            cursor = await call.services.cursors.add(key, call.session.share.user)
         elif pattern.fullmatch(name := call.database.name_of(stored_name)) and options.type in (
             None,
             str(kind).encode(),

@@ -1,49 +1,60 @@
-"""The commands of publish/subscribe. Messages reach all gateways (waiting/channels.py), but the numbers of PUBLISH and
-PUBSUB count only the subscribers of this gateway, as on a node of Redis Cluster."""
+"""The commands of publish/subscribe. Messages reach all gateways (waiting/channels.py), and PUBLISH and PUBSUB
+count the subscribers of all gateways."""
 
 from collections.abc import AsyncIterator
+from functools import lru_cache
 from typing import Final
 
 from nokv.gateway.arguments import CommandError, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import Push, Reply, Status
-from nokv.gateway.waiting.channels import CHANNEL_BYTES_MAX, Channels, Topic, check_channel
+from nokv.gateway.waiting.channels import CHANNEL_BYTES_MAX, COUNTS_PAUSE_S, Channels, Topic, check_channel
 
 SUBSCRIBING: Final = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE"})
 """Commands with one reply for each channel. The session passes them to `answer_subscriber`."""
 _WITH_SUBCOMMANDS: Final = frozenset(
     {b"ACL", b"CLIENT", b"COMMAND", b"CONFIG", b"OBJECT", b"PUBSUB", b"SCRIPT", b"XGROUP", b"XINFO"}
 )
+_cached_pattern: Final = lru_cache(1024)(pattern_of)
 
 
 async def publish(call: Call, request: Request) -> Reply:
-    return await call.services.channels.publish(call.store, request[1], request[2], call.session.share.time_slice())
+    channels, channel, time_slice = call.services.channels, request[1], call.session.share.time_slice()
+    receivers = await channels.publish(call.store, channel, request[2], time_slice)
+    for other in await channels.other_counts(COUNTS_PAUSE_S):
+        receivers += other.channels.get(channel, 0)
+        for glob, users in other.patterns.items():
+            if time_slice.is_over:
+                await time_slice.pause()
+            if _cached_pattern(glob, CHANNEL_BYTES_MAX).fullmatch(channel):
+                receivers += sum(call.session.login.users.may_read(user, channel) for user in users)
+    return receivers
 
 
 async def pubsub(call: Call, request: Request) -> Reply:
     """PUBSUB. It shows only what the user may read."""
-    subscribers, readable = call.services.channels.subscribers, call.session.login.rights.read
+    local, readable = call.services.channels, call.session.login.rights.read
+    others = await local.other_counts(0)
     time_slice = call.session.share.time_slice()
     found: list[Reply] = []
     match request[1].upper(), request[2:]:
         case b"CHANNELS" | b"NUMPAT" as name, globs if len(globs) <= (name == b"CHANNELS"):
             pattern = pattern_of(globs[0] if globs else b"*", CHANNEL_BYTES_MAX)
-            for topic in list(subscribers):
+            groups = [one.patterns if name == b"NUMPAT" else one.channels for one in (local.own_counts(), *others)]
+            for topic in dict.fromkeys(topic for group in groups for topic in group):
                 if time_slice.is_over:
                     await time_slice.pause()
-                if (
-                    topic.is_pattern == (name == b"NUMPAT")
-                    and readable.has(topic.name)
-                    and pattern.fullmatch(topic.name)
-                ):
-                    found.append(topic.name)
+                if readable.has(topic) and pattern.fullmatch(topic):
+                    found.append(topic)
             return len(found) if name == b"NUMPAT" else found
         case b"NUMSUB", channels:
             for channel in channels:
                 if time_slice.is_over:
                     await time_slice.pause()
-                found += channel, len(subscribers.get(Topic(channel, False), ())) if readable.has(channel) else 0
+                count = len(local.subscribers.get(Topic(channel, False), ()))
+                count += sum(other.channels.get(channel, 0) for other in others)
+                found += channel, count if readable.has(channel) else 0
             return found
         case b"HELP", []:
             return [Status(f"PUBSUB {usage}") for usage in ("CHANNELS [pattern]", "NUMPAT", "NUMSUB [channel ...]")]

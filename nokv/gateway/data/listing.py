@@ -20,10 +20,11 @@ class Listed(NamedTuple):
     key: bytes
     name: bytes
     kind: Kind | None
+    expire_ms: int = 0
 
 
 async def stored_names(
-    source: AsyncSnapshot | AsyncTxn,
+    source: AsyncClient | AsyncSnapshot | AsyncTxn,
     start: bytes,
     end: bytes | None,
     now_ms: int,
@@ -38,7 +39,7 @@ async def stored_names(
     """
     limit = min(expected, PAGE_KEYS)
     while end is None or start < end:
-        keys = [pair.key async for pair in source.scan(start, end, limit=limit, keys_only=True)]
+        keys = {pair.key: pair.expire_ms async for pair in source.scan(start, end, limit=limit, keys_only=True)}
         parts = [key.partition(MARK) for key in keys]
         names = [name for name, mark, rest in parts if name and mark and not rest]
         found = await source.get_many([name + MARK for name in names]) if names else {}
@@ -46,14 +47,15 @@ async def stored_names(
             await _plan_overdue_sweeps(db, found, now_ms)
         records = {key: decode_metadata(record) for key, record in found.items()}
         whole = {key: metadata.name(key.removesuffix(MARK)) for key, metadata in records.items()}
-        outside = [name for name in whole.values() if not start <= name <= keys[-1] and name in stored_keys(name)]
+        last = max(keys, default=start)
+        outside = [name for name in whole.values() if not start <= name <= last and name in stored_keys(name)]
         strings = {*keys, *(await source.get_many(outside) if outside else ())}
         for key, (name, mark, _rest) in zip(keys, parts, strict=True):
             if not mark:
-                yield Listed(key, name, Kind.STRING)
+                yield Listed(key, name, Kind.STRING, keys[key])
             elif key in found:
                 is_gone = whole[key] in strings or records[key].has_expired(now_ms)
-                yield Listed(key, whole[key], None if is_gone else records[key].kind)
+                yield Listed(key, whole[key], None if is_gone else records[key].kind, records[key].expire_ms)
         if len(keys) < limit:
             return
         name, mark, _rest = parts[-1]

@@ -44,7 +44,7 @@ async def used_ranges(value: bytes | Collection | None) -> list[tuple[bytes, byt
 
 async def checked_collections(snapshot: AsyncSnapshot) -> AsyncIterator[tuple[bytes, bool]]:
     """The name of each collection, and whether it has as many elements as its metadata says. Raises NokvError."""
-    async for key, name, kind in stored_names(snapshot, b"", None, physical_ms(Ts(snapshot.ts))):
+    async for key, name, kind, _expire_ms in stored_names(snapshot, b"", None, physical_ms(Ts(snapshot.ts))):
         if kind and key.endswith(MARK) and (record := await snapshot.get(key)):
             yield name, await _is_complete(snapshot, Collection(ReadOnlyStore(snapshot), name, decode_metadata(record)))
 

@@ -13,7 +13,7 @@ class Pool:
     """A resource, and the amount that each owner holds."""
 
     def __init__(self, size: int) -> None:
-        self.free = size
+        self.size = self.free = size
         self.held: Final[dict[str, int]] = {}
 
     def limit_of(self, owner: str) -> int:

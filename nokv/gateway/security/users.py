@@ -61,9 +61,18 @@ class Users:
         return self.login_required or bool(self.accounts)
 
     @property
+    def reaches_quorum(self) -> bool:
+        """Whether the leader of the control plane has answered recently. A leader without a quorum steps down."""
+        return self._now() - self._confirmed_s <= OUTDATED_S
+
+    def may_read(self, name: str, key: bytes) -> bool:
+        """Whether the connections of a user may read a key."""
+        return not self.login_required or (name in self.accounts and self.accounts[name].rights.read.has(key))
+
+    @property
     def is_outdated(self) -> bool:
         """Whether rights apply and may have been withdrawn without the gateway's knowledge."""
-        return self.login_required and self._now() - self._confirmed_s > OUTDATED_S
+        return self.login_required and not self.reaches_quorum
 
     async def refresh(self, read: Callable[[], Awaitable[AccessReply]]) -> None:
         """Replace the copy by the result of `read`.

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from itertools import count, groupby
+from time import monotonic
 from typing import Final, NamedTuple
 
 import msgspec
@@ -27,6 +28,7 @@ from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import encode
 from nokv.gateway.fairness.share import Share
 from nokv.gateway.fairness.turns import TimeSlice
+from nokv.gateway.notes import NOTE_BYTES_MAX, Notes
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import Push
 from nokv.gateway.security.login import Login
@@ -46,6 +48,14 @@ PATTERN_FACTOR: Final = 16
 """About the memory for a subscription, and for each byte of a compiled pattern."""
 RIGHTS_PAUSE_S: Final = 0.1
 """Messages wait in steps of this while the gateway cannot read the current rights."""
+SUBJECT: Final = b"subscriptions"
+COUNTS_PAUSE_S: Final = 0.5
+"""Time between two notes, and between two reads for PUBLISH. Celery subscribes and publishes for each task."""
+BYTES_PER_S: Final = 256 << 10
+"""Large notes are written and read less often."""
+RENEWAL_S: Final = 3.0
+COUNTS_TTL_S: Final = 10.0
+"""For this long, the subscribers of a gateway that has crashed still count."""
 
 _decode: Final = msgspec.msgpack.Decoder(tuple[bytes, bytes]).decode
 
@@ -60,6 +70,13 @@ class Topic(NamedTuple):
     def size_bytes(self) -> int:
         """About the memory for a subscription."""
         return SUBSCRIPTION_BYTES + len(self.name) * (PATTERN_FACTOR if self.is_pattern else 1)
+
+
+class Counts(NamedTuple):
+    """The subscribers of a gateway. Those of a pattern are listed by user, whose rights decide what it matches."""
+
+    channels: dict[bytes, int]
+    patterns: dict[bytes, list[str]]
 
 
 class Outlet(NamedTuple):
@@ -92,11 +109,14 @@ class Channels:
     """The subscriptions of one gateway."""
 
     def __init__(self, db: nokv.AsyncClient) -> None:
-        self._db: Final = db
+        self.db: Final = db
         self._prefix: Final = MESSAGES + os.urandom(12)
         self._numbers: Final = count()
         self.subscribers: Final[dict[Topic, set[Subscriber]]] = {}
         self._patterns: Final[dict[Topic, re.Pattern[bytes]]] = {}
+        self._notes: Final = Notes(db)
+        self._changed, self._reading = asyncio.Event(), asyncio.Lock()
+        self._others, self._read_s = list[Counts](), float("-inf")
         self._published_ts = self._delivered_ts = 0
         self._delivered: Final = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -142,11 +162,13 @@ class Channels:
             self.subscribers.setdefault(topic, set()).add(subscriber)
             subscriber.topics[topic] = self._published_ts
             subscriber.size_bytes += topic.size_bytes
+            self._changed.set()
 
     def unsubscribe(self, subscriber: Subscriber, topic: Topic) -> None:
         """Remove a subscription, if it exists."""
         if subscriber.topics.pop(topic, None) is not None:
             subscriber.size_bytes -= topic.size_bytes
+            self._changed.set()
             self.subscribers[topic].remove(subscriber)
             if not self.subscribers[topic]:
                 del self.subscribers[topic]
@@ -176,6 +198,33 @@ class Channels:
         if self._linger is not None:
             self._linger.cancel()
 
+    def own_counts(self) -> Counts:
+        """The counts of this gateway."""
+        channels = {topic.name: len(group) for topic, group in self.subscribers.items() if not topic.is_pattern}
+        patterns = {topic.name: [one.login.name for one in self.subscribers[topic]] for topic in self._patterns}
+        return Counts(channels, patterns)
+
+    async def other_counts(self, age_s: float) -> list[Counts]:
+        """The counts of the other gateways. An earlier result is used for `age_s`."""
+        oldest_s = monotonic() - age_s
+        async with self._reading:
+            if self._read_s <= oldest_s:
+                notes = await self._notes.read(SUBJECT)
+                self._others = [msgspec.msgpack.decode(note, type=Counts) for note in notes]
+                self._read_s = monotonic() + sum(map(len, notes)) // BYTES_PER_S
+        return self._others
+
+    async def _announce(self) -> None:
+        """Share the counts of this gateway until the task is cancelled."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RENEWAL_S):
+                    await self._changed.wait()
+            self._changed.clear()
+            note = encode(self.own_counts())
+            await self._notes.write(SUBJECT, note, COUNTS_TTL_S + len(note) // BYTES_PER_S)
+            await asyncio.sleep(COUNTS_PAUSE_S + min(len(note), NOTE_BYTES_MAX) // BYTES_PER_S)
+
     def _stop_later(self) -> None:
         if self._linger is not None:
             self._linger.cancel()
@@ -187,8 +236,9 @@ class Channels:
             self._task.cancel()
 
     async def _watch(self, begun: asyncio.Future[nokv.NokvError | None]) -> None:
+        announcing = asyncio.create_task(self._announce())
         try:
-            async with self._db.watch(prefix=MESSAGES, batches=True) as commits:
+            async with self.db.watch(prefix=MESSAGES, batches=True) as commits:
                 self._delivered_ts = self._published_ts = commits.position
                 begun.set_result(None)
                 self._stop_later()
@@ -210,6 +260,8 @@ class Channels:
                 self._begun = None
                 for subscriber in {one for group in self.subscribers.values() for one in group}:
                     self._disconnect(subscriber)
+            announcing.cancel()
+            await self._notes.write(SUBJECT, encode(self.own_counts()), COUNTS_TTL_S)
 
     async def _deliver(self, record: bytes, ts: int) -> None:
         if not self.subscribers:

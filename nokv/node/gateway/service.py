@@ -18,6 +18,7 @@ import uvloop
 
 import nokv
 from nokv.config import PORT_MAX, NodeConfig, RedisSection, is_loopback
+from nokv.gateway.call import Identity
 from nokv.gateway.data.sweeper import sweep_for_ever
 from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
@@ -27,6 +28,7 @@ from nokv.gateway.server import Server
 from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.process import ProcessRefused, raise_descriptor_limit
+from nokv.status.server.api import Response
 from nokv.status.server.http import HttpServer
 from nokv.status.server.tokens import TokenFileError, Tokens, read_tokens
 
@@ -56,6 +58,7 @@ class GatewayService:
             raise _unprotected(self._host, f"{self._name('tls_cert')} and {self._name('tls_key')}")
         needs_login = settings.require_auth or (is_exposed and not settings.tls_client_ca)
         self._users: Final = Users(lambda: clocks.boot_ms() / 1000, always_required=needs_login)
+        self._identity: Final = self._identity_of(settings)
         self.metrics: Final = GatewayMetrics()
         self._page: Final = self._page_of(settings, insecure_bind=insecure_bind) if settings.metrics_addr else None
 
@@ -83,7 +86,7 @@ class GatewayService:
     async def _serve_until_signal(
         self, db: "nokv.AsyncClient", bulk_db: "nokv.AsyncClient", on_listening: Callable[[str], Awaitable[None]]
     ) -> None:
-        commands = Commands(db, self.metrics, clocks.wall_ms, bulk_db=bulk_db)
+        commands = Commands(db, self.metrics, clocks.wall_ms, bulk_db=bulk_db, identity=self._identity)
         server = Server(self._host, self._port, commands, self.metrics, tls=self._tls, users=self._users)
 
         async def serve(stack: AsyncExitStack) -> None:
@@ -162,7 +165,22 @@ class GatewayService:
         elif not is_loopback(host) and not insecure_bind:
             raise _unprotected(host, self._name("metrics_token_file"))
         hosts, name = settings.metrics_hosts, self._name("metrics_hosts")
-        return HttpServer(settings.metrics_addr, hosts, self.metrics.page, hosts_setting=name, tokens=tokens)
+        return HttpServer(settings.metrics_addr, hosts, self._respond, hosts_setting=name, tokens=tokens)
+
+    def _respond(self, path: str, query: str) -> Response:
+        if path != "/readyz":
+            return self.metrics.page(path, query)
+        status, text = (200, b"ok\n") if self._users.reaches_quorum else (503, b"the gateway reaches no quorum\n")
+        return Response(status, "text/plain; charset=utf-8", text)
+
+    def _identity_of(self, settings: RedisSection) -> Identity:
+        names = [name.strip() for name in settings.sentinel_names.split(",")]
+        address = _place(settings.advertise) if settings.advertise else None
+        if not all(names):
+            raise ProcessRefused(f"{self._name('sentinel_names')} contains an empty name", EXIT_CONFIG)
+        if address and (address[0].strip("[]") in ("0.0.0.0", "::", "*") or not address[1]):
+            raise ProcessRefused(f"{self._name('advertise')}: no client can reach {settings.advertise}", EXIT_CONFIG)
+        return Identity(names, address and (address[0].strip("[]"), address[1]))
 
     def _name(self, setting: str) -> str:
         return f"redis.{setting}" if self._in_node else f"--{setting.replace('_', '-')}"

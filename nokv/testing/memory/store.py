@@ -40,6 +40,7 @@ from nokv.proto.errors import (
 from nokv.proto.formats import NEWEST_FORMAT, NodeFormats, RaiseFormatReply
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms, ts_of
+from nokv.proto.notes import NoteRequest, NoteStore
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
 from nokv.proto.stats import NodeStatus, OracleStats, RouterStats
 from nokv.proto.waiting.changes import AwaitChangeReply, decode_await
@@ -91,6 +92,7 @@ class MemoryStore:
         """For its clients. The oracle in memory never crashes, so its clock does not jump."""
         self._lock = threading.Lock()
         self._fault: _Fault | None = None
+        self._notes = NoteStore()
         self._engine = MemoryEngine()
         self._info = StoreInfo(STORE, ADDRESS, "")
 
@@ -186,6 +188,9 @@ class MemoryStore:
                     return self._look_for_change(frame)
                 case Kind.HOLD_SAFE_POINT:
                     return HoldSafePointReply(Ts(0))  # old versions are never collected here
+                case Kind.NOTE:
+                    note = msgspec.msgpack.decode(frame.body, type=NoteRequest)
+                    return self._notes.answer(note, round(self._clock() * 1000))
                 case Kind.RAISE_FORMAT:
                     return RaiseFormatReply(NEWEST_FORMAT)
                 case _:

@@ -17,6 +17,10 @@ app = Celery("celery_acks_late", broker=journal.URL)
 app.conf.task_acks_late = True
 # A worker that loses its connection drops its reserved tasks. By default they return to the queue after an hour.
 app.conf.broker_transport_options = {"visibility_timeout": 5, "unacked_mutex_expire": 5, "unacked_restore_throttle": 1}
+if journal.URL.startswith("sentinel:"):
+    app.conf.update(result_backend=journal.URL, result_backend_always_retry=True)
+    app.conf.result_backend_transport_options = {"master_name": "mymaster"}
+    app.conf.broker_transport_options["master_name"] = "mymaster"
 square = app.task(name="square")(journal.execute)
 
 
@@ -42,3 +46,5 @@ if __name__ == "__main__":
             sent += 1
         else:
             time.sleep(journal.PAUSE_S)
+    if app.conf.result_backend:
+        assert square.delay(sent + 1).get() == (sent + 1) ** 2

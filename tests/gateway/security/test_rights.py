@@ -86,6 +86,7 @@ WITHOUT_KEYS = {
     "KEYS": ("*", "other/*", "o*"),
     "SCAN": ("0", "0 COUNT 1", "0 MATCH other/*"),
     "SCRIPT": ("EXISTS a",),
+    "SENTINEL": ("GET-MASTER-ADDR-BY-NAME mymaster",),
     "ECHO": ("a",),
     "SELECT": ("1",),
     "CLIENT": ("LIST", "LIST ID 1 2 3", "LIST TYPE normal", "INFO"),

@@ -42,6 +42,8 @@ def command(*arguments: str) -> int:
         ("127.0.0.1:6379 --set redis.metrics_addr=0.0.0.0:6381", "not loopback: give redis.metrics_token_file"),
         ("127.0.0.1:6379 --set redis.tls_cert=missing.pem", "needs both"),
         ("127.0.0.1:6379 --set redis.tls_cert=missing.pem --set redis.tls_key=missing.pem", "missing.pem"),
+        ("127.0.0.1:6379 --set redis.sentinel_names=a,", "redis.sentinel_names contains an empty name"),
+        ("127.0.0.1:6379 --set redis.advertise=0.0.0.0:6379", "no client can reach"),
         ("127.0.0.1:6379 --set redis.key_file=gateway.key", "no CURVE keys"),
     ],
 )

@@ -31,6 +31,7 @@ from nokv.proto.errors import decode_error
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts
+from nokv.proto.notes import NoteReply, NoteRequest
 from nokv.proto.placement.scheduling import (
     OperationsReply,
     OperationsRequest,
@@ -88,6 +89,18 @@ class Cluster(RegionChanges):
         """
         with self._begin("nodes") as ctx:
             return tuple(sorted((self._routes.load(ctx)).stores, key=lambda store: store.id))
+
+    def known_nodes(self) -> list[StoreInfo]:
+        """The last known result of `nodes`, without a request. It is empty until the client has connected."""
+        control = self._sender.cache.control()
+        members = {peer.store_id for peer in control.region.peers} if control else ()
+        return [store for store in self._sender.cache.stores() if store.id in members]
+
+    def exchange_note(self, node: StoreInfo, request: NoteRequest, timeout: float) -> NoteReply | None:
+        """For Redis gateways: send a request once. Returns None if the node does not serve it."""
+        ctx = self._sender.context("note", timeout)
+        [(_, (code, body))] = self._sender.ask_stores(ctx, [node], Kind.NOTE, request, ctx.deadline)
+        return msgspec.msgpack.decode(body, type=NoteReply) if code == Kind.OK else None
 
     def regions(self) -> tuple[RegionRoute, ...]:
         """All regions in key order, with the leaders that the first answering node knows.

@@ -34,7 +34,7 @@ from nokv.runtime.exit_codes import EXIT_DENIED
 from nokv.testing import AsyncMemoryClient
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
-from tests.cli.backup.following import following
+from tests.cli.backup.following import following, state_at
 from tests.processes.raw import RawClient
 from tests.processes.waiting import region_at, wait_until
 from tests.server.access.samples import CLIENT_KINDS, FOR_APPLICATIONS, bodies_of
@@ -193,6 +193,23 @@ def test_a_backup_of_protected_keys_is_private_and_its_restore_warns_without_rig
             assert ["had access rights enabled" in text for text in await warnings_of(path)] == [True]
 
     asyncio.run(check())
+
+
+@pytest.mark.soak
+async def test_a_large_transaction_of_a_user_reaches_a_watch_and_a_backup(tmp_path: Path) -> None:
+    pairs = {b"a/%05d" % number: bytes(1 << 20 if number < 17 else 8) for number in range(30_000)}
+    with LocalCluster(nodes=1, workers=1, regions=1, curve=True) as cluster, Users(cluster) as users:
+        users.admin.cluster.split(b"a/2")
+        async with (
+            nokv.AsyncClient(users.add("a", write=[b"a/"]), txn_timeout=60.0) as db,
+            nokv.AsyncClient(users.url("admin")) as admin,
+            following(admin, tmp_path / "live"),
+            db.watch(prefix=b"a/") as watch,
+        ):
+            await db.run(nokv.AsyncTxn.put_many, pairs)
+            changes = [await anext(watch) for _ in pairs]
+    assert {change.key: change.value for change in changes} == pairs
+    assert state_at(tmp_path / "live", None) == pairs
 
 
 def test_a_refused_call_changes_nothing_and_leaves_no_lock(users: Users) -> None:

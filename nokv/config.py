@@ -320,6 +320,8 @@ class LimitsSection(Struct, frozen=True, forbid_unknown_fields=True):
     key_writes_per_s_max: int = 0
     """Writes of one key within a second; further ones are refused as busy, so that one busy key does not slow down all
     others of its region. 0: no limit."""
+    guard_old_versions: bool = False
+    """Refuse the large writes of a key whose old versions are about to fill the disk for all other keys."""
     command_timeout_ms: int = 3000
     """Longest time that a write waits for its result, if the request has no shorter timeout. Each 100 KiB of a large
     write add a second, so that it can reach other nodes over a slow link."""

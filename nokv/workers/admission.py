@@ -335,7 +335,8 @@ class Admission:
         if frame.end - frame.start > LARGE_BYTES and replica.leads:
             large = [pair for pair in stored_pairs(request) if len(pair[1]) >= LARGE_BYTES]
             needed_bytes = self._config.storage.free_bytes_resume
-            is_scarce = 0 <= self.free_bytes < 2 * needed_bytes and not frame.drains
+            is_guarded = self._config.limits.guard_old_versions and not frame.drains
+            is_scarce = is_guarded and 0 <= self.free_bytes < 2 * needed_bytes
             if is_scarce and (wasteful := self.old_versions.refusal(large, self.free_bytes - needed_bytes)):
                 return wasteful
         throttle = self._throttle

@@ -45,7 +45,7 @@ class Case(NamedTuple):
 
 
 CASES: Final = {
-    **{test: Case(test.upper(), test, 0.15) for test in ("set", "get", "incr")},
+    **{test: Case(test.upper(), test, floor) for test, floor in (("set", 0.15), ("get", 0.15), ("incr", 0.18))},
     **{
         f"{test}-16": Case(f"{test.upper()}, pipelines of 16", test, 0.1, pipeline=16)
         for test in ("set", "get", "incr")

@@ -41,6 +41,8 @@ def test_a_nearly_full_disk_refuses_only_the_key_whose_old_versions_fill_it(monk
     assert [(one.key, one.old_bytes) for one in core.metrics.report().hot] == [('"bits"', 20_000)]
 
     core.set_disk(free_bytes=needed_bytes + 19_000, full=False)
+    assert not put(b"bits").refused, "the guard is an option"
+    core.admission.apply_settings(NodeConfig(limits=LimitsSection(guard_old_versions=True)))
     assert 'old versions of the key "bits"' in str(put(b"bits").detail)
     assert not any(answer.refused for answer in (put(b"other"), put(b"other"), put(b"bits", 1)))
 

@@ -126,6 +126,8 @@ class Session(SessionState):
                 ):
                     block.append(self._enqueue(requests[end]))
                     end += 1
+                if is_queued and self.timer.left_s():  # a long block takes seconds to queue
+                    self.timer.extend()
                 yield block  # in one write
             else:
                 if at >= alone_until and end < len(requests) and _can_join(requests[at]):

@@ -132,6 +132,17 @@ async def test_transactions_that_read_the_same_key_wait_for_each_other() -> None
     assert not retries
 
 
+async def test_the_time_for_queueing_a_block_does_not_count() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db:
+        session = Session(gateway.commands, gateway.metrics, RequestTimer(gateway.clock))
+        await gateway("MULTI", session=session)
+        for _ in range(3):
+            await gateway("INCR n", session=session)
+            gateway.clock.advance(2)
+        assert await gateway("EXEC", session=session) == [[1, 2, 3]]
+
+
 async def test_queued_commands_have_a_limit_in_bytes() -> None:
     gateway = MemoryGateway()
     async with gateway.db:

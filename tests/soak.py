@@ -212,6 +212,11 @@ def redis_programs(rng: Random) -> Iterator[Command]:
         yield *command, "--outage-s=8", *(name for name in names if REDIS_PROGRAMS[name].worker)
 
 
+def redis_copy(_rng: Random) -> Iterator[Command]:
+    """Copy a Redis with a million keys, with an interruption."""
+    yield ".venv/bin/python", "-m", "ops.bench.copy_redis"
+
+
 def long_computations(rng: Random) -> Iterator[Command]:
     """Run each test without real processes that is marked `soak` once."""
     files = tests_marked("soak and not processes")
@@ -267,6 +272,7 @@ WITH_PROCESSES: Mapping[str, Kind] = {
     "upgrade": upgrade,
     "object storage": object_storage,
     "redis programs": redis_programs,
+    "redis copy": redis_copy,
     "chaos": chaos,
     "long tests": long_tests,
     "other versions": other_versions,

@@ -77,6 +77,10 @@ COMMANDS = {
         "nokv.cli.local.redis:redis",
         "Serve the Redis protocol in front of a cluster.",
     ),
+    "copy-redis": (
+        "nokv.cli.local.copy_redis:copy_redis",
+        "Copy a running Redis into a gateway and compare them; exit code 3 if they differ.",
+    ),
     "bench": ("nokv.cli.bench.command:bench", "Measure a running cluster."),
     "completion": (
         "nokv.cli.local.completion:completion",

@@ -36,11 +36,12 @@ CONTENTS: Final = {
 
 
 @contextmanager
-def running_redis(program: str) -> Iterator[str]:
+def running_redis(program: str, *options: str) -> Iterator[str]:
     """Run Redis, and yield the path of its socket."""
     with tempfile.TemporaryDirectory() as directory:
         path = f"{directory}/socket"
         command = [program, "--port", "0", "--unixsocket", path, "--save", "", "--hz", "500"]  # for short timeouts
+        command += options
         with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, env={"LC_ALL": "C"}) as process:
             try:
                 assert any(b"ready to accept" in line.lower() for line in process.stdout or ())

@@ -1,0 +1,123 @@
+"""Reads a value of the source in parts of bounded size. The same parts serve to write and to compare the value."""
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from nokv.redis_copy.servers import Command, RefusedError, Server
+
+PAGE_ITEMS: Final = 1000
+PAGE_BYTES: Final = 1 << 20
+"""The keys or elements that are read together, and their size as the source estimates it."""
+_LENGTH: Final = {b"hash": b"HLEN", b"list": b"LLEN", b"set": b"SCARD", b"zset": b"ZCARD", b"stream": b"XLEN"}
+
+
+class Part(NamedTuple):
+    """A part of a value. The target has it if `view` of its reply to `probe` is `expected`."""
+
+    subject: str
+    writes: Sequence[Command]
+    probe: Command
+    expected: object
+    view: Callable[[Any], object] = lambda reply: reply
+
+
+async def parts_of(source: Server, key: bytes, kind: bytes, size_bytes: int) -> AsyncIterator[Part]:
+    """The parts of a collection, in the order of their writes. Raises RefusedError."""
+    if kind not in _LENGTH:
+        raise RefusedError(f"NoKV has no type {kind.decode()}")
+    (length,) = await source.ask(probe := (_LENGTH[kind], key))
+    yield Part("length", [(b"DEL", key)], probe, length)
+    count = max(1, min(PAGE_ITEMS, PAGE_BYTES * (length or PAGE_ITEMS) // (size_bytes + 1)))
+    if kind == b"stream":
+        async for part in _stream(source, key, count):
+            yield part
+    elif kind == b"list":
+        for at in range(0, length, count):
+            (page,) = await source.ask(read := (b"LRANGE", key, b"%d" % at, b"%d" % (at + count - 1)))
+            yield Part("elements", _adding(b"RPUSH", key, page, 1), read, page)
+    else:
+        cursor, scan = None, kind[:1].upper() + b"SCAN"
+        while cursor != b"0":
+            ((cursor, page),) = await source.ask((scan, key, cursor or b"0", b"COUNT", b"%d" % count))
+            if page and kind == b"hash":
+                yield Part("fields", _adding(b"HSET", key, page, 2), (b"HMGET", key, *page[::2]), page[1::2])
+            elif page and kind == b"set":
+                yield Part("members", _adding(b"SADD", key, page, 1), (b"SMISMEMBER", key, *page), True, all)
+            elif page:
+                writes = _adding(b"ZADD", key, page[::-1], 2)
+                yield Part("members or scores", writes, (b"ZMSCORE", key, *page[::2]), _scores(page[1::2]), _scores)
+
+
+def _adding(name: bytes, key: bytes, words: list[bytes], width: int) -> list[Command]:
+    """Commands that add elements of `width` words. A page that is much larger than estimated is written singly."""
+    step = width * (PAGE_ITEMS if sum(map(len, words)) <= 2 * PAGE_BYTES else 1)
+    return [(name, key, *words[at : at + step]) for at in range(0, len(words), step)]
+
+
+def _scores(texts: list[bytes | None]) -> list[object]:
+    return [text and float(text) for text in texts]
+
+
+async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]:
+    head, rows = await source.ask(about := (b"XINFO", b"STREAM", key), listing := (b"XINFO", b"GROUPS", key))
+    info, groups = _fields(head), [_fields(row) for row in rows]
+    last, names = info[b"last-generated-id"], [group[b"name"] for group in groups]
+    writes: list[Command] = [(b"XGROUP", b"CREATE", key, b"", b"0", b"MKSTREAM"), (b"XGROUP", b"DESTROY", key, b"")]
+    for group in groups:
+        read = () if group.get(b"entries-read") is None else (b"ENTRIESREAD", b"%d" % group[b"entries-read"])
+        writes.append((b"XGROUP", b"CREATE", key, group[b"name"], group[b"last-delivered-id"], *read))
+    view = partial(_columns, [name for group in groups[:1] for name in group if name != b"lag"])
+    yield Part("groups", writes, listing, view(rows), view)
+    for name in names:
+        (rows,) = await source.ask(listing_of_group := (b"XINFO", b"CONSUMERS", key, name))
+        writes, view = [(b"XGROUP", b"CREATECONSUMER", key, name, row[1]) for row in rows], partial(_columns, [b"name"])
+        yield Part("consumers", writes, listing_of_group, view(rows), view)
+    first = info[b"first-entry"] and info[b"first-entry"][0]
+    start, end, limit = b"-", None, b"%d" % count
+    while end != last:
+        probes = [(b"XPENDING", key, name, start, last, limit) for name in names]
+        now, *pages = await source.ask((b"TIME",), *probes, (b"XRANGE", key, start, last, b"COUNT", limit))
+        end = min([page[-1][0] for page in pages if len(page) == count], key=_id, default=last)
+        *pending, entries = [[row for row in page if _id(row[0]) <= _id(end)] for page in pages]
+        # A removed entry can still be pending. XCLAIM needs the entry, so a placeholder exists until then.
+        fields = dict(entries)
+        removed = {row[0] for page in pending for row in page} - fields.keys()
+        writes = [(b"XADD", key, one, *fields.get(one, (b"", b""))) for one in sorted([*fields, *removed], key=_id)]
+        for name, page in zip(names, pending, strict=True):
+            for one, consumer, idle_ms, deliveries in page:
+                options = b"TIME %d RETRYCOUNT %d FORCE JUSTID" % (ms_of(now) - idle_ms, deliveries)
+                writes.append((b"XCLAIM", key, name, consumer, b"0", one, *options.split()))
+            yield Part("pending entries", (), (b"XPENDING", key, name, start, end, limit), _owners(page), _owners)
+        if removed:  # unlike XDEL, XTRIM leaves max-deleted-entry-id at 0, to which XSETID cannot return it
+            writes.append((b"XTRIM", key, b"MINID", first) if first else (b"XTRIM", key, b"MAXLEN", b"0"))
+            writes.append((b"XDEL", key, *removed))
+        yield Part("entries", writes, (b"XRANGE", key, start, end, b"COUNT", limit), entries)
+        start = b"(" + end
+    compared, counters = [b"last-generated-id"], []
+    if b"entries-added" in info:  # since Redis 7
+        compared += b"entries-added", b"max-deleted-entry-id"
+        counters = [b"ENTRIESADDED", b"%d" % info[b"entries-added"], b"MAXDELETEDID", info[b"max-deleted-entry-id"]]
+    view = partial(_columns, compared)
+    yield Part("last id or counters", [(b"XSETID", key, last, *counters)], about, view([head]), lambda row: view([row]))
+
+
+def _fields(row: list[Any]) -> dict[bytes, Any]:
+    return dict(zip(row[::2], row[1::2], strict=True))
+
+
+def _columns(names: list[bytes], rows: list[Any]) -> list[object]:
+    return [[fields.get(name) for name in names] for fields in map(_fields, rows)]
+
+
+def _owners(pending: list[Any]) -> list[object]:
+    return [(entry_id, consumer, deliveries) for entry_id, consumer, _idle_ms, deliveries in pending]
+
+
+def _id(text: bytes) -> list[int]:
+    return [*map(int, text.split(b"-"))]
+
+
+def ms_of(time: list[bytes]) -> int:
+    """The reply to TIME in milliseconds."""
+    return int(time[0]) * 1000 + int(time[1]) // 1000

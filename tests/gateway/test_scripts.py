@@ -11,6 +11,7 @@ from redis.lock import Lock
 
 from nokv import AsyncTxn
 from nokv.gateway.commands.scripts import SCRIPTS
+from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.lua import cache, pool
 from nokv.gateway.resp import OK
 from nokv.proto.access import Role
@@ -180,6 +181,22 @@ async def test_an_invalid_key_that_is_only_predicted_does_not_stop_a_script(gate
     await answers(gateway.session, [[b"RPUSH", b"q", *(b"k%d" % at for at in range(30)), b"\0\xffnokv"]])
     text = "local ids = redis.call('lrange', 'q', 0, -1) for i = 1, 30 do redis.call('incr', ids[i]) end"
     assert await gateway(f'EVAL "{text}" 0', "DBSIZE") == [None, 31]
+
+
+@pytest.mark.parametrize(("key", "runs", "total"), [("n:30", 2, b"1"), ("n:31", 1, b"0")])
+async def test_a_script_conflicts_only_on_the_predicted_keys_that_it_uses(gateway, monkeypatch, key, runs, total):
+    stores, write = [], Keyspace.write
+
+    async def write_after_another_client(store, **options):
+        stores.append(store)
+        if len(stores) == 1:
+            await gateway.db.put(key.encode(), b"1")
+        await write(store, **options)
+
+    monkeypatch.setattr(Keyspace, "write", write_after_another_client)
+    await gateway("""EVAL "for i = 1, 30 do redis.call('incrby', 'sum', redis.call('get', 'n:' .. i) or 0) end" 0""")
+
+    assert (len(stores), await gateway.db.get(b"sum")) == (runs, total)
 
 
 async def test_script_kill_stops_a_script_and_discards_its_changes(gateway: MemoryGateway) -> None:

@@ -159,7 +159,7 @@ class _Run:
         store, predicted = self._call.store, self._ahead.after(request)
         with suppress(CommandError, nokv.UsageError, nokv.LimitError):  # the script may never use an invalid key
             permitted = list(filter(self._is_permitted, predicted))
-            await store.load(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
+            await store.load_ahead(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
             await self._call.services.prefetch(store, permitted)
 
     async def _answer(self, question: bytes, words: Request) -> tuple[Reply, int]:

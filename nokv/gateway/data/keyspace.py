@@ -123,6 +123,8 @@ class Keyspace:
         self.after_commit: Final[list[Callable[[], object]]] = []
         """Functions that are called if this attempt succeeds."""
         self._slots: Final[dict[bytes, _Slot]] = {}
+        self._unused: Final[set[bytes]] = set()
+        """Names that were only loaded ahead. The commit does not depend on them."""
         self._guesses = guesses
         self.first_reads: Final = Found(Ts(0), [], {}, {})
         self._assumed: Final[dict[bytes, bytes | WithExpiry | None]] = {}
@@ -152,7 +154,8 @@ class Keyspace:
         Raises:
             NokvError: a name is invalid, the cluster does not answer, or the user may not hold that much memory.
         """
-        if missing := [_checked_name(name) for name in dict.fromkeys(names) if name not in self._slots]:
+        self._unused.difference_update(names := dict.fromkeys(names))
+        if missing := [_checked_name(name) for name in names if name not in self._slots]:
             pairs = list(map(stored_keys, missing))
             found = await self._read([key for pair in pairs for key in pair])
             for at, (name, (string_key, key)) in enumerate(zip(missing, pairs, strict=True), 1):
@@ -163,6 +166,11 @@ class Keyspace:
                     page = await self._lookup(Query((), KeyRange(name, name + b"\0"), 1))
                     expire_ms = sum(pair.expire_ms for pair in page.pairs)
                 self._add(name, found.values[string_key], expire_ms, found.values[key])
+
+    async def load_ahead(self, names: Iterable[bytes]) -> None:
+        """Like `load`, for predicted names. A command must still call `load` before it uses one."""
+        await self.load(missing := [name for name in names if name not in self._slots])
+        self._unused.update(missing)
 
     async def load_to_overwrite(self, names: Sequence[bytes], *, assumes: bool) -> None:
         """Like `load`, for a transaction that only calls `put`. `assumes`: the names are probably no collections."""
@@ -418,6 +426,8 @@ class Keyspace:
         tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
         if (steps := self.read_keys + self._written_keys + (self._written_bytes >> 10)) >= PROGRESS_STEPS:
             self._progress(steps * COMMIT_KEY_S)
+        while self._unused:
+            del self._slots[self._unused.pop()]
         protected, self._guesses = self._expect_assumed() if self._assumed else (), None
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:

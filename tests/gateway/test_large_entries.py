@@ -80,6 +80,20 @@ async def test_the_largest_entries_of_older_versions_keep_their_form(gateway):
     assert (kind, numbers, expire_ms, sweep_ms) == ("list", [1, 1], 0, 0)
 
 
+@pytest.mark.parametrize("head", ["k", LONG[:300]], ids=len)
+@pytest.mark.parametrize("times_s", [(DISTANT_S, 9), (9, DISTANT_S)])
+async def test_scan_returns_a_string_once_although_it_changes_its_form(gateway, head, times_s):
+    names, found, cursor = ["a", *(f"{head}{at}" for at in range(4)), "z"], [], b"0"
+    await gateway(*(f"SET {name} v EX {times_s[0]}" for name in names))
+
+    while not found or cursor != b"0":
+        [[cursor, page]] = await gateway(f"SCAN {cursor.decode()} COUNT 2")
+        found += page
+        await gateway(*(f"EXPIRE {name} {times_s[1]}" for name in names))
+
+    assert sorted(found) == [name.encode() for name in names]
+
+
 async def test_a_distant_expiry_time_is_exact(gateway):
     for line in ("SET k old", f"SET k 1 EX {DISTANT_S}", "INCR k"):
         await gateway(line)

@@ -1,6 +1,6 @@
 """Commands on keys: deletion, renaming, expiry and listing."""
 
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing
 from typing import Final
 
@@ -21,6 +21,8 @@ from nokv.proto.region import prefix_end
 SCAN_KEYS_MIN: Final = 1000
 """Minimum number of keys that one SCAN with MATCH examines, because most of them may not match."""
 SCAN_KEYS_MAX: Final = 10_000
+SCAN_EXTRA_KEYS_MAX: Final = 1000
+"""Keys beyond COUNT that SCAN takes to keep long names with the same beginning in one page."""
 FLUSHED_KEYS: Final = 1000
 """Number of keys that FLUSHDB deletes together."""
 SAMPLE_KEYS: Final = 1000
@@ -175,18 +177,16 @@ async def scan(call: Call, request: Request) -> Reply:
     options = scan_options(request[2:])
     pattern = pattern_of(options.pattern)
     limit = min(SCAN_KEYS_MAX, options.count if options.pattern == b"*" else max(options.count, SCAN_KEYS_MIN))
-    cursor, count, names = 0, 0, []
-    async for key, stored_name, kind, _expire_ms in _keys_of(
-        call, literal_prefix(options.pattern), start=next_key, limit=limit + 1
-    ):
-        count += 1
-        if count > limit:
-            cursor = await call.services.cursors.add(key, call.session.share.user)
-        elif pattern.fullmatch(name := call.database.name_of(stored_name)) and options.type in (
-            None,
-            str(kind).encode(),
-        ):
-            names.append(name)
+    cursor, count, names, last_key = 0, 0, [], b""
+    async with aclosing(_keys_of(call, literal_prefix(options.pattern), start=next_key, expected=limit + 1)) as listed:
+        async for key, stored_name, kind, _expire_ms in listed:
+            head = stored_name[: layout.HEAD_BYTES]  # a value that changes its form moves among the keys with this head
+            if count >= limit and (head > last_key or count == limit + SCAN_EXTRA_KEYS_MAX):
+                cursor = await call.services.cursors.add(head if head > last_key else key, call.session.share.user)
+                break
+            count, last_key, name = count + 1, key, call.database.name_of(stored_name)
+            if pattern.fullmatch(name) and options.type in (None, str(kind).encode()):
+                names.append(name)
     call.session.share.hold(Buffer.REPLIES, sum(map(len, names)) + OBJECT_BYTES * len(names))
     return [b"%d" % cursor, names]
 
@@ -220,14 +220,14 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
 
 
 async def _keys_of(
-    call: Call, prefix: bytes = b"", *, start: bytes = b"", limit: int | None = None
-) -> AsyncIterator[Listed]:
+    call: Call, prefix: bytes = b"", *, start: bytes = b"", limit: int | None = None, expected: int = PAGE_KEYS
+) -> AsyncGenerator[Listed]:
     """The keys of the database with this prefix that the user may read, from the stored key `start` on."""
     count, readable, wanted = 0, call.session.login.rights.read, call.database.prefix + prefix
     for first, end in (part for whole in call.database.ranges(prefix) for part in readable.parts_of(*whole)):
         head = layout.HEAD_BYTES  # only this much of a long name decides where it is stored
         low, high = max(first[:head], start), (prefix_end(end[:head]) or None) if end and len(end) > head else end
-        async with aclosing(_listed(call, low, high, limit or PAGE_KEYS)) as listed:
+        async with aclosing(_listed(call, low, high, expected)) as listed:
             async for found in listed:
                 if found.kind is not None and found.name.startswith(wanted) and readable.has(found.name):
                     yield found

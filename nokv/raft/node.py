@@ -9,6 +9,7 @@ thread.
 """
 
 from collections.abc import Collection
+from copy import copy
 from typing import Final
 
 from nokv.proto.ids import LogIndex, PeerId, Term
@@ -233,6 +234,15 @@ class RawNode:
         if committed:
             self._on_advance.append(self._applied(committed))
         return ready
+
+    def ready_without_accept(self) -> Ready:
+        """Return the work for the owner, but keep it for the next call."""
+        trial, raft, log = copy(self), copy(self._raft), copy(self._raft.log)
+        for part, name, value in (trial, "_raft", raft), (raft, "log", log), (log, "unstable", copy(log.unstable)):
+            setattr(part, name, value)
+        raft.read_states, raft.outbox, raft.promises = [*raft.read_states], [*raft.outbox], [*raft.promises]
+        trial._on_advance = []
+        return trial.ready()
 
     def advance(self) -> None:
         """Record that all work of the last Ready is done. Only used without async_storage_writes."""

@@ -125,9 +125,21 @@ def test_a_lone_leader_waits_for_the_first_commit_of_the_term_as_well() -> None:
     member.node.step(message(T.VOTE_RESP, 1, 2))
     assert member.role is Role.LEADER
     member.node.read_index(b"r")
-    assert member.node._raft.read_states == []
+    assert member.node.ready_without_accept().read_states == []
     member.process_ready()
     assert [read.index for read in member.reads] == [3]
+
+
+def test_a_ready_that_is_not_accepted_is_returned_again() -> None:
+    node = lone(1, log=[1, 1], commit=2).node
+    node.campaign()
+    node.step(message(T.VOTE_RESP, 1, 2))
+
+    seen = node.ready_without_accept()
+
+    assert seen.entries
+    assert seen == node.ready_without_accept() == node.ready()
+    assert not node.ready_without_accept().entries
 
 
 def test_a_read_is_answered_after_a_round_of_heartbeats() -> None:

@@ -49,7 +49,7 @@ class ReadAhead:
             if request[0] in _SORTED_POPS:
                 self._add(await call.services.run(call, (_SORTED_POPS[request[0]], key, b"0", b"%d" % count)))
             elif isinstance(source := call.store.value(key), Collection) and (popped := _POPS[request[0]].prefetch):
-                self._add(await source.get_many(list(popped(source, [request] * count))[: 2 * count]))
+                self._add((await source.get_many(list(popped(source, [request] * count))[: 2 * count]))[:count])
 
     def _add(self, reply: Reply) -> None:
         for one in reply if isinstance(reply, list | dict) else ():

@@ -286,7 +286,11 @@ def _moved(collection: Collection, requests: Sequence[Request]) -> list[bytes]:
 def _popped(collection: Collection, requests: Sequence[Request]) -> Iterator[bytes]:
     if collection.kind is Kind.SET:
         count = sum(min(integer_of(one[2]) or 0, PAGE_PAIRS_MAX) if len(one) > 2 else 1 for one in requests)
-        yield from _drawn_slots(collection, count) + _last_slots(collection, count)
+        moved, last_slots = dict[bytes, bytes](), _last_slots(collection, count)
+        for slot, last in zip(_drawn_slots(collection, count), reversed(last_slots), strict=True):
+            yield moved.get(slot, slot)  # scripts read ahead in this order
+            moved[slot] = moved.get(last, last)
+        yield from last_slots
 
 
 def _whole(collection: Collection, _requests: Sequence[Request]) -> list[bytes]:

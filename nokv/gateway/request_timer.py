@@ -45,7 +45,7 @@ class RequestTimer:
         self._active_s = now()
         """When bytes have last arrived, or requests have last made progress."""
         self._prolonged_s = 0.0
-        self._is_closed = False
+        self.is_closed = False
         self._is_lost = False
         self._may_block = True
         self._wake: Callable[[], None] | None = None
@@ -83,7 +83,7 @@ class RequestTimer:
 
     def extend(self) -> None:
         """Begin the time of a request again, unless its client has closed the connection."""
-        if not self._is_closed:
+        if not self.is_closed:
             self.resumed()
 
     def prolong(self, extra_s: float) -> None:
@@ -94,7 +94,7 @@ class RequestTimer:
     def closed(self) -> None:
         """Record that the client sends no more data. The client may have closed the connection, or only its side of
         the connection."""
-        self._is_closed = True
+        self.is_closed = True
         if self._wake is not None:
             self._wake()
 
@@ -127,5 +127,5 @@ class RequestTimer:
         """
         if self._wake is not None and not self._may_block:
             raise ConnectionError("the gateway stops")
-        if self._is_lost or (self._is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)):
+        if self._is_lost or (self.is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)):
             raise ConnectionError("the client has disconnected")

@@ -58,7 +58,7 @@ CASES: Final = {
     },
     **{f"{test}-random": Case(f"{test.upper()}, random keys", test, is_random=True) for test in ("set", "get")},
     **{f"{test}-1": Case(f"{test.upper()}, one client", test, clients=1) for test in ("set", "get")},
-    "celery": Case(f"Celery tasks, {CELERY_PROCESSES} worker processes", "celery", 0.4),
+    "celery": Case(f"Celery tasks, {CELERY_PROCESSES} worker processes", "celery", 0.3),
 }
 
 

@@ -145,18 +145,55 @@ async def test_without_serializable_commits_the_keys_that_were_only_read_are_loc
         assert locked[0] in (b"k", b"missing")
 
 
-async def test_a_large_write_keeps_its_keys_and_lets_redis_py_wait(monkeypatch):
+@pytest.fixture
+def all_are_large(monkeypatch):
     monkeypatch.setattr(queues, "PATIENCE_S", 0.001)
     monkeypatch.setattr(keyspace, "PROGRESS_STEPS", 1)
-    gateway, pushes = MemoryGateway(), asyncio.Queue()
-    gateway.session.subscriber.outlet = Outlet(pushes.put_nowait, lambda: None)
+
+
+async def redis_py(gateway):
+    """A connection of redis-py 8, and the push messages for it."""
+    session, pushes = gateway.connect(), asyncio.Queue()
+    session.subscriber.outlet = Outlet(pushes.put_nowait, lambda: None)
+    await gateway("HELLO 3", "CLIENT SETINFO LIB-NAME redis-py", "CLIENT SETINFO LIB-VER 8.0.0", session=session)
+    return session, pushes
+
+
+@pytest.mark.usefixtures("all_are_large")
+async def test_a_large_write_keeps_its_keys_and_lets_redis_py_wait():
+    gateway = MemoryGateway()
     async with gateway.db:
-        await gateway("HELLO 3", "CLIENT SETINFO LIB-NAME redis-py", "CLIENT SETINFO LIB-VER 8.0.0")
-        async with hanging(gateway, "hot"):
-            waiting = asyncio.create_task(gateway("INCR hot", "INCR other"))
+        (first, progress), (second, pushes) = await redis_py(gateway), await redis_py(gateway)
+        async with hanging(gateway, "hot", first):
+            await progress.get()
+            waiting = asyncio.create_task(gateway("INCR hot", "INCR other", session=second))
             assert [await pushes.get() for _ in range(3)] == [[b"working"]] * 3
-            assert await gateway("INCR other", session=gateway.connect()) == [1]
+            assert await gateway("INCR other") == [1]
         assert await waiting == [1, 2]
+
+
+@pytest.mark.usefixtures("all_are_large")
+@pytest.mark.parametrize(("gives_up", "element", "length"), [(True, "a", 1), (True, "b", 2), (False, "a", 2)])
+async def test_a_large_write_that_redis_py_repeats_is_applied_once(monkeypatch, gives_up, element, length):
+    gateway, started, released, push = MemoryGateway(), asyncio.Event(), asyncio.Event(), COMMANDS[b"RPUSH"].run
+
+    async def slow_push(call, request):
+        started.set()
+        await released.wait()
+        return await push(call, request)
+
+    monkeypatch.setitem(COMMANDS, b"RPUSH", Command(slow_push))
+    async with gateway.db:
+        (first, progress), (second, pushes) = await redis_py(gateway), await redis_py(gateway)
+        original = asyncio.create_task(gateway("RPUSH q a", session=first))
+        await asyncio.gather(started.wait(), progress.get())
+        if gives_up:
+            first.timer.lost()
+        again = asyncio.create_task(gateway(f"RPUSH q {element}", session=second))
+        await pushes.get()
+        released.set()
+
+        assert await original + await again + await gateway("LLEN q") == [1, length, length]
 
 
 async def test_a_command_changes_more_elements_than_one_request_up_to_the_limit_of_a_commit(monkeypatch):

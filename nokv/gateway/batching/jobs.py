@@ -70,6 +70,17 @@ class Job:
         growths = {*map(growth_of, self.requests), *self.session.script_growths}
         return 1 not in growths or (-1 in growths and (self.is_block or len(self.requests) == 1))
 
+    def answer_repetition(self, waiting: Sequence["Job"]) -> None:
+        """If redis-py has given up this job and has sent it again, give the result to the repetition."""
+        session, result = self.session, self.result
+        if session.timer.is_closed and session.library.startswith(b"redis-py") and result.done():
+            sent = session.library, session.protocol, self.is_block, self.keys, list(self.requests)
+            for job in reversed(waiting if not result.cancelled() and not result.exception() else ()):
+                is_equal = (job.session.library, job.session.protocol, job.is_block, job.keys, [*job.requests]) == sent
+                if is_equal and not job.session.timer.is_closed and not job.result.done():
+                    job.result.set_result(result.result())
+                    return
+
     def fail(self, error: Exception) -> None:
         """End the job with an error."""
         if not self.result.done():

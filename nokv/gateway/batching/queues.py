@@ -156,6 +156,8 @@ class Queues:
             if len(batches) == 1:
                 for job in await self._transactions.execute(jobs):
                     asyncio.get_running_loop().call_later(DISK_RETRY_S, self.submit, job)
+                for job in jobs if batches[0].is_large else ():
+                    job.answer_repetition(batches[0].waiting)
                 if len(jobs) > 1:
                     await _await_next_requests(batches[0])
             elif not await self._transactions.try_unrelated(jobs):

@@ -14,9 +14,9 @@ from nokv.proto.region import printable
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.lost_writes.audit import SETTLE_S, compare_replicas, read_back
 from nokv.testing.lost_writes.ledger import Ledger
-from nokv.testing.lost_writes.progress import RegionProgress
-from nokv.testing.lost_writes.readers import Readers
 from nokv.testing.lost_writes.writers import Writers, key_of
+from ops.cluster_tests.checks.progress import RegionProgress
+from ops.cluster_tests.checks.readers import Readers
 from ops.cluster_tests.program import Log
 
 WAIT_S: Final = 60.0

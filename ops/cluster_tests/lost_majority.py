@@ -35,7 +35,7 @@ from nokv.proto.region import PeerRole
 from nokv.runtime.exit_codes import EXIT_RETIRED
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.local_node import LocalNode
-from nokv.testing.lost_writes.transfers import Balances, Told, TransferBank, range_of
+from ops.cluster_tests.checks.transfers import Balances, Told, TransferBank, range_of
 from ops.cluster_tests.program import Log, Program
 
 CASES: Final = ("one-by-one", "lagging", "split", "merge")

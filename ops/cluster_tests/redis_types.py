@@ -27,7 +27,6 @@ from nokv.gateway.resp import MAY_BE_APPLIED
 from nokv.proto.gateway_keys import MARK
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, History, Outcome
-from nokv.testing.checkers.layers.queues import check_queue
 from nokv.testing.checkers.operations import (
     AppendTo,
     CountJobs,
@@ -42,6 +41,7 @@ from nokv.testing.checkers.operations import (
 from nokv.testing.checkers.serializability.lists import check_serial_lists
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.ports import PortLease
+from ops.cluster_tests.checks.queues import check_queue
 from ops.cluster_tests.program import Log, Program
 
 GATEWAYS: Final = 2

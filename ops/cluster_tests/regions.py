@@ -142,7 +142,7 @@ class Operators:
 
 
 class StrictReaders:
-    """Reads and scans of written keys. Unlike in nokv.testing.lost_writes.readers, a failed read is a finding."""
+    """Reads and scans of written keys. Unlike in ops.cluster_tests.checks.readers, a failed read is a finding."""
 
     def __init__(self, db: "nokv.AsyncClient", ledger: Ledger, seed: int) -> None:
         self._db: Final = db

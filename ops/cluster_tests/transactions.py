@@ -14,7 +14,7 @@ client is killed, the others stop, and all data are read once more. The run pass
 - the run proves something: enough operations, at least one kill of each kind, and half of the operations succeeded.
 
 `--workload counter --clients 32 --count 1000 --by add|run` kills nothing: 32 clients increment a counter 1,000 times
-each, and it must then be exactly 32,000 (nokv.testing.lost_writes.counter_sum).
+each, and it must then be exactly 32,000 (ops.cluster_tests.checks.counter_sum).
 """
 
 import asyncio
@@ -37,11 +37,11 @@ from nokv.testing.checkers.operations import Audit, ListTransaction, Rotate, Tra
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.faults import kill_processes, pick_child, suspended
 from nokv.testing.left_locks import left_locks
-from nokv.testing.lost_writes.counter_sum import Options as SumOptions
-from nokv.testing.lost_writes.counter_sum import Sum, add_up
 from nokv.testing.workloads.catalog import WORKLOADS
 from nokv.testing.workloads.client_process import ClientProcess, ClientSettings
 from nokv.testing.workloads.site import Site, Workload
+from ops.cluster_tests.checks.counter_sum import Options as SumOptions
+from ops.cluster_tests.checks.counter_sum import Sum, add_up
 from ops.cluster_tests.load import SHOWN, unequal_regions
 from ops.cluster_tests.program import Log, Program
 

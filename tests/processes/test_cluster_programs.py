@@ -4,8 +4,6 @@ import re
 
 import pytest
 
-from nokv.testing.lost_writes.counter_sum import Options as SumOptions
-from nokv.testing.lost_writes.counter_sum import add_up
 from nokv.testing.workloads.catalog import WORKLOADS
 from ops.cluster_tests import (
     crashes,
@@ -17,6 +15,8 @@ from ops.cluster_tests import (
     transactions,
     zone_loss,
 )
+from ops.cluster_tests.checks.counter_sum import Options as SumOptions
+from ops.cluster_tests.checks.counter_sum import add_up
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(300)]
 

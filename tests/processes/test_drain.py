@@ -13,8 +13,8 @@ from nokv.runtime.exit_codes import EXIT_FINE
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.audit import compare_replicas, read_back
 from nokv.testing.lost_writes.ledger import Ledger
-from nokv.testing.lost_writes.readers import Readers
 from nokv.testing.lost_writes.writers import Writers, key_of
+from ops.cluster_tests.checks.readers import Readers
 from tests.processes.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(180), pytest.mark.xdist_group("drain")]

@@ -12,7 +12,7 @@
 Besides the checks of world.py, the run requires:
 
 - Each account has all transfers that a survivor had applied.
-- The report explains every difference from what the clients were told (nokv.testing.lost_writes.transfers).
+- The report explains every difference from what the clients were told (ops.cluster_tests.checks.transfers).
 - Timestamps rise, also if the clocks of the survivors are wrong.
 - All regions get three voters again.
 """
@@ -42,8 +42,8 @@ from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.wal.log import Wal
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call
-from nokv.testing.lost_writes.transfers import Balances, Told, TransferBank, amounts_of
 from nokv.testing.workloads.site import Site
+from ops.cluster_tests.checks.transfers import Balances, Told, TransferBank, amounts_of
 from tests.sim.environment.disk import Part
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.environment.memory_disk import MemoryDisk

@@ -9,8 +9,8 @@ import nokv
 from nokv.proto.ids import RegionId
 from nokv.proto.region import FIRST_EPOCH, Region
 from nokv.testing.lost_writes.ledger import Ledger, encode_version
-from nokv.testing.lost_writes.progress import RegionProgress
-from nokv.testing.lost_writes.readers import Readers, StaleRead
+from ops.cluster_tests.checks.progress import RegionProgress
+from ops.cluster_tests.checks.readers import Readers, StaleRead
 
 REGIONS = [
     Region(RegionId(1), b"", b"g", FIRST_EPOCH, ()),

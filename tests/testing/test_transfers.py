@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.testing.lost_writes.transfers import Told, Transfer, TransferBank
+from ops.cluster_tests.checks.transfers import Told, Transfer, TransferBank
 
 START, COMMIT = 100, 110
 

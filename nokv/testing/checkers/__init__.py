@@ -11,7 +11,6 @@ the operations were made, so simulated and real clusters are checked alike.
 | `ring` | rotations | every snapshot has a single cycle |
 | `scans` | scans while keys are added and removed | a key that exists throughout is always found |
 | `watch` | changes that watches return | each committed change once, in order, in complete transactions |
-| `layers` | tables, queues and locks | records are linearizable; no job is lost; tokens rise |
 
 `history` records the operations, and `operations` defines them with names and integers instead of keys and bytes.
 

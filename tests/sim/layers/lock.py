@@ -16,12 +16,12 @@ from nokv.client.transactions.read_set import Isolation
 from nokv.recipes import AsyncLock
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, Phase
-from nokv.testing.checkers.layers.locks import check_locks
 from nokv.testing.checkers.operations import ReadTokens, UseLock
 from nokv.testing.workloads.lists import decode_list
 from nokv.testing.workloads.naming import key_of
 from nokv.testing.workloads.serializable.running import pause_perhaps, split_at, use_once
 from nokv.testing.workloads.site import Actor, Site, until_answered
+from ops.cluster_tests.checks.locks import check_locks
 
 LOGS: Final = {"near": key_of("near") + b"/log", "far": key_of("log of far")}
 """Name of a lock -> the key that its guarded transactions write."""

@@ -4,9 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from nokv.testing.checkers.history import Call
-from nokv.testing.checkers.layers.locks import check_locks
-from nokv.testing.checkers.layers.queues import check_queue
-from nokv.testing.checkers.layers.tables import check_table
 from nokv.testing.checkers.operations import (
     CheckTable,
     CountJobs,
@@ -20,6 +17,9 @@ from nokv.testing.checkers.operations import (
     UseLock,
     WriteRow,
 )
+from ops.cluster_tests.checks.locks import check_locks
+from ops.cluster_tests.checks.queues import check_queue
+from ops.cluster_tests.checks.tables import check_table
 from tests.testing.checkers.making import call, in_sequence
 
 Cases = dict[str, tuple[str | None, list[Call]]]

@@ -98,6 +98,28 @@ def test_a_job_that_kills_its_worker_does_not_kill_its_batch(splits: tuple[bytes
         assert (done, [dead.value for dead in queue.dead()]) == ([1, 2, 3, 4], [0])
 
 
+def test_only_the_job_that_a_bulk_call_refuses_ends_dead(db: MemoryClient) -> None:
+    queue, done = Queue(db, b"queue:", nokv.Int(), backoff=0, max_attempts=2), []
+    queue.put_many(range(6))
+    for _ in range(5):
+        with suppress(OSError), queue.get_many(3, timeout=5) as jobs:
+            if any(job.value == 1 for job in jobs):
+                raise OSError("refused")
+            done += finish(jobs)
+    assert done == [3, 4, 5, 0, 2]
+    assert [(dead.value, dead.attempts, dead.error) for dead in queue.dead()] == [(1, 2, "OSError: refused")]
+
+
+def test_a_failed_batch_leaves_a_job_to_the_worker_that_has_it_now(db: MemoryClient, clock: ManualClock) -> None:
+    queue = Queue(db, b"queue:", nokv.Int(), ttl=60)
+    queue.put(1)
+    paused = queue.get_many(2)
+    clock.advance(61)
+    with queue.get(timeout=0), suppress(OSError), paused:
+        raise OSError
+    assert list(db.scan()) == []
+
+
 class QueueAsList(RuleBasedStateMachine):
     """The model has the free jobs in their order, as pairs of the value and the attempts so far."""
 
@@ -108,19 +130,24 @@ class QueueAsList(RuleBasedStateMachine):
         self.queue = Queue(self.db, b"queue:", nokv.Int(), ttl=ttl, backoff=0)
         self.jobs: list[list[int]] = []
         self.held: dict[int, nokv.recipes.Job] = {}
+        self.dead: list[list[int]] = []
+        self.ids: list[str] = []
         self.next = 0
 
     @rule(size=st.integers(1, 4), in_transaction=st.booleans())
     def put(self, size: int, in_transaction: bool) -> None:
         values, self.next = range(self.next, self.next + size), self.next + size
         if in_transaction:
-            self.db.run(lambda tx: self.queue.put_many(values, tx=tx))
+            self.ids += self.db.run(lambda tx: self.queue.put_many(values, tx=tx))
         else:
-            self.queue.put_many(values)
+            self.ids += self.queue.put_many(values)
         self.jobs += [[value, 0] for value in values]
 
     @rule(limit=st.integers(1, 3))
     def get(self, limit: int) -> None:
+        self.take(limit)
+
+    def take(self, limit: int) -> list:
         free = [job for job in self.jobs if job[0] not in self.held][:limit]
         free = list(takewhile(lambda job: not job[1], free)) or free[:1]
         try:
@@ -134,15 +161,49 @@ class QueueAsList(RuleBasedStateMachine):
                 self.jobs.remove(job)
                 self.jobs.append(job)
             job[1] += 1
+        return taken
+
+    @rule(limit=st.integers(1, 3), error=st.sampled_from([OSError, SystemExit]))
+    def fail_batch(self, limit: int, error: type[BaseException]) -> None:
+        if taken := self.take(limit):
+            with pytest.raises(error), taken:
+                raise error
+        for value in sorted(job.value for job in taken):
+            del self.held[value]
+            self.ended(value, error)
+
+    @precondition(lambda self: len(self.jobs) > len(self.held))
+    @rule(is_last_attempt=st.booleans())
+    def meet_older_worker(self, is_last_attempt: bool) -> None:
+        job = next(job for job in self.jobs if job[0] not in self.held)
+        older = Queue(self.db, b"queue:", nokv.Json(str), backoff=0, max_attempts=job[1] + 2 - is_last_attempt)
+        with pytest.raises(nokv.CodecError, match="dead jobs" if is_last_attempt else "end of the queue"):
+            older.get(timeout=0)
+        job[1] += 1
+        self.jobs.remove(job)
+        (self.dead if is_last_attempt else self.jobs).append(job)
+
+    @precondition(lambda self: self.ids)
+    @rule(data=st.data(), keeps=st.booleans())
+    def requeue_or_discard(self, data: st.DataObject, keeps: bool) -> None:
+        value = data.draw(st.sampled_from([*dict(self.dead), 0]))
+        is_dead = value in dict(self.dead)
+        assert (self.queue.requeue if keeps else self.queue.discard)(self.ids[value]) == is_dead
+        self.dead = [job for job in self.dead if job[0] != value]
+        if is_dead and keeps:
+            self.jobs.append([value, 0])
 
     @precondition(lambda self: self.held)
     @rule(data=st.data(), error=st.sampled_from([None, OSError, SystemExit]))
     def end(self, data: st.DataObject, error: type[BaseException] | None) -> None:
         value = data.draw(st.sampled_from(sorted(self.held)))
-        (job,) = [job for job in self.jobs if job[0] == value]
         with suppress(OSError, SystemExit), self.held.pop(value):
             if error is not None:
                 raise error
+        self.ended(value, error)
+
+    def ended(self, value: int, error: type[BaseException] | None) -> None:
+        (job,) = [job for job in self.jobs if job[0] == value]
         if error is SystemExit:
             job[1] -= 1
             return
@@ -154,6 +215,11 @@ class QueueAsList(RuleBasedStateMachine):
     def has_the_size(self) -> None:
         assert self.queue.size() == len(self.jobs)
 
+    @invariant()
+    def has_the_dead_jobs(self) -> None:
+        found = {job.job_id: job.attempts for job in self.queue.dead()}
+        assert found == {self.ids[value]: attempts for value, attempts in self.dead}
+
     def teardown(self) -> None:
         if hasattr(self, "db"):
             finish(list(self.held.values()))
@@ -161,7 +227,7 @@ class QueueAsList(RuleBasedStateMachine):
 
 
 TestQueueAsList = QueueAsList.TestCase
-TestQueueAsList.settings = settings(max_examples=25, stateful_step_count=20)
+TestQueueAsList.settings = settings(max_examples=25, stateful_step_count=30)
 
 
 def test_the_claims_of_many_jobs_are_renewed_in_few_transactions() -> None:

@@ -25,7 +25,7 @@ from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.kv import Claim, Mark, MutationOp
 from nokv.proto.updates import Add, encode_steps
-from nokv.recipes._async.job import add_job, decode_job, give_back_job, make_dead, remove_job
+from nokv.recipes._async.job import add_job, decode_job, fail_job, give_back_job, make_dead, remove_job
 from nokv.recipes._async.lease import Predecessors, Terms, Written, new_token, run_timed, seconds_until
 from nokv.recipes._async.line import Blocked
 from nokv.recipes._async.retries import add_to, transact
@@ -72,10 +72,11 @@ class Claimed(Struct, Generic[V], frozen=True):
 
 
 class Undecodable(NamedTuple):
-    """A job that was moved to the dead jobs instead."""
+    """A job that was moved to the end of the queue or to the dead jobs instead."""
 
     job_id: bytes
     error: Exception
+    is_dead: bool
 
 
 class Taken(NamedTuple, Generic[V]):
@@ -213,8 +214,12 @@ class NextJobs(Generic[V]):
         try:
             value = decode_job(self._codec, raw)
         except ValueError as error:
-            await make_dead(tx, keys, job_id, raw, attempts, f"cannot be decoded: {error}")
-            return [Undecodable(job_id, error)]
+            policy, reason = self._policy, f"cannot be decoded: {error}"
+            if policy.max_attempts is None:  # a damaged job would return for ever
+                await make_dead(tx, keys, job_id, raw, attempts, reason)
+            else:  # a worker of a newer release may know the job
+                await fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
+            return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
         if attempts:  # jobs that keep killing their workers must not stay at the front
             await remove_job(tx, keys, job_id)
             job_id = await add_job(tx, keys, job_id[TS_DIGITS:], raw)

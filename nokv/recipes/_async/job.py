@@ -51,6 +51,18 @@ async def make_dead(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, value: bytes, 
     await tx.put(keys.dead_reasons + job_id, b"%d %s" % (attempts, text))
 
 
+async def fail_job(
+    tx: AsyncTxn, keys: QueueKeys, policy: RetryPolicy, job_id: bytes, value: bytes, attempts: int, error: str
+) -> None:
+    """Move a job to the end of the queue, or after its last attempt to the dead jobs."""
+    if policy.is_exhausted(attempts):
+        await make_dead(tx, keys, job_id, value, attempts, error)
+    else:
+        await remove_job(tx, keys, job_id)
+        job_id = await add_job(tx, keys, job_id[TS_DIGITS:], value, policy.delay_s(attempts))
+        await tx.put(keys.attempts(job_id), b"%d" % attempts)
+
+
 async def give_back_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:
     """Undo a claim, so that the job is free at once and the attempt does not count.
 
@@ -247,23 +259,16 @@ class AsyncJob(Generic[V]):
             self._may_be_finished |= write.progress.state != "rolled_back"
 
     async def _move(self, tx: AsyncTxn, reason: str) -> None:
-        keys, value, attempts = self._keys, await tx.get(self._key), int(self._attempts)
-        if value is None:
-            return
-        if self._policy.is_exhausted(attempts):
-            await make_dead(tx, keys, self._id, value, attempts, reason)
-        else:
-            await remove_job(tx, keys, self._id)
-            job_id = await add_job(tx, keys, self._id[TS_DIGITS:], value, self._policy.delay_s(attempts))
-            await tx.put(keys.attempts(job_id), self._attempts)
+        if (value := await tx.get(self._key)) is not None:
+            await fail_job(tx, self._keys, self._policy, self._id, value, int(self._attempts), reason)
 
 
 class AsyncJobs(list[AsyncJob[V]]):
     """The jobs of `get_many`. The end of a `with` block frees those that the program has not begun, and their attempt
-    does not count."""
+    does not count. An error before the first job is a failure of all jobs, or the same batch would return for ever."""
 
     async def __aenter__(self) -> Self:
-        self._entered_pid = os.getpid()
+        self._entered_pid, self._entered_jobs = os.getpid(), len(self)
         return self
 
     async def __aexit__(
@@ -274,7 +279,10 @@ class AsyncJobs(list[AsyncJob[V]]):
         async def give_back(tx: AsyncTxn) -> None:
             await tx.get_many([key for job in unused for key in (job._key, job._claim_key)])
             for job in unused:
-                await job._give_back(tx)
+                if not isinstance(error, Exception) or len(unused) < self._entered_jobs:
+                    await job._give_back(tx)
+                elif await job._lease.terms.remove(tx):
+                    await job._move(tx, error_text(error))
 
         if not unused:
             return

@@ -28,7 +28,7 @@ from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.kv import Claim, Mark, MutationOp
 from nokv.proto.updates import Add, encode_steps
-from nokv.recipes._sync.job import add_job, decode_job, give_back_job, make_dead, remove_job
+from nokv.recipes._sync.job import add_job, decode_job, fail_job, give_back_job, make_dead, remove_job
 from nokv.recipes._sync.lease import Predecessors, Terms, Written, new_token, run_timed, seconds_until
 from nokv.recipes._sync.line import Blocked
 from nokv.recipes._sync.retries import add_to, transact
@@ -75,10 +75,11 @@ class Claimed(Struct, Generic[V], frozen=True):
 
 
 class Undecodable(NamedTuple):
-    """A job that was moved to the dead jobs instead."""
+    """A job that was moved to the end of the queue or to the dead jobs instead."""
 
     job_id: bytes
     error: Exception
+    is_dead: bool
 
 
 class Taken(NamedTuple, Generic[V]):
@@ -216,8 +217,12 @@ class NextJobs(Generic[V]):
         try:
             value = decode_job(self._codec, raw)
         except ValueError as error:
-            make_dead(tx, keys, job_id, raw, attempts, f"cannot be decoded: {error}")
-            return [Undecodable(job_id, error)]
+            policy, reason = self._policy, f"cannot be decoded: {error}"
+            if policy.max_attempts is None:  # a damaged job would return for ever
+                make_dead(tx, keys, job_id, raw, attempts, reason)
+            else:  # a worker of a newer release may know the job
+                fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
+            return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
         if attempts:  # jobs that keep killing their workers must not stay at the front
             remove_job(tx, keys, job_id)
             job_id = add_job(tx, keys, job_id[TS_DIGITS:], raw)

@@ -54,6 +54,18 @@ def make_dead(tx: Txn, keys: QueueKeys, job_id: bytes, value: bytes, attempts: i
     tx.put(keys.dead_reasons + job_id, b"%d %s" % (attempts, text))
 
 
+def fail_job(
+    tx: Txn, keys: QueueKeys, policy: RetryPolicy, job_id: bytes, value: bytes, attempts: int, error: str
+) -> None:
+    """Move a job to the end of the queue, or after its last attempt to the dead jobs."""
+    if policy.is_exhausted(attempts):
+        make_dead(tx, keys, job_id, value, attempts, error)
+    else:
+        remove_job(tx, keys, job_id)
+        job_id = add_job(tx, keys, job_id[TS_DIGITS:], value, policy.delay_s(attempts))
+        tx.put(keys.attempts(job_id), b"%d" % attempts)
+
+
 def give_back_job(tx: Txn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:
     """Undo a claim, so that the job is free at once and the attempt does not count.
 
@@ -250,23 +262,16 @@ class Job(Generic[V]):
             self._may_be_finished |= write.progress.state != "rolled_back"
 
     def _move(self, tx: Txn, reason: str) -> None:
-        keys, value, attempts = self._keys, tx.get(self._key), int(self._attempts)
-        if value is None:
-            return
-        if self._policy.is_exhausted(attempts):
-            make_dead(tx, keys, self._id, value, attempts, reason)
-        else:
-            remove_job(tx, keys, self._id)
-            job_id = add_job(tx, keys, self._id[TS_DIGITS:], value, self._policy.delay_s(attempts))
-            tx.put(keys.attempts(job_id), self._attempts)
+        if (value := tx.get(self._key)) is not None:
+            fail_job(tx, self._keys, self._policy, self._id, value, int(self._attempts), reason)
 
 
 class Jobs(list[Job[V]]):
     """The jobs of `get_many`. The end of a `with` block frees those that the program has not begun, and their attempt
-    does not count."""
+    does not count. An error before the first job is a failure of all jobs, or the same batch would return for ever."""
 
     def __enter__(self) -> Self:
-        self._entered_pid = os.getpid()
+        self._entered_pid, self._entered_jobs = os.getpid(), len(self)
         return self
 
     def __exit__(
@@ -277,7 +282,10 @@ class Jobs(list[Job[V]]):
         def give_back(tx: Txn) -> None:
             tx.get_many([key for job in unused for key in (job._key, job._claim_key)])
             for job in unused:
-                job._give_back(tx)
+                if not isinstance(error, Exception) or len(unused) < self._entered_jobs:
+                    job._give_back(tx)
+                elif job._lease.terms.remove(tx):
+                    job._move(tx, error_text(error))
 
         if not unused:
             return

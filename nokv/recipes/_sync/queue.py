@@ -173,7 +173,7 @@ class Queue(Iterator[Job[V]]):
 
         Raises:
             TimeoutError: no job was available within `timeout` seconds. None: wait as long as necessary.
-            CodecError: the codec cannot read the job. It is a dead job now.
+            CodecError: the codec cannot read the job. The attempt has failed; without `max_attempts` the job is dead.
             NokvError: the cluster has not answered within the timeout, or a retry cannot help.
         """
         return (self._get(1, timeout, raises_if_lost=True))[0]
@@ -182,8 +182,8 @@ class Queue(Iterator[Job[V]]):
         """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
 
         Use the list and each job in `with` blocks. A job that is tried again comes alone, so a job that kills its
-        worker costs the others at most one attempt. A job that cannot be decoded becomes a dead job and is logged. It
-        raises CodecError only if there is no other job.
+        worker costs the others at most one attempt. A job that cannot be decoded is logged. It raises CodecError
+        only if there is no other job.
 
         Raises:
             UsageError: `limit` is not an int above 0.
@@ -220,7 +220,8 @@ class Queue(Iterator[Job[V]]):
                     )
                 )
                 continue
-            error = CodecError(f"{job.error}; the job was moved to the dead jobs", key=key)
+            place = "the dead jobs" if job.is_dead else "the end of the queue"
+            error = CodecError(f"{job.error}; the job was moved to {place}", key=key)
             if not jobs and job is taken[-1]:
                 raise error from job.error
             log.warning("%s", error)
@@ -254,17 +255,17 @@ class Queue(Iterator[Job[V]]):
     def requeue(self, job: DeadJob[V] | str) -> bool:
         """Move a dead job, or the one with this id, to the end of the queue. Its attempts count from 1 again.
 
-        Returns False if it is not among the dead jobs.
+        Returns False if it is not among the dead jobs. With the id from `put`, this reads the keys of the dead jobs.
 
         Raises:
             NokvError: the request has failed.
         """
 
         def move(tx: Txn) -> bool:
-            raw = self._remove_dead(tx, job)
-            if raw is not None:
-                add_job(tx, self._keys, (job if isinstance(job, str) else job.id)[TS_DIGITS:].encode(), raw)
-            return raw is not None
+            removed = self._remove_dead(tx, job)
+            if removed is not None:
+                add_job(tx, self._keys, *removed)
+            return removed is not None
 
         return transact(self._db, move)
 
@@ -276,14 +277,21 @@ class Queue(Iterator[Job[V]]):
         """
         return transact(self._db, self._remove_dead, job) is not None
 
-    def _remove_dead(self, tx: Txn, job: DeadJob[V] | str) -> bytes | None:
+    def _remove_dead(self, tx: Txn, job: DeadJob[V] | str) -> tuple[bytes, bytes] | None:
+        """Returns the id from `put` and the value."""
         if not isinstance(job, DeadJob | str):
             raise TypeError(f"a dead job must be a result of dead() or its id, not {type(job).__name__}")
-        job_id = (job if isinstance(job, str) else job.id).encode()
-        raw = tx.get(self._keys.dead_jobs + job_id)
-        if raw is not None:
-            tx.delete_many((self._keys.dead_jobs + job_id, self._keys.dead_reasons + job_id))
-        return raw
+        prefix, job_id = self._keys.dead_jobs, (job if isinstance(job, str) else job.id).encode(errors="replace")
+        raw = tx.get(prefix + job_id)
+        if raw is None and isinstance(job, str):
+            for key, _ in tx.scan(prefix=prefix, keys_only=True):
+                if key[len(prefix) + TS_DIGITS :] == job_id:
+                    job_id, raw = key.removeprefix(prefix), tx.get(key)
+                    break
+        if raw is None:
+            return None
+        tx.delete_many((prefix + job_id, self._keys.dead_reasons + job_id))
+        return job_id[TS_DIGITS:], raw
 
 
 def _checked_delay(name: str, seconds: float) -> float:

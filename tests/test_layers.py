@@ -109,7 +109,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
     "backup": frozenset({"access", "client", "proto", "runtime", "settings", "status", "tables.definition"}),
     "redis_copy": frozenset({"gateway.databases", "proto", "runtime.exit_codes"}),
-    "cli": OUTSIDE | {"backup", "redis_copy", "tables"},
+    "cli": OUTSIDE | {"backup", "recipes", "redis_copy", "tables"},
 }
 """What each package may import of the others: whole packages, or single modules. A part of a package can have a line of
 its own, which counts instead.

@@ -10,7 +10,8 @@ Commands:
     top/       the live view `nokv-node top`
     bench/     the load generator `nokv-node bench`
     transfer   `nokv import` and `nokv export`
-    table_reports   `nokv table`
+    table_reports, table_lookups   `nokv table`
+    queue_reports   `nokv queue`
 
 Larger parts of these commands have their own packages: `backup/` writes and reads backups, `doctor/` has the checks of
 `nokv-node doctor`, and `tables/` reads CSV files.

@@ -257,7 +257,7 @@ def export_file(
         selection = Selection([key_from_argument(prefix, as_hex=False) for prefix in prefixes], tables)
         transfer.check_export(db, selection, file, form)
         with transfer.opened(file) as target:
-            count = transfer.export_pairs(db, selection, form, target, separator=transfer.separator_of(file))
+            count = transfer.export_pairs(db, selection, form, target, tables, separator=transfer.separator_of(file))
     return _told("nokv.export.v1", count, file, as_json=as_json and file is not None)
 
 
@@ -330,7 +330,7 @@ def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> int:
 
 @data.group()
 def table() -> None:
-    """List, show, check and drop the tables that programs have created."""
+    """List, show, read, check and drop the tables that programs have created."""
 
 
 @table.command("list")
@@ -353,6 +353,42 @@ def show_table(name: str, url: str | None, timeout: float | None, as_json: bool)
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         table_reports.print_table(snapshot, name, as_json=as_json)
+    return EXIT_FINE
+
+
+@table.command("get")
+@click.argument("name")
+@click.argument("key", nargs=-1, required=True)
+@_reaching
+def get_record(name: str, key: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Print the record with this primary key, one KEY for each field; exit code 3 if there is none."""
+    from nokv.cli import table_lookups
+
+    with _client(url, timeout) as db, db.snapshot() as snapshot:
+        table_lookups.print_records(snapshot, name, None, key, None, as_json=as_json)
+    return EXIT_FINE
+
+
+@table.command("find")
+@click.argument("name")
+@click.argument("index", required=False)
+@click.argument("value", nargs=-1)
+@click.option("--limit", type=click.IntRange(1, sys.maxsize), help="Largest number of records.")
+@_reaching
+def find_records(
+    name: str,
+    index: str | None,
+    value: tuple[str, ...],
+    limit: int | None,
+    url: str | None,
+    timeout: float | None,
+    as_json: bool,
+) -> int:
+    """Print the records with these values in the first fields of INDEX, or all; exit code 3 if there are none."""
+    from nokv.cli import table_lookups
+
+    with _client(url, timeout) as db, db.snapshot() as snapshot:
+        table_lookups.print_records(snapshot, name, index, value, limit, as_json=as_json)
     return EXIT_FINE
 
 
@@ -386,6 +422,54 @@ def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout
     with _client(url, timeout) as db:
         table_reports.print_drop(db, name, index, yes=yes, as_json=as_json)
     return EXIT_FINE
+
+
+@data.group()
+def queue() -> None:
+    """Show the queues of programs, and requeue dead jobs."""
+
+
+@queue.command("show")
+@click.argument("prefix")
+@_reaching
+def show_queue(prefix: str, url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Print the numbers of ready, running, delayed and dead jobs, and the oldest job that is due."""
+    from nokv.cli import queue_reports
+
+    with _client(url, timeout) as db, db.snapshot() as snapshot:
+        queue_reports.print_queue(snapshot, key_from_argument(prefix, as_hex=False), as_json=as_json)
+    return EXIT_FINE
+
+
+@queue.command()
+@click.argument("prefix")
+@click.option("--limit", type=click.IntRange(min=1), help="Largest number of jobs.")
+@_reaching
+def dead(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Print the dead jobs with their errors, oldest first."""
+    from nokv.cli import queue_reports
+
+    with _client(url, timeout) as db:
+        queue_reports.print_dead(db, key_from_argument(prefix, as_hex=False), limit, as_json=as_json)
+    return EXIT_FINE
+
+
+@queue.command()
+@click.argument("prefix")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--all", "every", is_flag=True, help="All dead jobs.")
+@_reaching
+def requeue(
+    prefix: str, ids: tuple[str, ...], every: bool, url: str | None, timeout: float | None, as_json: bool
+) -> int:
+    """Move dead jobs to the end of the queue; exit code 3 if an ID is not a dead job."""
+    from nokv.cli import queue_reports
+
+    if every == bool(ids):
+        raise click.UsageError("give either the ids of dead jobs or --all")
+    with _client(url, timeout) as db:
+        is_complete = queue_reports.print_requeue(db, key_from_argument(prefix, as_hex=False), ids, as_json=as_json)
+    return EXIT_FINE if is_complete else EXIT_DEGRADED
 
 
 @contextmanager

@@ -49,7 +49,7 @@ def print_list(db: nokv.Client, snapshot: nokv.Snapshot, *, as_json: bool) -> No
 def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
     """Print the definition of a table and its number of records."""
     layout = Layout(name)
-    definition = _definition(snapshot, layout)
+    definition = stored_definition(snapshot, layout)
     records = sum(1 for _ in snapshot.scan(prefix=layout.records, keys_only=True, page=10_000))
     built = {
         index: BuildPosition.decode(snapshot.get(layout.build_position(index))).records
@@ -80,7 +80,7 @@ def print_checks(db: nokv.Client, snapshot: nokv.Snapshot, names: Sequence[str],
     """Check these tables, or all tables, and print the results. Returns whether no difference was found."""
     layouts = [Layout(name) for name in names]
     for layout in layouts:
-        _definition(snapshot, layout)
+        stored_definition(snapshot, layout)
     if not names:
         layouts = [Layout(name) for name, stored in _readable_tables(db, snapshot).items() if stored.state == "ready"]
     if not layouts:
@@ -97,7 +97,7 @@ def print_drop(db: nokv.Client, name: str, index: str | None, *, yes: bool, as_j
     """Drop a table or one of its indexes after a question, and print the result."""
     layout = Layout(name)
     definition, dropped = (
-        _definition(db, layout),
+        stored_definition(db, layout),
         subject(name, index if index is None else checked_name("an index", index)),
     )
     if index is not None and index not in definition.indexes:
@@ -128,7 +128,8 @@ def _print_text(report: nokv.CheckReport) -> None:
         click.echo(_harmless(f'  index "{index}": not checked: {what}' if index else f"  not checked: {what}"))
 
 
-def _definition(view: Readable, layout: Layout) -> Definition:
+def stored_definition(view: Readable, layout: Layout) -> Definition:
+    """The definition of a table. Raises CommandError if the table does not exist."""
     raw = view.get(layout.definition)
     if raw is None:
         raise CommandError(f'table "{layout.name}" does not exist: nokv table list shows the tables', EXIT_DEGRADED)

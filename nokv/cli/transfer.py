@@ -5,6 +5,7 @@ programs save them (see `nokv.cli.tables`). Text is plain, or has the prefix hex
 `nokv.cli.common.output`). Expiry times are not exported; `nokv-node backup` keeps them.
 
 - An export is one snapshot.
+- The header of a migrated record is not text. So its text is a further field, `record`, which all imports ignore.
 - An import writes in batches. It ends at the first row that cannot be written, after it has written all rows before it,
   and tells how to continue from there. Writing rows again is safe.
 - An import waits for a cluster that stops answering, for example while a node restarts.
@@ -18,7 +19,7 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 
@@ -37,9 +38,11 @@ from nokv.cli.tables.text import TextError, read_lines
 from nokv.client._sync.split_ahead import SplitAhead
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.key_text import TextError as CodedTextError
-from nokv.proto.key_text import coded, decode, encode
+from nokv.proto.key_text import coded, decode, encode, text_of
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 from nokv.runtime.files import copy_owner
+from nokv.tables.definition import TABLES, Layout
+from nokv.tables.records.versions import Versions
 
 if TYPE_CHECKING:
     from nokv import Client
@@ -115,30 +118,42 @@ def check_export(db: "Client", selection: Selection, path: Path | None, form: st
         raise CommandError(str(error), EXIT_DEGRADED) from error
 
 
-def export_pairs(db: "Client", selection: Selection, form: str, target: IO[str], *, separator: str = ",") -> int:
-    """Write one snapshot of the selected keys. Returns their number."""
+def export_pairs(
+    db: "Client", selection: Selection, form: str, target: IO[str], tables: Iterable[str] = (), *, separator: str = ","
+) -> int:
+    """Write one snapshot of the selected keys, and return their number. CSV has the column `record` only if one of the
+    `tables` has a migrated record."""
     count = 0
-    if form == "csv":
-        target.write(line_of(HEADER, separator))
     with nokv.low_priority(), db.snapshot() as snapshot:
+        records = chain.from_iterable(snapshot.scan(prefix=Layout(name).records) for name in tables)
+        header = [*HEADER, "record"] if form == "csv" and any(starmap(_migrated_text, records)) else HEADER
+        if form == "csv":
+            target.write(line_of(header, separator))
         scans = (snapshot.scan(start, end) for start, end in selection.keys.parts_of(b"", None))
         for key, value in chain.from_iterable(scans):
             if unread():
                 break
-            target.write(_table_line(key, value, separator) if form == "csv" else _json_line(key, value))
+            target.write(_table_line(key, value, separator, len(header)) if form == "csv" else _json_line(key, value))
             count += 1
     return count
 
 
-def _table_line(key: bytes, value: bytes, separator: str) -> str:
-    fields = [encode(key), encode(value)]
+def _migrated_text(key: bytes, value: bytes) -> str | None:
+    """The text of a record above version 1."""
+    version, body = Versions({}, "json").of(value) if key.startswith(TABLES) else (1, value)
+    return text_of(body) if version > 1 else None
+
+
+def _table_line(key: bytes, value: bytes, separator: str, columns: int) -> str:
+    fields = [encode(key), encode(value), _migrated_text(key, value) or ""][:columns]
     if is_blank(fields):  # an import would skip the row
         fields[0] = coded(key)
     return line_of(fields, separator)
 
 
 def _json_line(key: bytes, value: bytes) -> str:
-    return one_line(msgspec.json.encode({"key": encode(key), "value": encode(value)}).decode()) + "\n"
+    record = {"record": text} if (text := _migrated_text(key, value)) else {}
+    return one_line(msgspec.json.encode({"key": encode(key), "value": encode(value), **record}).decode()) + "\n"
 
 
 def form_of(path: Path | None, form: str | None) -> str:

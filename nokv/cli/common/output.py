@@ -12,6 +12,7 @@ JSON objects have `schema` (name and version of the shape) and `ts` (RFC 3339, U
 
 import json
 import os
+import re
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -64,8 +65,8 @@ def in_json(data: bytes, *, as_hex: bool) -> str:
 
 
 def one_line(json_text: str) -> str:
-    """Escape the two characters that JSON allows in strings, but at which some programs split lines."""
-    return json_text.replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
+    """Escape characters that JSON allows in strings, but which control a terminal or end a line in some programs."""
+    return re.sub(r"[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", json_text)
 
 
 def write_line(fields: Sequence[bytes], *, as_hex: bool) -> None:

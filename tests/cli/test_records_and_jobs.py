@@ -1,0 +1,156 @@
+"""`nokv table`, `nokv queue` and `nokv export` show records and jobs without the types of the programs."""
+
+import csv
+import json
+import sys
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from uuid import UUID
+
+import msgspec
+import pytest
+
+import nokv
+from nokv.cli import data
+from nokv.cli.common import entry
+from nokv.recipes import Queue
+from nokv.testing import ManualClock, MemoryClient
+
+CONTROLS = "\x1b[2J\x9b2J\r"
+
+
+@pytest.fixture
+def clock():
+    return ManualClock()
+
+
+@pytest.fixture
+def db(clock):
+    with MemoryClient(clock=clock) as db:
+        yield db
+
+
+@pytest.fixture
+def command(db, monkeypatch, capsys):
+    monkeypatch.setattr(nokv, "Client", lambda *_, **__: MemoryClient(db.store))
+    return lambda *arguments: (entry.run(data.data, "nokv", list(arguments)), "".join(capsys.readouterr()))
+
+
+def filled(db, records, codec=None, key="id", **options):
+    table = nokv.Table(db, "t", codec or nokv.Json(dict), key=key, **options)
+    table.create()
+    table.put_many(records)
+    return table
+
+
+def ids(result):
+    assert result[0] == 0, result
+    return [json.loads(line)["id"] for line in result[1].splitlines()]
+
+
+@pytest.mark.parametrize("codec", [nokv.Json, nokv.Msgpack])
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("007", "007"),
+        ("", ""),
+        (-3, "-3"),
+        (0.1, "0.1"),
+        (Decimal("1.50"), "1.5"),
+        (True, "true"),
+        (b"\xff", "hex:ff"),
+        (date(2030, 1, 31), "2030-01-31"),
+        (datetime(2030, 1, 31, tzinfo=UTC), "2030-01-31T01:00:00+01:00"),
+        (time(8), "08:00:00"),
+        (timedelta(seconds=90), "PT90S"),
+        (UUID(int=7), str(UUID(int=7))),
+    ],
+)
+def test_values_of_all_types_are_found(db, command, codec, value, text):
+    kind = msgspec.defstruct("Record", [("id", int), ("x", type(value) | None)])
+    indexes = {"up": nokv.Index("x", unique=True), "down": nokv.Index("x", "id", descending=True)}
+    filled(db, [kind(1, value), kind(2, None)], codec(kind), indexes=indexes)
+    for index in indexes:
+        assert [ids(command("table", "find", "t", index, "--", one)) for one in (text, "null")] == [[1], [2]]
+
+
+def test_get_needs_the_whole_key_and_find_the_first_values(db, command):
+    records = [{"shop": "a" * (1 + number % 2), "id": number} for number in range(600)]
+    filled(db, records, key=("shop", "id"), indexes={"shop": nokv.Index("shop", "id")})
+    assert command("table", "get", "t", "a", "2") == (0, '{"shop":"a","id":2}\n')
+    assert command("table", "get", "t", "a") == (3, "error: not found: the fields are ['shop', 'id']\n")
+    for missing in ("1", '"2"', "x" * 9000, "1e99999999999999999999", "\udcff", "{}"):
+        assert command("table", "get", "t", "a", missing) == (3, "error: not found\n")
+    assert ids(command("table", "find", "t", "shop", "a")) == list(range(0, 600, 2))
+    assert ids(command("table", "find", "t", "--limit", "2")) == [0, 2]
+
+
+def test_a_missing_or_incomplete_index_is_refused(db, command):
+    filled(db, [{"id": 1}])
+    assert "does not exist" in command("table", "find", "t", "new", "1")[1]
+    with pytest.raises(ZeroDivisionError):
+        nokv.Table(db, "t", nokv.Json(dict), key="id", indexes={"new": nokv.Index("id")}).create(
+            on_progress=lambda _: 1 / 0
+        )
+    assert "is not ready" in command("table", "find", "t", "new", "1")[1]
+
+
+@pytest.mark.parametrize("name", ["t.ndjson", "t.csv", "t.tsv"])
+def test_a_migrated_record_is_readable_and_returns_unchanged(db, command, tmp_path, name):
+    path, text = tmp_path / name, 'Zoë;=1,"\n'
+    filled(db, [{"id": 1, "name": text}])
+    filled(db, [], migrations={2: nokv.Rename({"name": "title"})}).migrate()
+    shown, before = json.loads(command("table", "get", "t", "1", "--json")[1]), dict(db.scan())
+    assert (shown["version"], shown["record"]) == (2, {"id": 1, "title": text})
+    command("export", str(path), "--table", "t")
+    lines = path.read_text().splitlines()
+    rows = map(json.loads, lines) if "json" in name else csv.DictReader(lines, delimiter="," if "csv" in name else "\t")
+    assert [json.loads(row["record"]) for row in rows if row.get("record")] == [shown["record"]]
+    db.delete_range(b"", None)
+    assert command("import", str(path))[0] == 0 and dict(db.scan()) == before
+
+
+def with_dead_jobs(db, texts):
+    queue = Queue(db, b"q:", nokv.Utf8(), ttl=600, max_attempts=1)
+    job_ids = queue.put_many(texts)
+    for text in texts:
+        with suppress(OSError), queue.get():
+            raise OSError(text)
+    return queue, job_ids
+
+
+def test_jobs_are_counted_by_their_state(db, clock, command):
+    queue, _ = with_dead_jobs(db, ["dead"])
+    queue.put_many(["later"] * 3, delay=100)
+    assert json.loads(command("queue", "show", "q:", "--json")[1])["oldest"] is None
+    first, *_ = queue.put_many(["a", "b", "c"])
+    clock.advance(41.5)
+    with queue.get():
+        expected = f"ready    2\nrunning  1\ndelayed  3\ndead     1\noldest   {first}, due for 41s: a\n"
+        assert command("queue", "show", "q:") == (0, expected)
+    assert "another prefix" in command("queue", "show", "q")[1]
+
+
+def test_dead_jobs_are_listed_and_requeued(db, command):
+    queue, (first, *_) = with_dead_jobs(db, ["a", "b", "c"])
+    assert command("queue", "dead", "q:", "--limit", "1")[1].split()[4:] == [first, "1", "OSError:", "a", "a"]
+    assert [command("queue", "requeue", "q:", *more)[0] for more in ([], [first, "--all"], [first], [first])] == [
+        2,
+        2,
+        0,
+        3,
+    ]
+    assert command("queue", "requeue", "q:", "--all") == (0, "2 requeued\n")
+    assert (queue.size(), command("queue", "dead", "q:")) == (3, (0, "no dead jobs\n"))
+
+
+@pytest.mark.parametrize(
+    "line", ["queue show q:", "queue dead q:", "queue dead q: --json", "table get t 1", "table find t --json"]
+)
+def test_stored_text_cannot_control_the_terminal(db, command, monkeypatch, line):
+    with_dead_jobs(db, [CONTROLS])[0].put(CONTROLS)
+    filled(db, [{"id": 1, "text": CONTROLS}])
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    code, text = command(*line.split())
+    assert code == 0 and "[2J" in text and text.replace("\n", "").isprintable()

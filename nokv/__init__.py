@@ -60,7 +60,10 @@ if TYPE_CHECKING:
     from nokv.client.errors import WatchCompactedError as WatchCompactedError
     from nokv.client.errors import WrongThreadError as WrongThreadError
     from nokv.client.errors import WrongTypeError as WrongTypeError
+    from nokv.client.hooks import Call as Call
     from nokv.client.hooks import Hooks as Hooks
+    from nokv.client.hooks import Observer as Observer
+    from nokv.client.hooks import SlowCallLog as SlowCallLog
     from nokv.client.priority import draining as draining
     from nokv.client.priority import low_priority as low_priority
     from nokv.client.results import KV as KV
@@ -162,7 +165,7 @@ _HOMES: Final = {
         "WrongThreadError",
         "WrongTypeError",
     ),
-    "nokv.client.hooks": ("Hooks",),
+    "nokv.client.hooks": ("Call", "Hooks", "Observer", "SlowCallLog"),
     "nokv.client.results": (
         "CasResult",
         "Change",

@@ -100,6 +100,7 @@ ALLOWED: dict[str, frozenset[str]] = {
             "router.curve",
         }
     ),
+    "otel": frozenset({"client"}),
     "recipes": frozenset({"client", "proto"}),
     "tables": frozenset({"client", "proto"}),
     "node": OUTSIDE | {"storage.datadir", "storage.engine"},

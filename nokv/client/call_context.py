@@ -9,6 +9,7 @@ All requests of a call share one deadline, also those for timestamps and locks.
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import Context, copy_context
 from enum import Enum
 from itertools import count, repeat
 from operator import and_
@@ -22,7 +23,7 @@ import msgspec
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError
-from nokv.client.hooks import Hooks
+from nokv.client.hooks import Hooks, Observer
 from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
 from nokv.client.transactions.contention import Reservation
 from nokv.proto.frame import TRACE_MASK, trace_text
@@ -163,6 +164,7 @@ class CallContext:
         "_last_now",
         "_operation",
         "_random",
+        "_variables",
         "attempts",
         "deadline",
         "last",
@@ -218,6 +220,7 @@ class CallContext:
         """None until an attempt fails, which is the usual case."""
         self.reservation: Reservation | None = None
         """None until the call has met a conflict, a lock or a reserved key."""
+        self._variables: Context | None = None
         self._backoff: Backoff | None = None
         self._last_now = now
 
@@ -226,6 +229,7 @@ class CallContext:
             self._counter.calls[self] = get_ident()
         for hook in self._hooks:
             hook.start(self.name)
+            self._variables = copy_context()
         return self
 
     def __exit__(
@@ -301,7 +305,11 @@ class CallContext:
         """An attempt failed, and the next one follows after `delay_s`."""
         self.last = cause
         for hook in self._hooks:
-            hook.retry(self.name, self.attempts, cause, delay_s, trace_text(self.trace))
+            facts = self.name, self.attempts, cause, delay_s, trace_text(self.trace)
+            if self._variables is not None and isinstance(hook, Observer):  # a batch retries in another task
+                self._variables.copy().run(hook.retry, *facts)
+            else:
+                hook.retry(*facts)
 
     def inherit(self, other: "CallContext") -> None:
         """Add the history of a shared call that this one waited for, so that its error has the real cause."""

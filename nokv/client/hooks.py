@@ -9,10 +9,12 @@ timestamp, the request has the trace of one of them.
 """
 
 import logging
-from collections.abc import Iterable
-from typing import Final, Protocol
+from collections.abc import Iterable, Sequence
+from contextvars import ContextVar
+from typing import Final, NamedTuple, Protocol
 
 from nokv.client.errors import NokvError
+from nokv.client.limits import checked_seconds
 
 _log: Final = logging.getLogger("nokv.net")
 
@@ -22,31 +24,79 @@ class Hooks(Protocol):
 
     def start(self, operation: str) -> None:
         """A call begins."""
+        return
 
     def retry(self, operation: str, attempt: int, cause: NokvError, delay_s: float, trace: str) -> None:
         """The attempt with number `attempt` failed. The next one follows after `delay_s` seconds."""
+        return
 
     def end(self, operation: str, elapsed_s: float, error: BaseException | None, trace: str) -> None:
         """The call has ended, with `error` or successfully. On uvloop, `elapsed_s` has a resolution of one
         millisecond."""
+        return
 
     def commit(self, start_ts: int, outcome: str, elapsed_s: float) -> None:
         """A transaction with writes has ended: "committed", "rolled_back" or "unknown", `elapsed_s` after its begin."""
+        return
 
 
-class CallLog:
-    """Hooks that log one line for every call."""
+class Call(NamedTuple):
+    """A call of a table or a queue. `name` is the name of the table, or the prefix of the queue."""
 
-    def start(self, operation: str) -> None:
-        """Not logged; see `end`."""
+    kind: str
+    name: str
+    method: str
+    index_name: str | None = None
 
-    def retry(self, operation: str, attempt: int, cause: NokvError, delay_s: float, trace: str) -> None:
-        """Not logged here; see `routing/retry.py`."""
+    def __str__(self) -> str:
+        return f"{self.method} of {self.kind} {self.name}" + (f" by {self.index_name}" if self.index_name else "")
+
+
+running_call: Final[ContextVar[Sequence[Call]]] = ContextVar("nokv_call", default=())
+"""At most one call. Its end empties the list, because tasks that were started meanwhile have inherited it."""
+
+
+class Observer(Hooks):
+    """The base of hooks that also see the calls of tables and queues. Override the methods that you need."""
+
+    @property
+    def current_call(self) -> Call | None:
+        """In the methods of `Hooks`: the call of a table or a queue that the operation belongs to."""
+        return next(iter(running_call.get()), None)
+
+    def call_start(self, call: Call) -> None:
+        """A call of a table or a queue begins."""
+
+    def call_end(self, call: Call, elapsed_s: float, error: BaseException | None) -> None:
+        """The call has ended, with all its operations and attempts."""
+
+
+class SlowCallLog(Observer):
+    """Logs a warning in `nokv.net` for each call that takes `seconds` or longer, except the wait for a job."""
+
+    def __init__(self, seconds: float = 1.0) -> None:
+        self._seconds = checked_seconds("seconds", seconds)
+
+    def end(self, operation: str, elapsed_s: float, error: BaseException | None, trace: str) -> None:
+        if elapsed_s >= self._seconds:
+            name = f"{operation} in {call}" if (call := self.current_call) else operation
+            _log.warning("slow %s: %s, trace %s", name, _result(elapsed_s, error), trace)
+
+    def call_end(self, call: Call, elapsed_s: float, error: BaseException | None) -> None:
+        if elapsed_s >= self._seconds and not (call.kind == "queue" and call.method in ("get", "get_many")):
+            _log.warning("slow %s: %s", call, _result(elapsed_s, error))
+
+
+def _result(elapsed_s: float, error: BaseException | None) -> str:
+    return f"{'ok' if error is None else type(error).__name__} after {elapsed_s * 1000:.1f} ms"
+
+
+class CallLog(Hooks):
+    """Hooks that log one line for every call. `routing/retry.py` logs the retries."""
 
     def end(self, operation: str, elapsed_s: float, error: BaseException | None, trace: str) -> None:
         """Log the call with its trace."""
-        how = type(error).__name__ if error is not None else "ok"
-        _log.debug("%s: %s after %.1f ms, trace %s", operation, how, elapsed_s * 1000, trace)
+        _log.debug("%s: %s, trace %s", operation, _result(elapsed_s, error), trace)
 
     def commit(self, start_ts: int, outcome: str, elapsed_s: float) -> None:
         """Log the transaction."""

@@ -19,6 +19,7 @@ from nokv.client._sync.reads import Reads
 from nokv.client._sync.scan import Scan
 from nokv.client.call_context import CallContext
 from nokv.client.errors import UsageError
+from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_key, checked_page
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
@@ -38,8 +39,9 @@ class Snapshot:
         lookups: Lookups,
         holds: ProtectedTimestamps,
         at: int | datetime | None,
+        hooks: tuple[Hooks, ...] = (),
     ) -> None:
-        self._begin = begin
+        self._begin, self._hooks = begin, hooks
         self._reads = reads
         self._lookups = lookups
         self._oracle = reads.oracle

@@ -10,6 +10,7 @@ from typing import Final, Generic, Self, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
+from nokv.client.observed import observed
 from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
@@ -100,6 +101,7 @@ def decode_job(codec: Codec[V], raw: bytes) -> V:
         raise ValueError(error_text(error)) from error
 
 
+@observed(lambda self, call: (self._db, "queue", self._key.rpartition(b"job:")[0], call), __aexit__="end_job")
 class AsyncJob(Generic[V]):
     """A job that this program has claimed, for a `with` block. The job is finished at the end of the block, which waits
     for the end of an outage.

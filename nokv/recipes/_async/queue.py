@@ -13,6 +13,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
+from nokv.client.observed import observed
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
@@ -31,6 +32,7 @@ NO_JOB: Final = "the queue had no free job within the timeout"
 V = TypeVar("V")
 
 
+@observed(lambda self, call: (self._db, "queue", self._prefix, call), __anext__="get")
 class AsyncQueue(AsyncIterator[AsyncJob[V]]):
     """Jobs for any number of workers::
 

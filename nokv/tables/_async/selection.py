@@ -16,6 +16,7 @@ from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
+from nokv.client.observed import observed
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
@@ -35,6 +36,7 @@ _DIGEST_BYTES: Final = 6
 Target = AsyncClient | AsyncTxn | AsyncSnapshot
 
 
+@observed(lambda self, call: (self._target, "table", self._schema.layout.name, call, self._index), _read="iterate")
 class AsyncSelection(Generic[R]):
     """The result of `find` and `scan`. It reads when it is iterated with `async for`, or when a method is called.
 

@@ -19,6 +19,7 @@ from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.lookup import NO_RANGE, Query
+from nokv.client.observed import observed
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
@@ -38,6 +39,7 @@ _DIGEST_BYTES: Final = 6
 Target = Client | Txn | Snapshot
 
 
+@observed(lambda self, call: (self._target, "table", self._schema.layout.name, call, self._index), _read="iterate")
 class Selection(Generic[R]):
     """The result of `find` and `scan`. It reads when it is iterated with `for`, or when a method is called.
 

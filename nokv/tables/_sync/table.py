@@ -20,6 +20,7 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
+from nokv.client.observed import observed
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.client.transactions.read_set import Isolation
@@ -47,6 +48,7 @@ TRUSTED_HITS: Final = 16
 """Reads in a row that must find their records before a table reads without its definition."""
 
 
+@observed(lambda self, call: (self._target, "table", self.name, call), on=None, find=None, scan=None, watch=None)
 class Table(View, Generic[K, R]):
     """Records of the type R with primary keys of the type K, and their indexes::
 

@@ -77,7 +77,7 @@ class Txn:
     ) -> None:
         """The whole transaction must end by `deadline`. A `managed` transaction is committed only by its block."""
         # Constant
-        self._parts = parts
+        self._parts, self._hooks = parts, parts.hooks
         self._net = parts.sender.net
         self._session = parts.sender.session
         self._deadline = deadline

@@ -1,0 +1,180 @@
+"""Observers, the log of slow calls and OpenTelemetry spans name the table or queue and the call."""
+
+import asyncio
+import re
+import subprocess
+import sys
+from dataclasses import dataclass
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import StatusCode
+
+import nokv
+from nokv.otel import Tracing
+from nokv.proto.errors import ServerIsBusy
+from nokv.proto.frame import Kind
+from nokv.recipes import AsyncQueue, Queue
+from nokv.testing import AsyncMemoryClient, MemoryClient
+from tests.client.fakes.simulation import Simulation
+
+
+@dataclass
+class User:
+    id: int
+    email: str
+
+
+class Calls(nokv.Observer):
+    def __init__(self) -> None:
+        self.ended: list[str] = []
+
+    def call_end(self, call: nokv.Call, elapsed_s: float, error: BaseException | None) -> None:
+        self.ended.append(f"{call}: {type(error).__name__}" if error else str(call))
+
+
+class Spans(InMemorySpanExporter):
+    def __init__(self) -> None:
+        super().__init__()
+        provider = TracerProvider(shutdown_on_exit=False)
+        provider.add_span_processor(SimpleSpanProcessor(self))
+        self.hooks, self.tracer = [Tracing(provider)], provider.get_tracer("program")
+
+    def paths(self) -> list[str]:
+        """For each span, the names from its root to itself."""
+        paths: dict[int, str] = {}
+        for span in reversed(self.get_finished_spans()):
+            paths[span.context.span_id] = f"{paths[span.parent.span_id]} > {span.name}" if span.parent else span.name
+        return list(paths.values())
+
+
+def users_of(db: nokv.Client) -> nokv.Table[int, User]:
+    indexes = {"email": nokv.Index("email", unique=True)}
+    users = nokv.Table[int, User](db, "users", nokv.Json(User), key="id", indexes=indexes)
+    users.create()
+    users.insert(User(1, "secret"))
+    return users
+
+
+def test_each_call_of_a_table_is_reported_once_on_any_target() -> None:
+    with MemoryClient(hooks=[calls := Calls()]) as db, MemoryClient() as unobserved:
+        users_of(unobserved)
+        users = users_of(db)
+        with pytest.raises(nokv.UniqueError):
+            users.put(User(2, "secret"))
+        assert users.count() == len(users.find("email", "secret").all()) == 1
+        for user in users.scan():
+            with db.snapshot() as snapshot:
+                assert users.on(snapshot).get(key=1) == user
+        db.attempts().run(lambda tx: users.on(tx).delete(1))
+
+    assert calls.ended == [
+        "create of table users",
+        "insert of table users",
+        "put of table users: UniqueError",
+        "count of table users",
+        "all of table users by email",
+        "iterate of table users",
+        "get of table users",
+        "delete of table users",
+    ]
+
+
+async def test_the_work_on_a_job_is_not_a_part_of_a_call_of_its_queue() -> None:
+    async with AsyncMemoryClient(hooks=[calls := Calls()]) as db:
+        mails = AsyncQueue(db, b"mail:", nokv.Json(int))
+        await mails.put(1)
+        async with await anext(mails):
+            assert calls.current_call is None
+
+    assert calls.ended == ["put of queue mail:", "get of queue mail:", "end_job of queue mail:"]
+
+
+def test_other_hooks_get_the_same_operations_beside_an_observer() -> None:
+    class Operations(nokv.Hooks, list[str]):
+        def start(self, operation: str) -> None:
+            self.append(operation)
+
+        call_start = call_end = None
+
+    alone, beside = Operations(), Operations()
+    for hooks in [alone], [beside, Calls()]:
+        with MemoryClient(hooks=hooks) as db:
+            users_of(db)
+
+    assert alone == beside and "commit" in alone
+
+
+def test_a_program_without_an_observer_has_no_wrappers_and_no_opentelemetry() -> None:
+    program = """if True:
+        import sys, nokv
+        class Plain(nokv.Hooks): pass
+        nokv.Client(hooks=[Plain()])
+        print(hasattr(nokv.Table.get, "__wrapped__"), "opentelemetry" in sys.modules)
+        nokv.Client(hooks=[nokv.Observer()])
+        from nokv.recipes import Queue
+        print(hasattr(nokv.Table.get, "__wrapped__"), hasattr(Queue.get, "__wrapped__"))
+    """
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False False\nTrue True\n"
+
+
+def test_the_log_names_slow_calls_and_their_traces(caplog: pytest.LogCaptureFixture) -> None:
+    with MemoryClient(hooks=[nokv.SlowCallLog(0), nokv.SlowCallLog(3600)]) as db:
+        users_of(db)
+        mails = Queue(db, b"mail:", nokv.Json(int))
+        mails.put(1)
+        mails.get().finish()
+
+    assert re.search(r"slow commit in insert of table users: ok after \S+ ms, trace \w{8}", caplog.text)
+    assert caplog.text.count("slow insert of table users: ok") == caplog.text.count("slow finish of queue mail:") == 1
+    assert "slow get of queue" not in caplog.text
+
+
+def test_a_span_names_the_table_and_the_error_but_no_value() -> None:
+    with MemoryClient(hooks=(spans := Spans()).hooks) as db, pytest.raises(nokv.UniqueError, match="secret"):
+        users_of(db).put(User(2, "secret"))
+
+    failed = spans.get_finished_spans()[-1]
+    assert failed.status.status_code is StatusCode.ERROR
+    assert failed.attributes == {
+        "db.system.name": "nokv",
+        "db.operation.name": "put",
+        "db.collection.name": "users",
+        "nokv.kind": "table",
+        "error.type": "UniqueError",
+    }
+    assert "insert users > commit" in spans.paths()
+    assert not any("secret" in span.to_json() for span in spans.get_finished_spans())
+
+
+async def test_the_spans_of_concurrent_and_cancelled_calls_have_their_own_parents() -> None:
+    async def work(name: str) -> None:
+        with spans.tracer.start_as_current_span(name):
+            queue = AsyncQueue(db, name.encode(), nokv.Json(int))
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await queue.get()
+            await queue.size()
+
+    async with AsyncMemoryClient(hooks=(spans := Spans()).hooks) as db:
+        await asyncio.gather(work("a"), work("b"))
+
+    assert {"a > get a", "b > get b", "a > size a > scan", "b > size b > scan"} <= set(spans.paths())
+
+
+def test_the_retry_of_a_batch_is_an_event_in_the_span_of_each_call() -> None:
+    sim, spans = Simulation(), Spans()
+    sim.cluster.fail_next(Kind.KV_ONE_PHASE, ServerIsBusy("test", 10))
+
+    async def scenario() -> None:
+        async with sim.client(hooks=spans.hooks) as db:
+            await db.connect()
+            await asyncio.gather(db.put(b"a", b"1"), db.put(b"b", b"2"))
+
+    sim.run(scenario())
+
+    puts = [span for span in spans.get_finished_spans() if span.name == "put"]
+    assert [[event.attributes["error.type"] for event in span.events] for span in puts] == [["BusyError"]] * 2
+    assert puts[0].attributes["nokv.trace"] == puts[1].attributes["nokv.trace"]

@@ -233,12 +233,14 @@ def watch(
 @click.option(
     "--format", "form", type=click.Choice(["ndjson", "csv"]), help="[default: by the file's name, else ndjson]"
 )
+@click.option("--records", is_flag=True, help="Add a column with the text of migrated records to CSV.")
 @_reaching
 def export_file(
     file: Path | None,
     prefixes: tuple[str, ...],
     tables: tuple[str, ...],
     form: str | None,
+    records: bool,
     url: str | None,
     timeout: float | None,
     as_json: bool,
@@ -257,7 +259,9 @@ def export_file(
         selection = Selection([key_from_argument(prefix, as_hex=False) for prefix in prefixes], tables)
         transfer.check_export(db, selection, file, form)
         with transfer.opened(file) as target:
-            count = transfer.export_pairs(db, selection, form, target, tables, separator=transfer.separator_of(file))
+            count = transfer.export_pairs(
+                db, selection, form, target, separator=transfer.separator_of(file), records=records
+            )
     return _told("nokv.export.v1", count, file, as_json=as_json and file is not None)
 
 

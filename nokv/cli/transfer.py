@@ -19,7 +19,7 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import chain, islice, starmap
+from itertools import chain, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 
@@ -41,7 +41,7 @@ from nokv.proto.key_text import TextError as CodedTextError
 from nokv.proto.key_text import coded, decode, encode, text_of
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED
 from nokv.runtime.files import copy_owner
-from nokv.tables.definition import TABLES, Layout
+from nokv.tables.definition import TABLES
 from nokv.tables.records.versions import Versions
 
 if TYPE_CHECKING:
@@ -119,14 +119,12 @@ def check_export(db: "Client", selection: Selection, path: Path | None, form: st
 
 
 def export_pairs(
-    db: "Client", selection: Selection, form: str, target: IO[str], tables: Iterable[str] = (), *, separator: str = ","
+    db: "Client", selection: Selection, form: str, target: IO[str], *, separator: str = ",", records: bool = False
 ) -> int:
-    """Write one snapshot of the selected keys, and return their number. CSV has the column `record` only if one of the
-    `tables` has a migrated record."""
+    """Write one snapshot of the selected keys, and return their number. `records`: CSV gets the column `record`."""
     count = 0
     with nokv.low_priority(), db.snapshot() as snapshot:
-        records = chain.from_iterable(snapshot.scan(prefix=Layout(name).records) for name in tables)
-        header = [*HEADER, "record"] if form == "csv" and any(starmap(_migrated_text, records)) else HEADER
+        header = [*HEADER, "record"] if records else HEADER
         if form == "csv":
             target.write(line_of(header, separator))
         scans = (snapshot.scan(start, end) for start, end in selection.keys.parts_of(b"", None))

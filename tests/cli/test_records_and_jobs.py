@@ -103,7 +103,8 @@ def test_a_migrated_record_is_readable_and_returns_unchanged(db, command, tmp_pa
     filled(db, [], migrations={2: nokv.Rename({"name": "title"})}).migrate()
     shown, before = json.loads(command("table", "get", "t", "1", "--json")[1]), dict(db.scan())
     assert (shown["version"], shown["record"]) == (2, {"id": 1, "title": text})
-    command("export", str(path), "--table", "t")
+    assert command("export", "--format", "csv", "--table", "t")[1].splitlines()[0] == "key,value"
+    command("export", str(path), "--table", "t", "--records")
     lines = path.read_text().splitlines()
     rows = map(json.loads, lines) if "json" in name else csv.DictReader(lines, delimiter="," if "csv" in name else "\t")
     assert [json.loads(row["record"]) for row in rows if row.get("record")] == [shown["record"]]

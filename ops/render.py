@@ -271,10 +271,14 @@ def _keys(stores: Sequence[StoreInfo]) -> tuple[str, str, str]:
     items = "".join(f"              - {{key: nokv-{name}, path: nokv-{name.replace('.', '/', 1)}}}\n" for name in names)
     environ = """\
             - {name: SERVE_CURVE_DIR, value: /etc/nokv-keys}
+            - {name: SERVE_TOKEN_FILE, value: /etc/nokv-status/token}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
 """
     mount = "            - {name: keys, mountPath: /etc/nokv-keys, subPathExpr: $(POD_NAME), readOnly: true}\n"
+    mount += "            - {name: status, mountPath: /etc/nokv-status, readOnly: true}\n"
     volume = f"""\
+        - name: status # without this Secret, the status page and the metrics stay on loopback
+          secret: {{secretName: nokv-status, defaultMode: 256, optional: true}}
         - name: keys
           secret:
             secretName: nokv-keys

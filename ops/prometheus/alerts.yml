@@ -110,6 +110,27 @@ groups:
         annotations:
           summary: "The safe point on {{ $labels.instance }} is held, so old versions pile up."
           description: "`nokv-node status` names the holder, such as a stopped backup follower or an open snapshot."
+      - alert: NoKVQuotaAlmostFull
+        expr: max without (instance) (nokv_role_stored_bytes / nokv_role_max_bytes) > 0.8 < 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The role {{ $labels.role }} uses {{ $value | humanizePercentage }} of its quota."
+          description: "Raise its limit of bytes, or delete keys."
+      - alert: NoKVQuotaFull
+        expr: max without (instance) (nokv_role_stored_bytes / nokv_role_max_bytes) >= 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The quota of the role {{ $labels.role }} is full, so its users cannot add data."
+          description: "Raise its limit of bytes, or delete keys. `nokv-node ctl holds` shows who keeps old versions."
+      - alert: NoKVUserThrottled
+        expr: max without (instance) (rate(nokv_user_throttled_total[5m])) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The requests of the user {{ $labels.user }} keep waiting for a limit."
+          description: "Raise the limit of its role, or send fewer requests."
       - alert: NoKVWatchLags
         expr: max without (worker) (nokv_watch_lag_seconds) > 300 # half of the default gc.lifetime_ms
         labels: {severity: warning}

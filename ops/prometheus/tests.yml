@@ -146,6 +146,44 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="NoKVSafePointHeld", alertstate="firing"})
         eval_time: 45m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVQuotaAlmostFull
+    interval: 1m
+    input_series:
+      - {series: 'nokv_role_stored_bytes{instance="a", role="bad"}', values: 85x20}
+      - {series: 'nokv_role_max_bytes{instance="a", role="bad"}', values: 100x20}
+      - {series: 'nokv_role_stored_bytes{instance="b", role="bad"}', values: 85x20}
+      - {series: 'nokv_role_max_bytes{instance="b", role="bad"}', values: 100x20}
+      - {series: 'nokv_role_stored_bytes{instance="a", role="good"}', values: 70x20}
+      - {series: 'nokv_role_max_bytes{instance="a", role="good"}', values: 100x20}
+      - {series: 'nokv_role_stored_bytes{instance="a", role="full"}', values: 100x20}
+      - {series: 'nokv_role_max_bytes{instance="a", role="full"}', values: 100x20}
+    promql_expr_test:
+      - expr: count by (role) (ALERTS{alertname="NoKVQuotaAlmostFull", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: [{labels: '{role="bad"}', value: 1}]
+  - name: NoKVQuotaFull
+    interval: 1m
+    input_series:
+      - {series: 'nokv_role_stored_bytes{instance="a", role="bad"}', values: 100x20}
+      - {series: 'nokv_role_max_bytes{instance="a", role="bad"}', values: 100x20}
+      - {series: 'nokv_role_stored_bytes{instance="b", role="bad"}', values: 100x20}
+      - {series: 'nokv_role_max_bytes{instance="b", role="bad"}', values: 100x20}
+      - {series: 'nokv_role_stored_bytes{instance="a", role="good"}', values: 99x20}
+      - {series: 'nokv_role_max_bytes{instance="a", role="good"}', values: 100x20}
+    promql_expr_test:
+      - expr: count by (role) (ALERTS{alertname="NoKVQuotaFull", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: [{labels: '{role="bad"}', value: 1}]
+  - name: NoKVUserThrottled
+    interval: 1m
+    input_series:
+      - {series: 'nokv_user_throttled_total{instance="a", user="bad"}', values: 0+600x20}
+      - {series: 'nokv_user_throttled_total{instance="b", user="bad"}', values: 0+600x20}
+      - {series: 'nokv_user_throttled_total{instance="a", user="good"}', values: 0x10 900x10}
+    promql_expr_test:
+      - expr: count by (user) (ALERTS{alertname="NoKVUserThrottled", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: [{labels: '{user="bad"}', value: 1}]
   - name: NoKVWatchLags
     interval: 1m
     input_series:

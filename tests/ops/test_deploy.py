@@ -285,6 +285,27 @@ def test_with_keys_each_pod_gets_its_own_folder() -> None:
     (mount,) = (mount for mount in container["volumeMounts"] if mount["name"] == "keys")
     assert {"name": "SERVE_CURVE_DIR", "value": mount["mountPath"]} in container["env"]
     assert mount["subPathExpr"] == "$(POD_NAME)"
+    (status,) = (mount for mount in container["volumeMounts"] if mount["name"] == "status")
+    assert {"name": "SERVE_TOKEN_FILE", "value": f"{status['mountPath']}/token"} in container["env"]
+    assert [volume["secret"]["optional"] for volume in pod["volumes"] if volume["name"] == "status"] == [True]
+
+
+@pytest.mark.parametrize(
+    ("environ", "host"),
+    [
+        ({"SERVE_TOKEN_FILE": "missing"}, "127.0.0.1"),
+        ({"SERVE_TOKEN_FILE": __file__}, "0.0.0.0"),
+        ({"NOKV_LISTEN__HTTP": "0.0.0.0:6660"}, "127.0.0.1"),
+        ({"NOKV_LISTEN__HTTP_TOKEN_FILE": "token"}, "127.0.0.1"),
+        ({"NOKV_LISTEN__HTTP_TOKEN_FILE": "token", "NOKV_LISTEN__HTTP": "0.0.0.0:6660"}, "0.0.0.0"),
+    ],
+)
+def test_a_container_with_keys_opens_its_page_only_on_request_and_with_a_token(
+    tmp_path: Path, node_command: str, environ: dict[str, str], host: str
+) -> None:
+    serve = {"NODE_COMMAND": says(tmp_path, node_command), "SERVE_BIND": "0.0.0.0", "SERVE_CURVE_DIR": "keys"}
+    told = script("serve_from_config", str(OPS / "deploy" / "topology.json"), "1", **serve, **environ).stdout
+    assert f"--set listen.http={host}:6660" in told and "--insecure-bind" not in told
 
 
 @pytest.mark.parametrize("name", ["docker/compose.yaml", "kubernetes/nokv.yaml"])

@@ -102,9 +102,7 @@ async def back_up(
     queue.reverse()
     report = progress or (lambda _file, _changes, _bytes: None)
 
-    async with db.snapshot(
-        at=index.ts
-    ) as snapshot:  # one snapshot for all parts: it protects the versions of the timestamp
+    async with db.snapshot(at=index.ts, purpose="backup") as snapshot:  # it protects the versions of all parts
 
         async def work() -> None:
             nonlocal index

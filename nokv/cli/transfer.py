@@ -123,7 +123,7 @@ def export_pairs(
 ) -> int:
     """Write one snapshot of the selected keys, and return their number. `records`: CSV gets the column `record`."""
     count = 0
-    with nokv.low_priority(), db.snapshot() as snapshot:
+    with nokv.low_priority(), db.snapshot(purpose="export") as snapshot:
         header = [*HEADER, "record"] if records else HEADER
         if form == "csv":
             target.write(line_of(header, separator))

@@ -47,11 +47,11 @@ from nokv.proto.region import RegionEpoch
 from nokv.proto.stats import Hold
 
 HOLDERS_MAX: Final = 1024
-"""Maximum number of holders. Each renewal writes all holders, with about 40 bytes each. Replicas check this limit when
+"""Maximum number of holders. Each renewal writes all holders, with about 60 bytes each. Replicas check this limit when
 they apply the entry, so it must not differ between nodes."""
 
 NAME_BYTES_MAX: Final = 64
-"""Maximum length of a holder's name."""
+"""Maximum length of a holder's name and purpose."""
 
 HoldOutcome = HoldSafePointReply | SnapshotTooOld | InvalidArgument | LimitExceeded
 
@@ -91,7 +91,8 @@ class SafePoint(Struct, array_like=True, frozen=True):
         refusal = hold_refusal(command.name) or self._refusal(command.ts, len(others))
         if refusal is not None:
             return self, refusal
-        holders = sorted([*others, Hold(command.name, command.ts, command.until_ms)], key=lambda one: one.name)
+        hold = Hold(command.name, command.ts, command.until_ms, command.user, command.purpose)
+        holders = sorted([*others, hold], key=lambda one: one.name)
         return SafePoint(self.ts, self.collect_ts, tuple(holders)), HoldSafePointReply(self.ts)
 
     def collecting(self, command: AdvanceCollection) -> "SafePoint":

@@ -568,7 +568,8 @@ class ManifestCore:
     ) -> control.HoldSafePoint | errors.ErrorDetail:
         """The command for a client's request to hold the safe point, or its refusal."""
         own = self._access.own_hold(address, request) if self._replica.leads else self._replica.not_leader()
-        return self._safe_point.hold(own) if isinstance(own, control.HoldSafePointRequest) else own
+        user = self._access.caller(address).user
+        return self._safe_point.hold(own, user) if isinstance(own, control.HoldSafePointRequest) else own
 
     def _routes(self, address: bytes, request: control.RoutesRequest) -> control.RoutesReply | errors.ErrorDetail:
         """A page of the directory, with the leaders that this node knows."""

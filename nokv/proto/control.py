@@ -196,12 +196,13 @@ class HoldSafePointRequest(Struct, array_like=True, frozen=True):
     """Keep the versions that a read at `ts` needs, for `ttl_ms` after this request. A request with the same name renews
     the hold.
 
-    `ts` 0 releases the hold. `name`: 1 to 64 bytes, unique in the cluster.
+    `ts` 0 releases the hold. `name`: 1 to 64 bytes, unique in the cluster. `purpose` is shown to operators.
     """
 
     name: str
     ts: Ts
     ttl_ms: int
+    purpose: str = ""
 
 
 class HoldSafePointReply(Struct, array_like=True, frozen=True):
@@ -313,6 +314,8 @@ class HoldSafePoint(Struct, array_like=True, frozen=True, tag=6):
     name: str
     ts: Ts
     until_ms: int
+    user: str = ""
+    purpose: str = ""
 
 
 class AdvanceCollection(Struct, array_like=True, frozen=True, tag=7):

@@ -6,7 +6,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
 3   version 0.3.0 and later: cluster records (nokv.proto.replication.cluster_records)
 4   version 0.4.0 and later: conditional writes and sequences (kv.FORMAT_OF), and limits of roles
 5   version 0.5.0 and later: writes that name, keep or check an expiry (kv.Until, updates.Assign, kv.WithExpiry),
-    and commits that name their secondaries (kv.Secondaries)
+    commits that name their secondaries (kv.Secondaries), and holds with a user and a purpose
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -22,6 +22,7 @@ FIRST_FORMAT: Final = 1
 """The default in all messages, because the versions that know only this format do not send it."""
 EXPIRY_FORMAT: Final = 5
 SECONDARIES_FORMAT: Final = 5
+HOLD_OWNER_FORMAT: Final = 5
 WIDE_LOOKUP_FORMAT: Final = 5
 LARGE_ENTRIES_FORMAT: Final = 5
 """The Redis gateway stores long names, large values and distant expiry times."""

@@ -227,6 +227,8 @@ class Hold(Struct, array_like=True, frozen=True, gc=False):
     name: str
     ts: Ts
     until_ms: int
+    user: str = ""
+    purpose: str = ""
 
 
 class GcStats(Struct, array_like=True, frozen=True, gc=False):

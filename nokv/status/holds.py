@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from nokv.proto.ids import physical_ms
+from nokv.proto.key_text import escaped
 from nokv.proto.stats import GcStats, Hold
 
 _OWNERS: Final = {"backup": "a continuous backup", "client": "a snapshot, scan or backup of a client"}
@@ -25,8 +26,9 @@ def owner_of(hold: Hold) -> str:
 
 def described(hold: Hold) -> str:
     """A blocking hold, for people."""
+    known = "".join(f" ({escaped(text.encode())})" for text in (hold.user, hold.purpose) if text)
     since, until = (f"{datetime.fromtimestamp(ms // 1000, UTC):%FT%TZ}" for ms in (physical_ms(hold.ts), hold.until_ms))
     return (
-        f"garbage collection is held back by {owner_of(hold)}: the hold {hold.name!r} keeps all versions since "
+        f"garbage collection is held back by {owner_of(hold)}{known}: the hold {hold.name!r} keeps all versions since "
         f"{since}, and expires at {until} unless it is renewed"
     )

@@ -19,6 +19,7 @@ from nokv.backup.selection import Selection
 from nokv.backup.setup import SETUP_NAME
 from nokv.cli import data
 from nokv.cli import node as node_cli
+from nokv.cli.cluster.holds import holds
 from nokv.cli.common import entry
 from nokv.cli.common.reach import Reach
 from nokv.cli.top.poll import take_sample
@@ -389,3 +390,21 @@ def test_a_user_beyond_its_rate_slows_down_and_appears_in_top(users: Users) -> N
             return "slow" in [row.user for row in compare(sample, sample).users]
 
         wait_until(listed, "the user's row")
+
+
+def test_holds_name_their_user_and_purpose(users: Users, capsys: pytest.CaptureFixture[str]) -> None:
+    def listed() -> set[tuple[str, str]]:
+        return {(hold.user, hold.purpose) for hold in users.admin.cluster.holds()}
+
+    with (
+        nokv.Client(users.url("a")) as db,
+        db.snapshot(db.now(), purpose="nightly report"),
+        nokv.Client(users.url("admin")) as admin,
+        admin.snapshot(admin.now(), purpose="€" * 100),
+    ):
+        wait_until(lambda: {("a", "nightly report"), ("admin", "€" * 21)} <= listed(), "both holds to be listed")
+        assert entry.run(holds, "holds", ["--url", users.url("monitor")]) == 0
+        with pytest.raises(nokv.UsageError, match="printable"):
+            db.snapshot(purpose="two\nlines")
+
+    assert ["a", "nightly", "report"] in [line.split()[-3:] for line in capsys.readouterr().out.splitlines()]

@@ -44,18 +44,20 @@ def holds(url: str, topology: str, released: str | None, yes: bool, timeout: flo
     except nokv.UnreachableError as error:
         raise CommandError(f"cannot reach the holds: {error}", EXIT_UNREACHABLE) from error
     if as_json:
-        emit_json(
-            "nokv.holds.v1",
-            {"holds": [{"name": one.name, "held_ts": one.ts, "until_ms": one.until_ms} for one in found]},
-        )
+        listed = [
+            {"name": one.name, "held_ts": one.ts, "until_ms": one.until_ms, "user": one.user, "purpose": one.purpose}
+            for one in found
+        ]
+        emit_json("nokv.holds.v1", {"holds": listed})
         return EXIT_FINE
     rows = [
         (
             escaped(one.name.encode()),
             owner_of(one),
             *(duration(max(0, ms)) for ms in (now_ms - physical_ms(one.ts), one.until_ms - now_ms)),
+            *(escaped(text.encode()) or "-" for text in (one.user, one.purpose)),
         )
         for one in found
     ]
-    click.echo(table(("NAME", "OWNER", "AGE", "EXPIRES IN"), rows) if rows else "no holds")
+    click.echo(table(("NAME", "OWNER", "AGE", "EXPIRES IN", "USER", "PURPOSE"), rows) if rows else "no holds")
     return EXIT_FINE

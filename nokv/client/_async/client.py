@@ -335,15 +335,15 @@ class AsyncClient:
             holds=self._protected,
         )
 
-    def snapshot(self, at: int | datetime | None = None) -> AsyncSnapshot:
-        """A read-only view at `at` (None: now), for a `with` block.
+    def snapshot(self, at: int | datetime | None = None, *, purpose: str = "snapshot") -> AsyncSnapshot:
+        """A read-only view at `at` (None: now), for a `with` block. `nokv-node ctl holds` shows its `purpose`.
 
         `at` is a timestamp of the store, e.g. the `ts` of another snapshot, or a datetime. It is not a Unix time.
 
         Raises:
             UsageError: `at` is not a timestamp.
         """
-        return AsyncSnapshot(self._begin, self._reads, self._lookups, self._protected, at, self._hooks)
+        return AsyncSnapshot(self._begin, self._reads, self._lookups, self._protected, at, self._hooks, purpose)
 
     @overload
     def watch(

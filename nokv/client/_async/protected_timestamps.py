@@ -46,6 +46,7 @@ class Reader(NamedTuple):
     ts: Ts
     since: float
     old: bool
+    purpose: str
 
 
 class ProtectedTimestamps(Forkable):
@@ -77,14 +78,14 @@ class ProtectedTimestamps(Forkable):
         """How long a timestamp is safe without protection: half of `gc.lifetime_ms`."""
         return self._session.limits.gc_lifetime_ms / 2000
 
-    def protect(self, reader: object, ts: Ts, *, old: bool = False) -> None:
+    def protect(self, reader: object, ts: Ts, purpose: str, *, old: bool = False) -> None:
         """Protect a timestamp until `release`, or until `reader` is garbage collected.
 
         `old` means that the timestamp was not issued just now, so it is protected without the grace period.
         """
         key = id(reader)
         ref = weakref.ref(reader, lambda _: self._readers.pop(key, None))
-        self._readers[key] = Reader(ref, ts, self._net.now(), old)
+        self._readers[key] = Reader(ref, ts, self._net.now(), old, purpose)
         if (old and ts < (self._held or ts + 1)) or not self._task.is_sleeping:
             self._task.wake()
 
@@ -108,26 +109,26 @@ class ProtectedTimestamps(Forkable):
             await self._sender.refresh_limits()
             now = self._net.now()
         due = min(reader.since + (0.0 if reader.old else self.grace_s) for reader in readers)
-        lowest = min(reader.ts for reader in readers)
+        lowest, purpose = min((reader.ts, reader.purpose) for reader in readers)
         if self._held and lowest >= self._held:
             due = max(due, self._renew_at)
         if self._refused:
             return None
         if now < due:
             return max(0.001, due - now if self._held else min(due - now, LIFETIME_CHECK_S))
-        return RETRY_S if not await self._hold(lowest) else max(RETRY_S, self._renew_at - self._net.now())
+        return RETRY_S if not await self._hold(lowest, purpose) else max(RETRY_S, self._renew_at - self._net.now())
 
     def _needs_lifetime(self, readers: list[Reader], now: float) -> bool:
         """Whether the oldest reader has been open for long, and relies on `gc.lifetime_ms` alone."""
         age_s = now - min(reader.since for reader in readers)
         return LIFETIME_CHECK_S <= age_s < self.grace_s
 
-    async def _hold(self, ts: Ts) -> bool:
+    async def _hold(self, ts: Ts, purpose: str = "") -> bool:
         """Hold the safe point at `ts`; 0 releases it. Returns whether that succeeded."""
         self._name = self._name or f"client-{self._random.getrandbits(64):016x}"
         limits = self._session.limits
         ttl_ms = min(limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max, HOLD_MS_MAX)
-        body = encode_body(HoldSafePointRequest(self._name, ts, ttl_ms))
+        body = encode_body(HoldSafePointRequest(self._name, ts, ttl_ms, purpose))
         ctx = self._sender.context("hold", REQUEST_S)
         try:
             await self._sender.call_control(ctx, Kind.HOLD_SAFE_POINT, body, _decode)

@@ -82,7 +82,7 @@ class AsyncScan(AsyncIterator[KV]):
                 if self._ts is None:
                     self._ts = await self._reads.oracle.get_timestamp(ctx)
                     if self._protected is not None:
-                        self._protected.protect(self, self._ts)
+                        self._protected.protect(self, self._ts, "scan")
                 if self._check is not None:
                     await self._check(ctx)
                 reply = await self._reads.scan_page(

@@ -37,12 +37,15 @@ class AsyncSnapshot:
         holds: ProtectedTimestamps,
         at: int | datetime | None,
         hooks: tuple[Hooks, ...] = (),
+        purpose: str = "snapshot",
     ) -> None:
+        if not isinstance(purpose, str) or not purpose.isprintable():
+            raise UsageError(f"the purpose of a snapshot must be printable text, not {purpose!r:.80}")
         self._begin, self._hooks = begin, hooks
         self._reads = reads
         self._lookups = lookups
         self._oracle = reads.oracle
-        self._protected = holds
+        self._protected, self._purpose = holds, purpose
         self._at = None if at is None else checked_moment(at)
         self._ts: Ts | None = None
         self._is_issued = False
@@ -75,7 +78,7 @@ class AsyncSnapshot:
             given, now = self._ts or self._at, await self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)
             self._origin, self._is_issued = self._oracle.origin, True
-            self._protected.protect(self, self._ts, old=given is not None)
+            self._protected.protect(self, self._ts, self._purpose, old=given is not None)
         return self
 
     async def __aexit__(

@@ -338,15 +338,15 @@ class Client:
             holds=self._protected,
         )
 
-    def snapshot(self, at: int | datetime | None = None) -> Snapshot:
-        """A read-only view at `at` (None: now), for a `with` block.
+    def snapshot(self, at: int | datetime | None = None, *, purpose: str = "snapshot") -> Snapshot:
+        """A read-only view at `at` (None: now), for a `with` block. `nokv-node ctl holds` shows its `purpose`.
 
         `at` is a timestamp of the store, e.g. the `ts` of another snapshot, or a datetime. It is not a Unix time.
 
         Raises:
             UsageError: `at` is not a timestamp.
         """
-        return Snapshot(self._begin, self._reads, self._lookups, self._protected, at, self._hooks)
+        return Snapshot(self._begin, self._reads, self._lookups, self._protected, at, self._hooks, purpose)
 
     @overload
     def watch(

@@ -85,7 +85,7 @@ class Scan(Iterator[KV]):
                 if self._ts is None:
                     self._ts = self._reads.oracle.get_timestamp(ctx)
                     if self._protected is not None:
-                        self._protected.protect(self, self._ts)
+                        self._protected.protect(self, self._ts, "scan")
                 if self._check is not None:
                     self._check(ctx)
                 reply = self._reads.scan_page(

@@ -185,7 +185,7 @@ class Writes:
                 with begin("delete_range") as ctx:
                     if not start_ts:
                         start_ts = self._parts.oracle.get_timestamp(ctx)
-                        self._protected.protect(cursor, start_ts)
+                        self._protected.protect(cursor, start_ts, "delete_range")
                     deleted += self._delete_page(ctx, cursor, start_ts)
         except NokvError as error:
             if deleted:

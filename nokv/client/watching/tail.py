@@ -71,7 +71,7 @@ class Tail:
 
     async def hold(self, name: str, ts: Ts, ttl_ms: int) -> None:
         """Keep garbage collection below `ts` for `ttl_ms`, even if this process ends. Replaces the hold of `name`."""
-        body = encode_body(HoldSafePointRequest(name, ts, ttl_ms))
+        body = encode_body(HoldSafePointRequest(name, ts, ttl_ms, "continuous backup"))
         await self._parts.sender.call_control(self._reader.context(), Kind.HOLD_SAFE_POINT, body, bytes)
 
     async def keep_recording(self) -> NoReturn:

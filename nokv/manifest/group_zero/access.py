@@ -126,7 +126,8 @@ class AccessDriver:
         tag = address[CLIENT_PREFIX_BYTES : CLIENT_PREFIX_BYTES + CALLER_TAG_BYTES]
         return parse_caller_tag(tag if self._has_curve else b"")
 
-    def _caller(self, address: bytes) -> Caller:
+    def caller(self, address: bytes) -> Caller:
+        """The sender of a request."""
         key, is_node = self._key(address)
         return self._callers.of(key, is_node=is_node)
 
@@ -147,7 +148,7 @@ class AccessDriver:
         if not request.any_store and not self._replica.serves_reads:
             is_new = self._replica.leads
             return errors.ServerIsBusy("the control plane has a new leader") if is_new else self._replica.not_leader()
-        caller, policy = self._caller(address), self._callers.policy
+        caller, policy = self.caller(address), self._callers.policy
         if not caller.rights.gateway:
             users = tuple(replace(user, password_hash="") for user in policy.users if user.name == caller.user)
             roles = tuple(role for role in policy.roles if any(role.name in user.roles for user in users))
@@ -158,7 +159,7 @@ class AccessDriver:
 
     def changes(self, address: bytes, change: AccessChange) -> dict[str, bytes | None] | errors.ErrorDetail:
         """The changes of the cluster records for a client's request, or its refusal."""
-        caller, records = self._caller(address), self._state.records
+        caller, records = self.caller(address), self._state.records
         if not caller.rights.admin:  # the router may not know the last change yet
             return denial(f"{caller.title} may not do this without the right admin")
         try:
@@ -207,12 +208,12 @@ class AccessDriver:
 
     def limited_user(self, address: bytes) -> Caller | None:
         """The user of a client, or None if the limits for users do not apply to it."""
-        caller = self._caller(address)
+        caller = self.caller(address)
         return None if caller.rights.admin else caller
 
     def own_hold(self, address: bytes, request: HoldSafePointRequest) -> HoldSafePointRequest | errors.ErrorDetail:
         """A request to hold the safe point, with a name that no other user can renew or release."""
-        caller = self._caller(address)
+        caller = self.caller(address)
         if caller.rights.admin:
             return request
         prefix = hold_prefix(caller.user)
@@ -231,7 +232,7 @@ class AccessDriver:
 
     def routes(self, address: bytes, start: bytes, limit: int) -> tuple[tuple[RegionRoute, ...], bool]:
         """Like `Directory.routes`, with the borders that the client may see."""
-        directory, rights = self._state.directory, self._caller(address).rights
+        directory, rights = self._state.directory, self.caller(address).rights
         if rights.read.is_everything:
             return directory.routes(start, limit)
         shown = shown_routes(directory.all_routes(), rights)
@@ -242,7 +243,7 @@ class AccessDriver:
         """A reply without the keys that the client may not read."""
         if not self.may_be_enabled or not isinstance(reply, _REPORTS):
             return reply
-        readable = (self._caller(address).rights if self._knows_rights(address) else NO_RIGHTS).read
+        readable = (self.caller(address).rights if self._knows_rights(address) else NO_RIGHTS).read
         return reply if readable.is_everything else shown_report(reply, readable)
 
 

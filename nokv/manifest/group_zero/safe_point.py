@@ -13,10 +13,11 @@ The rules are in `nokv.control.safe_point`, and `nokv.workers.gc` does the work 
 from typing import Final
 
 from nokv.config import GcSection
-from nokv.control.safe_point import SafePoint, SafePointSchedule, hold_refusal
+from nokv.control.safe_point import NAME_BYTES_MAX, SafePoint, SafePointSchedule, hold_refusal
 from nokv.control.state import ControlState
 from nokv.control.tso import Oracle
 from nokv.proto import control, errors
+from nokv.proto.formats import HOLD_OWNER_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, StoreId, Ts, physical_ms
 from nokv.proto.replication.link import TO_OWN_STORE, worker_address
@@ -81,7 +82,7 @@ class SafePointDriver:
         for worker in range(self._workers):
             effects.local.append((worker_address(worker), encode(Kind.SAFE_POINTS, 0, 0, body)))
 
-    def hold(self, request: control.HoldSafePointRequest) -> control.HoldSafePoint | errors.ErrorDetail:
+    def hold(self, request: control.HoldSafePointRequest, user: str) -> control.HoldSafePoint | errors.ErrorDetail:
         """Validate a request to hold or release the safe point. Return the command to propose, or an error. REQUIRES:
         this replica leads."""
         refusal = hold_refusal(request.name)
@@ -97,7 +98,9 @@ class SafePointDriver:
             return errors.InvalidArgument("ts", f"the oracle has not issued timestamp {request.ts}")
         if not self._oracle.leading:
             return errors.ServerIsBusy("the oracle is starting")
-        return control.HoldSafePoint(request.name, request.ts, self._oracle.clock_ms + request.ttl_ms)
+        purpose = request.purpose.encode()[:NAME_BYTES_MAX].decode(errors="ignore")
+        owner = (user, purpose) if self._state.data_format >= HOLD_OWNER_FORMAT else ("", "")
+        return control.HoldSafePoint(request.name, request.ts, self._oracle.clock_ms + request.ttl_ms, *owner)
 
     def forward_txn_status(self, request: control.PeerTxnStatusRequest, effects: Effects) -> None:
         """Send a question about an old transaction to the leader of its primary key's region."""

@@ -2,13 +2,16 @@
 cleared."""
 
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
+from nokv.config import GcSection
 from nokv.control.directory import Directory
 from nokv.control.safe_point import HOLDERS_MAX, RETRY_MS, SafePoint, SafePointSchedule
 from nokv.control.state import ControlState
 from nokv.manifest.group_zero.access import hold_prefix
+from nokv.manifest.group_zero.safe_point import SafePointDriver
 from nokv.manifest.role_usage import own_safe_point
 from nokv.proto.access import AccessPolicy, User
 from nokv.proto.control import (
@@ -16,6 +19,7 @@ from nokv.proto.control import (
     AdvanceSafePoint,
     HoldSafePoint,
     HoldSafePointReply,
+    HoldSafePointRequest,
     RegionRoute,
 )
 from nokv.proto.errors import InvalidArgument, LimitExceeded, SnapshotTooOld
@@ -258,3 +262,14 @@ def test_the_safe_point_for_the_quota_of_a_role_passes_only_the_holds_of_others(
     for command in hold(hold_prefix("a") + "1", 100), hold(hold_prefix("b") + "1", 200), advance(500):
         state.apply(command)
     assert [own_safe_point(state, policy, role) for role in "abc"] == [None, ts_of(200), ts_of(500)]
+
+
+@pytest.mark.parametrize(("data_format", "owner"), [(4, ("", "")), (5, ("ada", "export"))])
+def test_a_hold_gets_its_owner_only_if_all_replicas_store_it(data_format: int, owner: tuple[str, str]) -> None:
+    state, oracle = SimpleNamespace(data_format=data_format, tso_ahead=9), SimpleNamespace(leading=True, clock_ms=0)
+    driver = SafePointDriver(GcSection(), 1, 1, state, oracle, workers=1)
+
+    safe_point, _reply = SafePoint().held(driver.hold(HoldSafePointRequest("a", 5, 1000, "export"), "ada"))
+
+    assert safe_point.holders == (Hold("a", 5, 1000, *owner),)
+    assert ("(ada) (export)" in described(safe_point.holders[0])) == any(owner)

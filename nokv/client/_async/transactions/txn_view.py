@@ -77,7 +77,7 @@ class TxnView:
         if not self.ts:
             self.ts, self.begun_s = ts, self._net.now()
             if self._deadline - self.begun_s > self._parts.protected.grace_s:
-                self._parts.protected.protect(self, ts)
+                self._parts.protected.protect(self, ts, "transaction")
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 

@@ -26,13 +26,14 @@ RULES = [
 
 @pytest.fixture(scope="module")
 def exported() -> dict[str, set[str]]:
-    """The labels of each metric. They are empty for a gauge without a sample on a healthy node."""
+    """The labels of each metric. They are empty for a metric without a sample on a healthy node."""
     monitor = NodeMonitor(2)
     healthy(monitor, 1000)
     text = render(monitor, cluster_state(1000, heard={2: 1000, 3: 1000})).decode()
     families = [*text_string_to_metric_families(text), *FollowerMetrics().collect(), *GatewayMetrics().collect()]
     gauges = {family.name: set[str]() for family in families if family.type == "gauge"}
-    return gauges | {sample.name: set(sample.labels) for family in families for sample in family.samples}
+    counters = {f"{family.name}_total": set[str]() for family in families if family.type == "counter"}
+    return gauges | counters | {sample.name: set(sample.labels) for family in families for sample in family.samples}
 
 
 def test_every_metric_of_the_rules_is_exported(exported: dict[str, set[str]]) -> None:

@@ -158,6 +158,7 @@ class CallContext:
 
     __slots__ = (
         "_backoff",
+        "_batch",
         "_began",
         "_counter",
         "_hooks",
@@ -201,6 +202,7 @@ class CallContext:
         self._random = random
         self._hooks = hooks
         self._counter = counter
+        self._batch: Sequence[CallContext] = ()  # the calls that wait for this call, and share its retries
 
         self.trace = trace
         """The trace id of its requests, which appears in the logs of the nodes. Calls in one batch share an id.
@@ -246,10 +248,10 @@ class CallContext:
         for hook in self._hooks:
             hook.end(self.name, self._last_now - self.started, error, trace_text(self.trace))
 
-    def child(self, name: str, now: float, *, hooks: Sequence[Hooks] = ()) -> "CallContext":
+    def child(self, name: str, now: float, *, batch: "Sequence[CallContext]" = ()) -> "CallContext":
         """A call inside this one, for a timestamp or a lock. It has the same deadline and its own history."""
-        child = CallContext(name, now, self.deadline, self._random, hooks, None, self.trace)
-        child._operation, child._began = self._operation, self._began
+        child = CallContext(name, now, self.deadline, self._random, (), None, self.trace)
+        child._operation, child._began, child._batch = self._operation, self._began, batch
         return child
 
     # ---- time -------------------------------------------------------------------------------------------------------
@@ -304,6 +306,8 @@ class CallContext:
     def retrying(self, cause: NokvError, delay_s: float) -> None:
         """An attempt failed, and the next one follows after `delay_s`."""
         self.last = cause
+        for ctx in self._batch:
+            ctx.retrying(cause, delay_s)
         for hook in self._hooks:
             facts = self.name, self.attempts, cause, delay_s, trace_text(self.trace)
             if self._variables is not None and isinstance(hook, Observer):  # a batch retries in another task

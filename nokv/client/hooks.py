@@ -1,22 +1,33 @@
 """Hooks: objects that are informed about the calls of a client, for metrics and traces.
 
 Hooks get names, times and errors, but no keys or values. An error may name a key. A client without hooks has no
-overhead.
+overhead (ops/bench/path_length.py), so tables and queues get their wrappers only with the first `Observer`.
 
 The `trace` of a call also appears in the slow log of every node that it reached, in `NokvError.trace`, and in the
 logger `nokv.net` if its level was DEBUG when the client was created. If several calls share a request for a
 timestamp, the request has the trace of one of them.
 """
 
+import inspect
 import logging
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Final, NamedTuple, Protocol
+from functools import wraps
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from nokv.client.errors import NokvError
 from nokv.client.limits import checked_seconds
+from nokv.proto.key_text import escaped
 
 _log: Final = logging.getLogger("nokv.net")
+_methods: Final[list[tuple[type, str, object]]] = []
+_is_enabled = False
+
+C = TypeVar("C", bound=type)
+Describe = Callable[[Any, str], tuple[Any, ...]]
+"""Takes an object and the name of its method. Returns its client, transaction or snapshot, and the fields of `Call`."""
 
 
 class Hooks(Protocol):
@@ -52,7 +63,7 @@ class Call(NamedTuple):
         return f"{self.method} of {self.kind} {self.name}" + (f" by {self.index_name}" if self.index_name else "")
 
 
-running_call: Final[ContextVar[Sequence[Call]]] = ContextVar("nokv_call", default=())
+_running_call: Final[ContextVar[Sequence[Call]]] = ContextVar("nokv_call", default=())
 """At most one call. Its end empties the list, because tasks that were started meanwhile have inherited it."""
 
 
@@ -62,7 +73,7 @@ class Observer(Hooks):
     @property
     def current_call(self) -> Call | None:
         """In the methods of `Hooks`: the call of a table or a queue that the operation belongs to."""
-        return next(iter(running_call.get()), None)
+        return next(iter(_running_call.get()), None)
 
     def call_start(self, call: Call) -> None:
         """A call of a table or a queue begins."""
@@ -95,14 +106,73 @@ class CallLog(Hooks):
     """Hooks that log one line for every call. `routing/retry.py` logs the retries."""
 
     def end(self, operation: str, elapsed_s: float, error: BaseException | None, trace: str) -> None:
-        """Log the call with its trace."""
         _log.debug("%s: %s, trace %s", operation, _result(elapsed_s, error), trace)
 
     def commit(self, start_ts: int, outcome: str, elapsed_s: float) -> None:
-        """Log the transaction."""
         _log.debug("transaction %d: %s after %.1f ms", start_ts, outcome, elapsed_s * 1000)
 
 
 def with_call_log(hooks: Iterable[Hooks]) -> tuple[Hooks, ...]:
     """The hooks of a client. If the log level is DEBUG when the client is created, they include a call log."""
-    return (*hooks, CallLog()) if _log.isEnabledFor(logging.DEBUG) else tuple(hooks)
+    _enable_observers(given := tuple(hooks))
+    return (*given, CallLog()) if _log.isEnabledFor(logging.DEBUG) else given
+
+
+def observed(describe: Describe, **names: str | None) -> Callable[[C], C]:
+    """Report the public methods of a class. `names` gives further methods a name, or excludes a method with None."""
+
+    def register(cls: C) -> C:
+        for key, method in vars(cls).items():
+            if inspect.isfunction(method) and (name := names.get(key, None if key.startswith("_") else key)):
+                _methods.append((cls, key, _wrapped(method, describe, name)))
+        _enable_observers(())
+        return cls
+
+    return register
+
+
+def _enable_observers(hooks: Iterable[Hooks]) -> None:
+    """Install the wrappers if these or earlier hooks have an observer. A method that the program replaced stays."""
+    global _is_enabled
+    if any(isinstance(hook, Observer) for hook in hooks):
+        _is_enabled = True
+    for cls, key, wrapper in _methods if _is_enabled else ():
+        if vars(cls).get(key) is vars(wrapper)["__wrapped__"]:
+            setattr(cls, key, wrapper)
+
+
+def _wrapped(method: Callable[..., Any], describe: Describe, name: str) -> object:
+    def blocking(self: object, /, *args: object, **kwargs: object) -> object:
+        with _reported(*describe(self, name)):
+            return method(self, *args, **kwargs)
+
+    async def awaiting(self: object, /, *args: object, **kwargs: object) -> object:
+        with _reported(*describe(self, name)):
+            return await method(self, *args, **kwargs)
+
+    return wraps(method)(awaiting if inspect.iscoroutinefunction(method) else blocking)
+
+
+@contextmanager
+def _reported(target: Any, kind: str, name: str | bytes, method: str, index: str | None = None) -> Iterator[None]:
+    call = Call(kind, escaped(name) if isinstance(name, bytes) else name, method, index)
+    observers = [hook for hook in target._hooks if isinstance(hook, Observer)]
+    if not observers or any((outer.kind, outer.name) == (call.kind, call.name) for outer in _running_call.get()):
+        yield  # a method that another method uses is a part of that call
+        return
+    token, began_s = _running_call.set(running := [call]), time.monotonic()
+    error = None
+    try:
+        for observer in observers:
+            observer.call_start(call)
+        yield
+    except BaseException as failure:
+        error = failure
+        raise
+    finally:
+        running.clear()
+        with suppress(ValueError):  # a coroutine that is being destroyed is no longer in its context
+            _running_call.reset(token)
+        for observer in observers:
+            observer.call_end(call, time.monotonic() - began_s, error)
+        del error  # its traceback refers to this frame

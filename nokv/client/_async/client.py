@@ -56,7 +56,6 @@ from nokv.client.limits import (
     checked_value,
 )
 from nokv.client.lookup import Found, Query
-from nokv.client.observed import enable_observers
 from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
 from nokv.client.routing.scan_range import scan_range, watch_range
@@ -146,7 +145,6 @@ class AsyncClient:
         self.config = config_of(url, given)
         self._timeout_s = self.config.timeout
         self._hooks = hooks = with_call_log(hooks)
-        enable_observers(hooks)
         self._random = random if random is not None else Random()
         self._trace_ids = TraceIds(self._random)
         self._sender = sender = RequestSender(self.config, dial, self._random)

@@ -76,27 +76,6 @@ class _SendSeparatelyError(Exception):
     """The batch was refused but some of its calls may succeed, or all of its calls have ended."""
 
 
-class _SharedHooks:
-    """Hooks that report the failures of a batch to every call in the batch."""
-
-    def __init__(self, contexts: Sequence[CallContext]) -> None:
-        self._contexts = contexts
-
-    def start(self, operation: str) -> None:
-        """See Hooks."""
-
-    def retry(self, operation: str, attempt: int, cause: NokvError, delay_s: float, trace: str) -> None:
-        """See Hooks."""
-        for ctx in self._contexts:
-            ctx.retrying(cause, delay_s)
-
-    def end(self, operation: str, elapsed_s: float, error: BaseException | None, trace: str) -> None:
-        """See Hooks."""
-
-    def commit(self, start_ts: int, outcome: str, elapsed_s: float) -> None:
-        """See Hooks."""
-
-
 class _Round:
     """The calls that were sent at the same time."""
 
@@ -129,7 +108,7 @@ class _Batch(Generic[T, R]):
         contexts = [call.ctx for call in calls]
         latest = max(contexts, key=_DEADLINE)
         self.first_deadline = min(map(_DEADLINE, contexts))
-        self.ctx = latest.child(latest.name, now, hooks=(_SharedHooks(contexts),))
+        self.ctx = latest.child(latest.name, now, batch=contexts)
         for ctx in contexts:  # the calls share the trace id, and the batch has the flags that all of them have
             ctx.trace = ctx.trace & ~TRACE_MASK | latest.trace & TRACE_MASK
             self.ctx.trace &= ctx.trace

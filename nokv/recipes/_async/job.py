@@ -10,7 +10,7 @@ from typing import Final, Generic, Self, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
-from nokv.client.observed import observed
+from nokv.client.hooks import observed
 from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp

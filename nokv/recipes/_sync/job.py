@@ -13,7 +13,7 @@ from typing import Final, Generic, Self, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError
-from nokv.client.observed import observed
+from nokv.client.hooks import observed
 from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp

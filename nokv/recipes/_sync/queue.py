@@ -15,8 +15,8 @@ from typing import Final, Self, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
+from nokv.client.hooks import observed
 from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
-from nokv.client.observed import observed
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable

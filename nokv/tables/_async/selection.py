@@ -15,8 +15,8 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
+from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
-from nokv.client.observed import observed
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler

@@ -15,9 +15,9 @@ from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, Async
 from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
+from nokv.client.hooks import observed
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
-from nokv.client.observed import observed
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.client.transactions.read_set import Isolation

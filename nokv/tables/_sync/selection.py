@@ -18,8 +18,8 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
+from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
-from nokv.client.observed import observed
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler

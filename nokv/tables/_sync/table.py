@@ -18,9 +18,9 @@ from nokv.client._sync.space_calls import Readable, SpaceCalls, View
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
+from nokv.client.hooks import observed
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
-from nokv.client.observed import observed
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.client.transactions.read_set import Isolation

@@ -53,9 +53,9 @@ def structure_cut_by(key: bytes) -> Structure | None:
 
 
 def defines_table(key: bytes) -> bool:
-    """Whether a key is the definition or the annex of a table."""
+    """Whether a key is the definition, the annex or the history of a table."""
     found = _TABLE.match(key)
-    return found is not None and key[found.end() :] in (b"", b"a")
+    return found is not None and key[found.end() :] in (b"", b"a", b"H")
 
 
 def tracks_collection(key: bytes, value: bytes) -> bool:

@@ -14,21 +14,25 @@ Invariants
    a record that changes all the time makes it conflict at most once. A writer that cannot decode the old version
    locks the position of the build instead.
 5. An entry of a unique index has no primary key in its key. So two transactions that take the same value conflict.
-6. No record is written in a version below that of the table. All versions of a record have the same entries.
+6. No record is written in a version below that of the table. All versions of a record have the same entries,
+   except in a replaced index, which has those of the table's version.
 
 Modules
 -------
 values       the encoding of primary keys and index values, which keeps their order
 definition   the keys of a table, and the definition that is stored in the cluster
 schema       what a program declares, and how it reads and writes records under the stored definition
+declaration  the next definition, from what a program declares
+releases     the trial of a release on all records, and what the history remembers of it
 indexes      a declared index, the types of its keys, and the entries of a record
 records/     the stored form of records: types of fields, versions, and fields that a program does not know
 bounds       the ranges of keys that a lookup selects
+search       a lookup in an index that a migration replaces
 changes      the plan of a write: the records and entries that it adds and removes
 comparison   the comparison of indexes with records
 results      pages, progress and reports
 errors       the exceptions
 _async/      the calls: `table`, lookups in `selection` and `conditions`, `writes` and `expiry`, `catalog` (create,
-             drop), `batches` for `builder` and `migration`, and `check`
+             drop), `batches` for `builder` and `migration`, `trials` and `check`
 _sync/       the same for threads, generated from _async by `ops/unasync.py`
 """

@@ -43,7 +43,7 @@ class Plan(Generic[R]):
         for primary, raw in old.items():
             self._remove(primary, raw)
         for primary, record in puts.items():
-            self._add(schema.to_store(record, old.get(primary), prepared.definition))
+            self._add(schema.to_store(record, old.get(primary), prepared.definition, prepared))
 
     def expected(self, expiring: Container[bytes] = ()) -> Values:
         """The entries that `changes` needs, with their probable values. `expiring`: the keys of such old records."""
@@ -103,3 +103,7 @@ class Plan(Generic[R]):
         for indexer in self.prepared.indexers:
             for entry in indexer.new_entries(record, self._schema.decoded):
                 self.new[entry, record.primary] = indexer
+        for own, older in self.prepared.shared:
+            if own.entries(record) != older.entries(record):
+                text = "the migration changes the indexed value: declare the index under a new name"
+                raise self._schema.layout.record_error(record.primary, text, own.name)

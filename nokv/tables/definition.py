@@ -145,6 +145,13 @@ class StoredField(Struct, frozen=True, omit_defaults=True):
     """The class to convert the stored value to, or "stored". Empty: only the record type can read the field."""
     defaults: dict[int, Any] = {}
     """The value of a missing step of the field's path, by its position."""
+    path: str = ""
+    path_read_as: str = ""
+    """The stored name of a field with an alias, and its `read_as`, which clients that ignore `path` must not see."""
+
+    def readable(self) -> Self:
+        """The field for a reader that follows `path`."""
+        return structs.replace(self, read_as=self.read_as or self.path_read_as)
 
 
 class Annex(Struct, frozen=True, omit_defaults=True):
@@ -164,6 +171,50 @@ class Annex(Struct, frozen=True, omit_defaults=True):
         indexes = [index for index in definition.indexes.values() if index.state != "dropping"]
         used = {*definition.key, *(field for index in indexes for field in index.used_fields)}
         return structs.replace(self, fields={name: field for name, field in self.fields.items() if name in used})
+
+    def encode(self) -> bytes:
+        """The stored bytes."""
+        return msgspec.json.encode(self)
+
+
+class TypeField(Struct, frozen=True, array_like=True):
+    """A field of a stored record type: the members of its union, and a hash of its default if it has a default."""
+
+    types: tuple[str, ...]
+    default: str | None
+
+
+class StoredType(Struct, frozen=True):
+    """The record type of a release. `fields` has paths such as "lines.price", with "*" for the keys of a dict."""
+
+    version: int
+    fields: dict[str, TypeField]
+
+
+class MigrationIdentity(Struct, frozen=True):
+    """The hash of a migration's code, and the hashes of its results for hashes of records and for masked records."""
+
+    code: str
+    results: dict[str, str] = {}
+    examples: list[tuple[bytes, str]] = []
+
+
+class History(Struct, frozen=True, omit_defaults=True):
+    """The releases that have called `create`. It has its own key, because clients of 0.4 rewrite the annex."""
+
+    types: list[StoredType] = []
+    """In the order of their first start."""
+    migrations: dict[int, MigrationIdentity] = {}
+    passed: list[str] = []
+    """See `Schema.fingerprint`."""
+    pinned: list[str] = []
+    """The indexes whose fields every write stores, because the releases have different defaults."""
+
+    def removed_by(self, own: StoredType) -> set[str]:
+        """The fields that only releases before this type have."""
+        at = next((at for at, one in enumerate(self.types) if one.fields.keys() == own.fields.keys()), 0)
+        earlier, later = ({path for one in part for path in one.fields} for part in (self.types[:at], self.types[at:]))
+        return earlier - later
 
     def encode(self) -> bytes:
         """The stored bytes."""
@@ -199,6 +250,7 @@ class Layout:
         self.records: Final = self.definition + b"r/"
         """The prefix of the records."""
         self.annex: Final = self.definition + b"a"
+        self.history: Final = self.definition + b"H"
         self.migration: Final = self.definition + b"m"
         """The key of the BuildPosition of `migrate`."""
 
@@ -224,6 +276,13 @@ class Layout:
             return Annex() if raw is None else msgspec.json.decode(raw, type=Annex)
         except msgspec.DecodeError as error:
             raise TableError(f"has a damaged annex ({error})", table=self.name) from error
+
+    def decoded_history(self, raw: bytes | None) -> History:
+        """The history in stored bytes. Tables of 0.3 and 0.4 have none. Raises TableError."""
+        try:
+            return msgspec.json.decode(raw or b"{}", type=History)
+        except msgspec.DecodeError as error:
+            raise TableError(f"has a damaged history ({error})", table=self.name) from error
 
     def record_error(self, primary: bytes, text: str, index: str | None = None) -> RecordError:
         """The error for the record with this encoded primary key."""

@@ -66,3 +66,32 @@ class CheckReport(Struct, frozen=True):
     def ok(self) -> bool:
         """Whether no difference was found."""
         return not self.differences
+
+
+class TablePlan(Struct, frozen=True):
+    """What `create` and `migrate` of a release would do."""
+
+    table: str
+    records: int = 0
+    to_convert: int = 0
+    """Records of older versions."""
+    builds: tuple[str, ...] = ()
+    waiting: tuple[str, ...] = ()
+    """The indexes that `create` builds, and those that wait for `migrate`."""
+    failed: int = 0
+    failures: dict[object, str] = {}
+    """The records that cannot be read, converted or indexed: their number, and up to 100 errors by primary key."""
+    refusals: tuple[str, ...] = ()
+    """Errors that `create` or `migrate` would raise."""
+    obstacles: tuple[str, ...] = ()
+    """Why the previous release cannot run beside this release."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether the release works with all records."""
+        return not self.failed and not self.refusals
+
+    @property
+    def older_can_continue(self) -> bool:
+        """Whether the previous release can run until `migrate`."""
+        return not self.obstacles

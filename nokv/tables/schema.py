@@ -5,8 +5,9 @@ its record type lacks a field that the annex describes. It cannot write if it la
 """
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import cached_property, partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, cast
 
@@ -27,13 +28,23 @@ from nokv.tables.definition import (
     IndexDefinition,
     Layout,
     StoredField,
+    StoredType,
     checked_name,
     is_name,
 )
 from nokv.tables.errors import IndexNotReadyError, TableError, call_program, subject
 from nokv.tables.indexes import Index, Indexer, NewRecord, Order, Record, checked_fields, not_kept
-from nokv.tables.records.field_types import AS_STORED, field_types, lacks, stored_field
-from nokv.tables.records.fields import Fields, MissingFieldError, Rows, rows_reader, where_reader
+from nokv.tables.records.code import digest, instructions
+from nokv.tables.records.field_types import AS_STORED, all_fields, field_types, lacks, stored_field, validators
+from nokv.tables.records.fields import (
+    Fields,
+    MissingFieldError,
+    Rows,
+    rows_reader,
+    store_default,
+    stored_steps,
+    where_reader,
+)
 from nokv.tables.records.unknown_fields import may_lose_fields, unknown_paths, with_unknown_fields
 from nokv.tables.records.versions import Migrations, Versions
 from nokv.tables.values import shown
@@ -86,6 +97,12 @@ class Prepared(NamedTuple, Generic[R]):
     indexers: list[Indexer[R]]
     is_verified: bool
     """Whether the program has compared its entries with stored ones."""
+    doubtful: list[Indexer[R]]
+    shared: list[tuple[Indexer[R], Indexer[R]]]
+    """The indexers of this version and of the table's version that must give the same entries."""
+    pinned: list[tuple[list[str], dict[int, Any]]]
+    """The steps and defaults of the fields that each write stores."""
+    removed: set[str]
 
 
 class Schema(Generic[K, R]):
@@ -236,8 +253,45 @@ class Schema(Generic[K, R]):
         last = self._last
         ready = last[2] if last is not None and last[0] == raw else {}
         if name not in ready:
-            ready[name] = self.order(name, self.ready_index(self.definition(raw), name))
+            definition = self.definition(raw)
+            ready[name] = self._stand_in(definition, name) or self.order(name, self.ready_index(definition, name))
         return ready[name]
+
+    def _stand_in(self, definition: Definition, name: str | None) -> Order | None:
+        for old, new in self.replaced(definition).items():
+            if name == old or (name == new and definition.indexes.get(new) != self.indexes[new].definition):
+                order = copy(self.order(name, index := self.indexes[new].definition))
+                order.stand_in, order.is_compared = Indexer(self.layout, order, self._rows(new, index, {}), None), True
+                return order
+        return None
+
+    def replaced(self, definition: Definition) -> dict[str, str]:
+        """The new name of each stored index that is declared under another name, beside a reversible migration.
+
+        The stored index keeps the values of the table's version, until `migrate` builds the new index and drops it.
+        """
+        versions, is_raised = self.versions, definition.version == self.versions.newest
+        if (
+            not versions.has_functions
+            or versions.only_rename(definition.oldest)
+            or not versions.is_reversible(definition.version)
+        ):
+            return {}
+        return {
+            old: new
+            for old, stored in definition.indexes.items()
+            if old not in self.indexes and not stored.needs_function and is_raised == (stored.state == "dropping")
+            for new, index in self.indexes.items()
+            if index.definition == self.in_own_names(stored.in_state("ready"), definition)
+            and (is_raised or (new not in definition.indexes and not versions.only_rename(definition.version)))
+        }
+
+    def restored(self, *, everything: bool = False, unique: bool = True) -> set[str]:
+        """The dropped indexes that `create` adds again. A function would stop the writers that do not declare it."""
+        safe = {
+            name for name, one in self.indexes.items() if one.definition.unique and not one.definition.needs_function
+        }
+        return set(self.indexes) if everything else self.dropped_here | (safe if unique else set())
 
     def probable_order(self, name: str) -> Order:
         """What `ready_order` will probably return. Raises UsageError or TypeError if the name is invalid."""
@@ -282,12 +336,78 @@ class Schema(Generic[K, R]):
     def compare_annex(self, definition: Definition, annex: Annex) -> None:
         """Raises TableError if the primary key or an index was created for other types."""
         names = [name for name, index in definition.indexes.items() if index.state != "dropping"]
+        kept = {name for name in self.replaced(definition) if self._older_indexer(definition, annex, name)}
+        names = [name for name in names if name not in kept]
         for name, fields in ((None, definition.key), *((name, definition.indexes[name].fields) for name in names)):
             index = self.key.index if name is None else self.index(definition, name, may_differ=True)
             for position, field in enumerate(fields):
                 self.order(name, index).compare_types(position, annex.fields.get(field, StoredField()).types)
 
+    @cached_property
+    def stored_type(self) -> StoredType:
+        """The record type, for the history."""
+        return StoredType(self.versions.newest, {path: field for path, field, _ in all_fields(self.record_type)})
+
+    @cached_property
+    def _code(self) -> str:
+        classes = dict.fromkeys(kind for _, _, kind in all_fields(self.record_type))
+        functions = [(one.function, one.condition) for _, one in sorted(self.indexes.items())]
+        parts = [instructions(validators(kind), kind) for kind in classes]
+        return digest(
+            self.stored_type, self.versions.codes, parts, instructions(functions, next(iter(classes), object))
+        )
+
+    def fingerprint(self, definition: Definition) -> str:
+        """A hash of everything that the trial of this release depends on, except the records."""
+        return digest(self._code, definition.created_ts, sorted(self.replaced(definition)))
+
+    def _indexed(
+        self, definition: Definition, annex: Annex
+    ) -> Iterator[tuple[str, list[str], StoredField, StoredField]]:
+        """For each field of each index: the index, the steps, and the field in this program and in the annex."""
+        for name, index in definition.indexes.items():
+            own = {} if index.state == "dropping" else self.index(definition, name, may_differ=True).used_fields
+            for stored_name, (field, each) in zip(index.used_fields, own.items(), strict=False):
+                stored, mine = annex.fields.get(stored_name, StoredField()).readable(), self.stored_field(field, each)
+                is_untyped = lacks(self.record_type, field, each) or (mine.read_as and not mine.types)
+                mine = stored if is_untyped else mine.readable()
+                yield name, stored_steps(field, each, mine), mine, stored
+
+    def doubtful(self, definition: Definition, annex: Annex) -> set[str]:
+        """The indexes for which the annex does not show that this program computes the stored entries."""
+        if not self.versions.only_rename(definition.oldest):
+            return set(definition.indexes)
+        names = {name for name, one in definition.indexes.items() if one.needs_function and name in self.indexes}
+        return names | {
+            name for name, _, own, stored in self._indexed(definition, annex) if own != stored or not own.read_as
+        }
+
+    def renamed_values(self, definition: Definition, document: object) -> Iterator[TableError]:
+        """The indexed values that a migration renames. An older program may write them, even if no record has them."""
+        for name, index in definition.indexes.items():
+            if index.state != "dropping" and name not in self.replaced(definition):
+                for old, new in self.versions.renamed_values(definition.version, document, index.used_fields):
+                    text = f"would have {old!r} where the migration gives {new!r}: declare the index under a new name"
+                    yield TableError(text, table=self.layout.name, index=name)
+
+    def changed_defaults(self, definition: Definition, annex: Annex) -> Iterator[str]:
+        """The indexes that were built with another default of a field."""
+        for name, _, own, stored in self._indexed(definition, annex):
+            if any(own.defaults.get(level, value) != value for level, value in stored.defaults.items()):
+                yield name
+
     # ---- entries ----------------------------------------------------------------------------------------------------
+
+    def prepare(self, definition: Definition, found: Mapping[bytes, bytes]) -> Prepared[R]:
+        """What a writer needs. `found` has the annex and the history. Raises TableError."""
+        annex = self.layout.decoded_annex(found.get(self.layout.annex))
+        history = self.layout.decoded_history(found.get(self.layout.history))
+        indexers, names = self.indexers(definition, annex), self.doubtful(definition, annex)
+        shared = [(one, older) for one in indexers if (older := self._older_indexer(definition, annex, one.name))]
+        fields = self._indexed(definition, annex) if history.pinned else ()
+        pinned = [(steps, own.defaults) for name, steps, own, _ in fields if name in history.pinned]
+        doubtful = [one for one in indexers if one.name in names]
+        return Prepared(definition, indexers, False, doubtful, shared, pinned, history.removed_by(self.stored_type))
 
     def indexers(self, definition: Definition, annex: Annex) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""
@@ -302,13 +422,38 @@ class Schema(Generic[K, R]):
         if index.needs_function and declared is None:
             text = "is on a function that this program does not declare: add the index to the program, or drop it"
             raise TableError(text, table=self.layout.name, index=name)
-        described = self._read_from_documents(index, map(annex.fields.get, definition.indexes[name].used_fields), name)
+        if name in self.replaced(definition) and (older := self._older_indexer(definition, annex, name)):
+            return older
+        fields = [annex.fields.get(field, StoredField()) for field in definition.indexes[name].used_fields]
+        if definition.version == self.versions.newest:  # a migration may change an alias
+            fields = [one.readable() for one in fields]
+        described = self._read_from_documents(index, fields, name)
+        rows = self._rows(name, index, described)
+        return Indexer(self.layout, self.order(name, index), rows, self.document if described else None)
+
+    def _older_indexer(self, definition: Definition, annex: Annex, name: str) -> Indexer[R] | None:
+        """Computes entries as programs of the table's version do. None: that is not needed, or not possible."""
+        versions, version, index = self.versions, definition.version, definition.indexes[name]
+        if versions.only_rename(version) or not versions.is_reversible(version) or index.needs_function:
+            return None
+        fields = {field: annex.fields.get(field, StoredField()).readable() for field in index.used_fields}
+
+        def document(raw: bytes) -> object:
+            older = raw if versions.of(raw)[0] == version else versions.stored(versions.upgraded(raw), version)
+            return FORMATS[self.codec_name].decode(versions.of(older)[1])
+
+        indexer = Indexer[R](
+            self.layout, Order(self.layout, name, index, ()), self._rows(name, index, fields), document
+        )
+        return indexer if all(one.read_as for one in fields.values()) else None
+
+    def _rows(self, name: str, index: IndexDefinition, described: Mapping[str, StoredField]) -> Callable[[Any], Rows]:
+        declared = self.indexes.get(name)
         read: Callable[[Any], Rows] = rows_reader(index, described) if index.fields else cast("Index[R]", declared).rows
         matches = where_reader(index.constants, described) if index.constants else None
         if declared is not None and index.where is True:
             matches = declared.matches
-        rows = read if matches is None else lambda source: read(source) if matches(source) else []
-        return Indexer(self.layout, self.order(name, index), rows, self.document if described else None)
+        return read if matches is None else lambda source: read(source) if matches(source) else []
 
     def _read_from_documents(
         self, index: IndexDefinition, described: Iterable[StoredField | None], name: str
@@ -323,7 +468,7 @@ class Schema(Generic[K, R]):
                 text = f"needs the field {field!r}, which the record type of this program does not have"
                 raise TableError(text, table=self.layout.name, index=name)
         is_converted = (
-            (one.read_as != AS_STORED or any(default is not None for default in one.defaults.values()))
+            (one.path or one.read_as != AS_STORED or any(default is not None for default in one.defaults.values()))
             and not field_types(self.record_type, self.codec_name, field, index.used_fields[field]).is_declared
             for field, one in fields.items()
         )
@@ -342,13 +487,30 @@ class Schema(Generic[K, R]):
     def typed(self, primary: bytes, raw: bytes) -> R:
         """The record in stored bytes. Raises RecordError."""
         try:
-            return call_program(self.codec.decode, self.versions.upgraded(raw))
+            body = self.versions.upgraded(raw)
+            if self.versions.has_functions and body != self.versions.upgraded(raw):
+                raise CodecError("its migration gives other values in each read: call migrate(), which stores them")
+            return call_program(self.codec.decode, body)
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
 
     def decoded(self, primary: bytes, raw: bytes) -> Record[R]:
-        """Like `typed`, for an indexer."""
-        return Record(primary, raw, self.typed(primary, raw))
+        """Like `typed`, for an indexer or a writer, which stores the result of a migration."""
+        try:
+            return Record(primary, raw, call_program(self.codec.decode, self.versions.upgraded(raw)))
+        except CodecError as error:
+            raise self.layout.record_error(primary, str(error)) from error
+
+    def converted(self, primary: bytes, raw: bytes) -> NewRecord[R]:
+        """A stored record as `migrate` writes it. Raises RecordError."""
+        typed = self.decoded(primary, raw).typed
+        try:
+            record = self.encoded(typed)
+        except (CodecError, TypeError) as error:
+            raise self.layout.record_error(primary, str(error)) from error
+        if record.primary != primary:
+            raise self.layout.record_error(primary, f"the migration changes its key to {self.key_of(typed)!r:.80}")
+        return record
 
     def document(self, raw: bytes) -> Any:
         """A stored record in the program's version, without its type. Raises DECODE_ERRORS or KeyError."""
@@ -371,7 +533,9 @@ class Schema(Generic[K, R]):
             raise CodecError(f"{subject(self.layout.name)}, primary key: {not_kept(before, key)}")
         return NewRecord(self.key.encode(key), body, stored, given)
 
-    def to_store(self, new: NewRecord[R], old: bytes | None, definition: Definition) -> NewRecord[R]:
+    def to_store(
+        self, new: NewRecord[R], old: bytes | None, definition: Definition, prepared: Prepared[R] | None = None
+    ) -> NewRecord[R]:
         """The record with the bytes that replace the stored bytes `old`.
 
         Raises:
@@ -382,7 +546,13 @@ class Schema(Generic[K, R]):
             text = f"has the record {shown(primary)!r} in version {version}, but this program has"
             raise TableError(f"{text} {self.versions.newest}: update it", table=self.layout.name, code="version")
         try:
-            raw = self.versions.stored(body if old is None else self._merged(body, old), definition.version)
+            raw = body if old is None else self._merged(body, old, prepared.removed if prepared else ())
+            if prepared and prepared.pinned:
+                document = FORMATS[self.codec_name].decode(raw)
+                for steps, defaults in prepared.pinned:
+                    store_default(document, steps, defaults)
+                raw = FORMATS[self.codec_name].encode(document)
+            raw = self.versions.stored(raw, definition.version)
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
         return new if raw is body else structs.replace(new, raw=raw, is_converted=True)
@@ -396,7 +566,7 @@ class Schema(Generic[K, R]):
     def _known(self, raw: bytes) -> Any:
         return FORMATS[self.codec_name].decode(self.codec.encode(self.decode(raw)))
 
-    def _merged(self, body: bytes, old: bytes) -> bytes:
+    def _merged(self, body: bytes, old: bytes, removed: Collection[str]) -> bytes:
         """The bytes of a new record with the unknown fields of the old one. Raises CodecError."""
         if not self._keeps_unknown or (form := FORMATS.get(self.codec_name)) is None:
             return body
@@ -411,7 +581,8 @@ class Schema(Generic[K, R]):
         except (CodecError, TypeError):  # a newer program may have written a value that this type does not have
             fields, typed = stored.items() if isinstance(stored, dict) else (), None
             known = {name: one for name, one in fields if name in new or not lacks(self.record_type, str(name))}
-        if (document := with_unknown_fields(stored, known, new, (typed, plain := self.codec.decode(body)))) == new:
+        plain = self.codec.decode(body)
+        if (document := with_unknown_fields(stored, known, new, (typed, plain), removed)) == new:
             return body
         try:
             record = self.codec.decode(merged := form.encode(document))

@@ -6,9 +6,10 @@ evaluates each index as a query, which also decides which writes and builds fail
 
 import json
 import sqlite3
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import make_dataclass
 from datetime import date, time
+from random import Random
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -19,10 +20,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 import nokv
-from nokv.tables import bounds
+from nokv.tables import bounds, declaration
 from nokv.tables._sync import batches, catalog, writes
 from nokv.tables._sync.check import check
 from nokv.tables.definition import Annex, Layout
+from nokv.tables.releases import Trial
 from nokv.tables.schema import Schema
 from nokv.testing import ManualClock, MemoryClient
 
@@ -286,11 +288,11 @@ def nothing(*_arguments: object) -> None:
 
 PLANTED = {
     "a failed build stays": [(catalog, "_begin_rollback", lambda *_arguments: [])],
-    "the record type is not checked": [(catalog, "_check_declaration", nothing), (catalog, "entries_of", nothing)],
+    "the record type is not checked": [(declaration, "_check_declaration", nothing), (catalog, "entries_of", nothing)],
     "a dropped index returns": [(Annex, "after_drop", lambda annex, *_arguments: annex)],
     "the type of the key may change": [(Schema, "compare_annex", nothing), (writes, "check_key_types", nothing)],
     "a tuple is taken for several fields": [(bounds, "_columns", lambda *given: bounds.values.columns_of(given[-1]))],
-    "unknown fields are erased": [(Schema, "_merged", lambda _schema, body, _old: body)],
+    "unknown fields are erased": [(Schema, "_merged", lambda _schema, body, *_old: body)],
 }
 
 
@@ -301,3 +303,83 @@ def test_the_comparison_finds_a_planted_fault(fault: str, monkeypatch: pytest.Mo
         monkeypatch.setattr(owner, name, replacement)
     with pytest.raises((AssertionError, nokv.NokvError, TypeError)):
         run(300, shrinks=False)
+
+
+# ---- changes of indexed values, and rollbacks ------------------------------------------------------------------------
+
+STATES = ["1", "2", "3"]
+CONVERSIONS: dict[str, dict[str, Any]] = {
+    "same": {"1": "1", "2": "2", "3": "3"},
+    "one value": {"1": "1", "2": "2", "3": "0"},
+    "exchange": {"1": "2", "2": "1", "3": "3"},
+    "type": {"1": 10, "2": 9, "3": 8},
+}
+
+
+class Release(NamedTuple):
+    """A program with an indexed field `state`. Without a default, it lacks the field. SQLite has version 1."""
+
+    default: str | None
+    conversion: str = ""
+    index_name: str = "state"
+
+    def started(self, db: nokv.Client) -> tuple[nokv.Table[int, Any], Any]:
+        up = CONVERSIONS[self.conversion or "same"]
+        fields = [("state", type(up["1"]), up[self.default])] if self.default else []
+        kind = msgspec.defstruct("Row", [("id", int), *fields])
+
+        def convert(values: dict[Any, Any]) -> Any:
+            return lambda row: row | {"state": values[row["state"]]} if "state" in row else row
+
+        step = nokv.Migration(convert(up), convert({new: old for old, new in up.items()}))
+        indexes = {self.index_name: nokv.Index("state")} if fields else {}
+        table = nokv.Table(
+            db, "t", nokv.Json(kind), key="id", indexes=indexes, migrations={2: step} if self.conversion else {}
+        )
+        table.create()
+        return table, kind
+
+
+def roll_out_and_back(seed: int) -> None:
+    """Releases start in any order. Each is refused, or finds the records of SQLite as long as it runs."""
+    random = Random(seed)
+    with MemoryClient(regions=1) as db, closing(sqlite3.connect(":memory:")) as sql:
+        sql.execute("CREATE TABLE records (id PRIMARY KEY, state)")
+        running = {one: one.started(db) for one in (Release(None), Release("1"))}
+        for step in range(12):
+            conversion = random.choice(list(CONVERSIONS))
+            new = [Release(random.choice(STATES)), Release("1", conversion), Release("1", conversion, "renamed")]
+            release = random.choice([*new, random.choice(list(running))])
+            try:
+                running[release] = release.started(db)
+            except nokv.TableError:
+                assert release not in running
+            release, key, state = random.choice(list(running)), random.randrange(4), random.choice(STATES)
+            table, kind = running[release]
+            if release.default:
+                table.put(kind(key, CONVERSIONS[release.conversion or "same"][state]))
+                sql.execute("REPLACE INTO records VALUES (?, ?)", (key, state))
+            else:
+                table.put(kind(key))
+                sql.execute("INSERT OR IGNORE INTO records VALUES (?, '1')", (key,))
+            if step == 11 and release.conversion:
+                table.migrate()
+                running = {release: running[release]}
+            for one, (table, _) in running.items():
+                for old, own in CONVERSIONS[one.conversion or "same"].items() if one.default else ():
+                    expected = sql.execute("SELECT id, ? FROM records WHERE state = ? ORDER BY id", (own, old))
+                    assert list(map(msgspec.structs.astuple, table.find(one.index_name, own))) == expected.fetchall()
+
+
+@pytest.mark.parametrize("seeds", [12, pytest.param(300, marks=pytest.mark.soak)])
+def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: int) -> None:
+    for seed in range(seeds):
+        roll_out_and_back(seed)
+
+
+@pytest.mark.parametrize("guard", [(Trial, "refusals"), (Schema, "changed_defaults"), (Schema, "renamed_values")])
+def test_the_rollouts_find_a_missing_guard(guard: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*guard, lambda *_, **__: [])
+    with pytest.raises((AssertionError, nokv.NokvError)):
+        for seed in range(100):
+            roll_out_and_back(seed)

@@ -28,6 +28,11 @@ def test_entries_follow_their_record(users: Users, db: MemoryClient) -> None:
 
 def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient) -> None:
     users.put(User(1, "a", "Oslo", None))
+    assert re.sub(rb'"[0-9a-f]{16}"', b"HASH", db.get(b"_table/users/H", b"")) == (
+        b'{"types":[{"version":1,"fields":{"id":[["int"],null],"email":[["NoneType","str"],HASH],'
+        b'"city":[["str"],HASH],"age":[["NoneType","int"],HASH]}}],"passed":[HASH]}'
+    )
+    db.delete(b"_table/users/H")
     one = b"\x13\x80\x00\x20"
     assert {key: re.sub(rb'(?<="created_ts":)\d+', b"1", value) for key, value in db.scan()} == {
         b"_table/users/": b'{"key":["id"],"codec":"json","indexes":{'

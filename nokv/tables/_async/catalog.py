@@ -7,10 +7,8 @@
   slow program could delete the keys of a new table or index with the same name.
 """
 
-import logging
-from collections.abc import Container, Iterable
+from collections.abc import Container
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from msgspec import structs
@@ -18,16 +16,17 @@ from msgspec import structs
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import NokvError, UsageError
+from nokv.client.errors import NokvError
 from nokv.client.routing.key_range import prefix_end, successor
-from nokv.tables import values
 from nokv.tables._async.batches import BATCH_RECORDS, OnProgress, next_batch, run_step
 from nokv.tables._async.builder import build, entries_of, find_duplicates
+from nokv.tables._async.trials import record, try_release
 from nokv.tables._async.writes import check_key_types, prepare
-from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, IndexDefinition, Layout, is_name
-from nokv.tables.errors import RecordError, TableError, UniqueError, subject
+from nokv.tables.declaration import is_dropping, missing_indexes, stored_or_new, unfinished_drops, with_indexes
+from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, Layout, is_name
+from nokv.tables.errors import TableError, UniqueError
 from nokv.tables.indexes import BAD_RECORD
-from nokv.tables.records.field_types import field_types, lacks, unsupported_type
+from nokv.tables.releases import Trial
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -35,8 +34,6 @@ R = TypeVar("R")
 TABLES_END: Final = prefix_end(TABLES)
 DROP_KEYS: Final = 500
 """Keys that one step of a drop deletes."""
-
-log: Final = logging.getLogger("nokv.tables")
 
 
 async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:
@@ -51,16 +48,27 @@ async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = T
 
 
 async def create(
-    db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress, restored: Container[str] = ()
+    db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress, restored: set[str], *, is_strict: bool
 ) -> None:
+    """Try the release, and then `define_and_build`. `is_strict`: see `Trial.admit`."""
+    trial = await try_release(db, schema, restored, in_full=False, is_strict=is_strict)
+    trial.admit(is_strict=is_strict)
+    await define_and_build(db, trial, on_progress, restored)
+
+
+async def define_and_build(
+    db: AsyncClient, trial: Trial[R], on_progress: OnProgress, restored: Container[str]
+) -> Definition:
     """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
     those in `restored` are added."""
+    schema = trial.schema
     while True:
         definition, annex = await run_step(db, _define, schema, restored)
-        if drops := _unfinished_drops(schema, definition):
+        if drops := unfinished_drops(schema, definition):
             for index in drops:
                 await _finish_drop(db, schema.layout, index)
             continue
+        await record(db, trial, definition)
         try:
             await _build_all(db, schema, definition, annex, on_progress)
         except TableError as error:
@@ -68,21 +76,7 @@ async def create(
                 raise
             restored = ()  # another program has dropped the index, or has rolled its build back
         else:
-            return
-
-
-def check_enforced(schema: Schema[Any, R], definition: Definition, unique: Iterable[str], *, may_wait: bool) -> None:
-    """Raises TableError unless these unique indexes are ready, and stored as the program declares them."""
-    for name in unique:
-        declared = schema.indexes[name].definition
-        if may_wait and name not in definition.indexes and schema.waits_for_migration(declared, definition):
-            log.warning("%s refuses no duplicates until migrate() has built it", subject(schema.layout.name, name))
-            continue
-        try:
-            schema.ready_index(definition, name)
-        except TableError as error:
-            error.add_note("This unique index is not enforced. To start without it, pass require_unique=False.")
-            raise
+            return definition
 
 
 async def drop(db: AsyncClient, layout: Layout, index: str | None) -> bool:
@@ -94,33 +88,18 @@ async def drop(db: AsyncClient, layout: Layout, index: str | None) -> bool:
 
 async def _define(tx: AsyncTxn, schema: Schema[Any, R], restored: Container[str]) -> tuple[Definition, Annex]:
     """Add what the stored definition lacks, unless a drop has to be finished first."""
-    layout, newest = schema.layout, schema.versions.newest
+    layout = schema.layout
     found = await tx.get_many([layout.definition, layout.annex])
-    if (raw := found.get(layout.definition)) is None:
-        _check_declaration(schema, None, schema.key.index)
-        before = Definition(schema.key.fields, schema.codec_name, {}, "ready", 0, newest, newest)
-        annex = Annex({field: schema.stored_field(field) for field in schema.key.fields})
-    elif _unfinished_drops(schema, stored := layout.decoded(raw)):
+    if (raw := found.get(layout.definition)) is not None and unfinished_drops(schema, stored := layout.decoded(raw)):
         return stored, Annex()
-    else:
-        before = schema.definition(raw)
-        annex = layout.decoded_annex(found.get(layout.annex)).for_fields_of(before)
-        schema.compare_annex(before, annex)
-        if schema.key_order.types_of(0).is_declared:  # a program without a record type may only want to read
-            await check_key_types(tx, schema)
-        if before.version < newest:
-            await try_migrations(tx, schema, before)
-    definition, added = before, missing_indexes(schema, before, annex, restored)
-    for name, index in added.items():
-        definition = definition.with_index(name, index.in_state("ready" if raw is None else "building"))
-        own = schema.indexes[name].definition.used_fields.items()
-        fields = {field: schema.stored_field(*one) for field, one in zip(index.used_fields, own, strict=True)}
-        dropped = [other for other in annex.dropped.get(name, ()) if other != index]
-        annex = Annex(
-            fields | annex.fields, {key: one for key, one in (annex.dropped | {name: dropped}).items() if one}
-        )
-    if raw is not None and added:
+    before, annex, _history = stored_or_new(schema, found)
+    if raw is not None and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
+        await check_key_types(tx, schema)
+    added = missing_indexes(schema, before, annex, restored, warns=True)
+    definition, annex = with_indexes(schema, before, annex, added, "ready" if raw is None else "building")
+    if raw is not None and (added or before.version < schema.versions.newest):
         await prepare(tx, schema, before)  # a program that could not build an index must not add it
+    if raw is not None and added:
         first = await next_batch(tx, layout, None, BATCH_RECORDS)
         for indexer in schema.indexers(definition, annex):
             if indexer.name in added:
@@ -131,63 +110,6 @@ async def _define(tx: AsyncTxn, schema: Schema[Any, R], restored: Container[str]
         positions = {layout.build_position(name): BuildPosition().encode() for name in added if raw is not None}
         await tx.write_many({layout.definition: definition.encode(), layout.annex: annex.encode(), **positions})
     return definition, annex
-
-
-async def try_migrations(tx: AsyncTxn, schema: Schema[Any, R], definition: Definition) -> None:
-    """Raises an error if the first records show that a migration fails, changes entries, or misnames a field."""
-    await prepare(tx, schema, definition)
-    unknown, failure = [], None
-    for primary, (_key, raw) in (await next_batch(tx, schema.layout, None, BATCH_RECORDS)).records.items():
-        if schema.versions.of(raw)[0] < schema.versions.newest:
-            try:
-                schema.decoded(primary, raw)
-                unknown.append(schema.unknown_fields(raw))
-            except RecordError as error:
-                failure = failure or error
-    if failure is not None and not unknown:
-        raise failure
-    if unknown and (left := set.intersection(*unknown)):
-        text = (
-            f"has stored fields that the record type lacks after the migrations ({', '.join(sorted(left))}): rename or "
-            "remove them in a migration, by their stored names"
-        )
-        raise TableError(text, table=schema.layout.name)
-
-
-def missing_indexes(
-    schema: Schema[Any, R], definition: Definition, annex: Annex, restored: Container[str]
-) -> dict[str, IndexDefinition]:
-    """The declared indexes to add now, with the names that their fields have in the version of the table."""
-    missing = {}
-    for name, index in schema.indexes.items():
-        declared = index.definition
-        was_dropped = any(schema.is_same(declared, other, definition) for other in annex.dropped.get(name, ()))
-        if name in definition.indexes and not _is_dropping(definition, name):
-            schema.index(definition, name, may_differ=was_dropped)
-        elif was_dropped and name not in restored:
-            text = "%s was dropped, so it is not created: remove it from the program, or pass restore_dropped=True"
-            log.warning(text, subject(schema.layout.name, name))
-        else:
-            _check_declaration(schema, name, declared)
-            if not schema.waits_for_migration(declared, definition):
-                missing[name] = declared.renamed(partial(schema.versions.name_in, definition.version))
-    return missing
-
-
-def _check_declaration(schema: Schema[Any, R], name: str | None, index: IndexDefinition) -> None:
-    """Raises UsageError if the record type shows that no record can have an entry."""
-    owner, record_type = subject(schema.layout.name, name), schema.record_type
-    for field, each in index.used_fields.items():
-        if lacks(record_type, field, each):
-            hint = f", or {each!r} is not a list" if isinstance(each, str) else ""
-            raise UsageError(f"{owner}: the record type has no field {field!r}{hint}")
-        if (kind := unsupported_type(record_type, field, each)) is not None:
-            hint = f"pass each={field!r} for its elements" if kind in ("list", "set") else "name one of its fields"
-            raise UsageError(f"{owner}: the field {field!r} is a {kind}, which has no order: {hint}")
-    for field, value in index.constants.items():
-        names = field_types(record_type, schema.codec_name, field).names
-        if value is not None and values.type_name(value) not in names:
-            raise UsageError(f"{owner}: where has {value!r} for {field!r}, whose type is {' or '.join(sorted(names))}")
 
 
 async def _build_all(
@@ -226,18 +148,6 @@ async def _begin_rollback(tx: AsyncTxn, layout: Layout, names: list[str], create
     return undone
 
 
-def _unfinished_drops(schema: Schema[Any, R], definition: Definition) -> list[str | None]:
-    """The declared indexes that are being dropped. None stands for the table."""
-    if definition.state == "dropping":
-        return [None]
-    return [name for name in schema.indexes if _is_dropping(definition, name)]
-
-
-def _is_dropping(definition: Definition, index: str | None) -> bool:
-    dropped = definition if index is None else definition.indexes.get(index)
-    return dropped is not None and dropped.state == "dropping"
-
-
 async def _begin_drop(tx: AsyncTxn, layout: Layout, index: str | None) -> bool:
     raw = await tx.get(layout.definition)
     if index is None:
@@ -263,7 +173,7 @@ async def _finish_drop(db: AsyncClient, layout: Layout, index: str | None) -> No
 async def _drop_step(tx: AsyncTxn, layout: Layout, index: str | None, after: bytes, size: int) -> bytes | None:
     """Delete keys above `after`. Returns where the next step begins, or None if the drop is complete."""
     raw = await tx.get(layout.definition, isolation="serializable")
-    if raw is None or not _is_dropping(definition := layout.decoded(raw), index):
+    if raw is None or not is_dropping(definition := layout.decoded(raw), index):
         return None
     prefix = layout.definition if index is None else layout.entries(index)
     keys = [key async for key, _ in tx.scan(prefix=prefix, after=after, limit=size, keys_only=True, page=size)]

@@ -19,6 +19,7 @@ from nokv.tables.errors import RecordError, TableError
 from nokv.tables.indexes import BAD_RECORD, Indexer, Record
 from nokv.tables.records.fields import MissingFieldError, rows_reader
 from nokv.tables.records.versions import OtherVersionError
+from nokv.tables.releases import Trial
 from nokv.tables.results import CheckReport, Difference, DifferenceKind
 from nokv.tables.schema import Schema
 from nokv.tables.values import shown
@@ -37,14 +38,14 @@ async def check(snapshot: AsyncSnapshot, layout: Layout, schema: Schema[Any, R] 
     found = await snapshot.get_many([layout.definition, layout.annex])
     raw, annex = found.get(layout.definition), layout.decoded_annex(found.get(layout.annex))
     if schema is not None:
-        return await _Check(snapshot, schema, schema.definition(raw), annex, has_type=True).run()
+        return await Check(snapshot, schema, schema.definition(raw), annex, has_type=True).run()
     definition = layout.usable(raw)
     codec: Any = {"json": Json(object), "msgpack": Msgpack(object), "other": Raw()}[definition.codec]
     untyped = Schema[Any, Any](layout.name, codec, definition.key, {}, {}, version=definition.version)
-    return await _Check(snapshot, untyped, definition, annex, has_type=False).run()
+    return await Check(snapshot, untyped, definition, annex, has_type=False).run()
 
 
-class _Check(Generic[R]):
+class Check(Generic[R]):
     """One check of one table."""
 
     def __init__(
@@ -66,14 +67,15 @@ class _Check(Generic[R]):
         self._unchecked: dict[str, str] = {}
         self._entries: dict[str, int] = {}
 
-    async def run(self) -> CheckReport:
+    async def run(self, trial: Trial[R] | None = None) -> CheckReport:
+        """Check the table. A `trial` gets all records, and the wrong entries."""
         sums: dict[str, Sums] = {}
         for name, index in self._definition.indexes.items():
             if index.state != "ready":
                 self._unchecked[name] = f"everything, because the index is {index.state}"
             elif await self._prepare(name) or index.has_one_entry:
                 sums[name] = Sums()
-        records = await self._scan(sums)
+        records = await self._scan(sums, trial)
         if self._other_versions:
             self._unchecked[""] = f"{self._other_versions:,} of the records, because they have another version"
         for name in [name for name, unknown in self._unknown.items() if len(unknown) > FACTS_MAX]:
@@ -84,6 +86,8 @@ class _Check(Generic[R]):
         for name, found in details.items():
             for difference in found.differences(name, self._layout.entries(name)):
                 self._report(difference)
+                if trial and difference.kind != "expiry":
+                    trial.mismatches.append(difference)
         differences = tuple(self._differences.values())
         return CheckReport(self._layout.name, self._snapshot.ts, records, self._entries, differences, self._unchecked)
 
@@ -108,13 +112,15 @@ class _Check(Generic[R]):
     def _are_described(self, fields: Mapping[str, object] | tuple[str, ...]) -> bool:
         return all(field in self._annex.fields and self._annex.fields[field].read_as for field in fields)
 
-    async def _scan(self, passes: Mapping[str, Sums | Details]) -> int:
+    async def _scan(self, passes: Mapping[str, Sums | Details], trial: Trial[R] | None = None) -> int:
         """Add the facts of all records and entries to the pass of each index. Returns the number of records."""
         count, prefix, self._other_versions = 0, self._layout.records, 0
         checks_keys = self._has_type or self._are_described(self._definition.key)
         async for pair in self._snapshot.scan(prefix=prefix, page=PAGE):
             count += 1
             primary = pair.key[len(prefix) :]
+            if trial:
+                trial.add(primary, pair.value)
             if (record := self._decoded(primary, pair.value)) is not None and checks_keys:
                 self._check_key(record)
             for name, sink in passes.items():

@@ -6,7 +6,7 @@ error, and every record has the value under which it was found.
 
 import base64
 import hashlib
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 
@@ -18,13 +18,15 @@ from nokv.client.errors import UsageError
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV
-from nokv.client.routing.key_range import successor
+from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._async.conditions import check_declared_types, check_types
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
+from nokv.tables.indexes import Indexer
 from nokv.tables.results import Page
 from nokv.tables.schema import UNSEEN, Schema
+from nokv.tables.search import Search
 
 R = TypeVar("R")
 
@@ -111,7 +113,9 @@ class AsyncSelection(Generic[R]):
         found = 0
         async with one_snapshot(self._target) as view:
             self._follow(await view.get(self._schema.layout.definition))
-            for one in self._selected.ranges:
+            if (indexer := self._selected.order.stand_in) is not None:
+                found = (await self._search(view, indexer, self._selected.ranges, 0)).count
+            for one in () if indexer else self._selected.ranges:
                 async for _ in view.scan(one.start, one.end, keys_only=True, page=10_000):
                     found += 1
             await self._check_types(view, is_empty=not found)
@@ -158,8 +162,17 @@ class AsyncSelection(Generic[R]):
         self._follow(stored[key])
         if self._selected.ranges != used.ranges:
             return await self._read(target, after, limit)
+        if (indexer := self._selected.order.stand_in) is not None:
+            pairs, stored = (await self._search(target, indexer, ranges, limit)).first()
         await self._check_types(target, is_empty=not pairs)
         return pairs, stored
+
+    async def _search(self, target: Target, indexer: Indexer[R], ranges: Sequence[KeyRange], limit: int) -> Search[R]:
+        search = Search(self._schema, indexer, ranges, limit, self._on_error, reverse=self._reverse)
+        async with one_snapshot(target) as view:
+            async for key, raw in view.scan(prefix=self._schema.layout.records):
+                search.add(key, raw)
+        return search
 
     def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None]) -> Iterator[R]:
         prefix = self._schema.layout.records

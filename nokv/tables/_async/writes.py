@@ -27,7 +27,7 @@ from nokv.tables.schema import Prepared, Schema
 R = TypeVar("R")
 
 SAMPLE_ENTRIES: Final = 16
-"""Entries of each index that a program computes again before its first write."""
+"""Entries of each doubtful index that a program computes again before its first write."""
 SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
 CONDITIONS_MAX: Final = 256
@@ -183,20 +183,20 @@ async def prepare(
 ) -> Prepared[R]:
     """The indexers for a write that puts the records `written`.
 
-    A definition cannot contain a function or a record type. So once for each definition, a sample of entries shows
-    whether this program computes the same values as the programs before it. A write that only deletes needs no sample,
-    and the written records are not part of it. So a damaged record can always be deleted or corrected.
+    A program may write without `create`, or run while an index is replaced. So once for each definition, it compares a
+    sample of each doubtful index. A write that only deletes needs no sample, and the written records are not part of
+    it. So a damaged record can always be deleted or corrected.
 
     Raises:
         TableError: this program cannot maintain an index.
     """
     prepared = schema.prepared
     if prepared is None or prepared.definition is not definition:
-        annex = schema.layout.decoded_annex(await tx.get(schema.layout.annex, isolation="snapshot"))
-        prepared = schema.prepared = Prepared(definition, schema.indexers(definition, annex), False)
+        found = await tx.get_many([schema.layout.annex, schema.layout.history], isolation="snapshot")
+        prepared = schema.prepared = schema.prepare(definition, found)
     if not prepared.is_verified and (written is None or written):
         await check_key_types(tx, schema)
-        for indexer in prepared.indexers:
+        for indexer in prepared.doubtful:
             await _compare_sample(tx, schema, indexer, written or ())
         prepared = schema.prepared = prepared._replace(is_verified=True)
     return prepared

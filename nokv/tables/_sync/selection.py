@@ -9,7 +9,7 @@ error, and every record has the value under which it was found.
 
 import base64
 import hashlib
-from collections.abc import Iterator, Iterator, Mapping
+from collections.abc import Iterator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 
@@ -21,13 +21,15 @@ from nokv.client.errors import UsageError
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.results import KV
-from nokv.client.routing.key_range import successor
+from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
+from nokv.tables.indexes import Indexer
 from nokv.tables.results import Page
 from nokv.tables.schema import UNSEEN, Schema
+from nokv.tables.search import Search
 
 R = TypeVar("R")
 
@@ -114,7 +116,9 @@ class Selection(Generic[R]):
         found = 0
         with one_snapshot(self._target) as view:
             self._follow(view.get(self._schema.layout.definition))
-            for one in self._selected.ranges:
+            if (indexer := self._selected.order.stand_in) is not None:
+                found = (self._search(view, indexer, self._selected.ranges, 0)).count
+            for one in () if indexer else self._selected.ranges:
                 for _ in view.scan(one.start, one.end, keys_only=True, page=10_000):
                     found += 1
             self._check_types(view, is_empty=not found)
@@ -161,8 +165,17 @@ class Selection(Generic[R]):
         self._follow(stored[key])
         if self._selected.ranges != used.ranges:
             return self._read(target, after, limit)
+        if (indexer := self._selected.order.stand_in) is not None:
+            pairs, stored = (self._search(target, indexer, ranges, limit)).first()
         self._check_types(target, is_empty=not pairs)
         return pairs, stored
+
+    def _search(self, target: Target, indexer: Indexer[R], ranges: Sequence[KeyRange], limit: int) -> Search[R]:
+        search = Search(self._schema, indexer, ranges, limit, self._on_error, reverse=self._reverse)
+        with one_snapshot(target) as view:
+            for key, raw in view.scan(prefix=self._schema.layout.records):
+                search.add(key, raw)
+        return search
 
     def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None]) -> Iterator[R]:
         prefix = self._schema.layout.records

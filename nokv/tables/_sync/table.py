@@ -32,13 +32,15 @@ from nokv.tables._sync.check import check
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.expiry import expiry_of
 from nokv.tables._sync.selection import Selection, Target
+from nokv.tables._sync.trials import try_release
 from nokv.tables._sync.writes import Mode, try_insert, write
 from nokv.tables.bounds import Bounds, Row
+from nokv.tables.declaration import check_enforced
 from nokv.tables.definition import IndexState, checked_name
-from nokv.tables.errors import RecordError
+from nokv.tables.errors import RecordError, TableError
 from nokv.tables.indexes import Index, NewRecord
 from nokv.tables.records.versions import Migrations
-from nokv.tables.results import BuildProgress, CheckReport
+from nokv.tables.results import BuildProgress, CheckReport, TablePlan
 from nokv.tables.schema import Schema, UnknownFields
 
 K = TypeVar("K")
@@ -117,6 +119,7 @@ class Table(View, Generic[K, R]):
         on_progress: Callable[[BuildProgress], object] | None = None,
         restore_dropped: bool = False,
         require_unique: bool | None = None,
+        require_compatible: bool = False,
     ) -> None:
         """Create the table if it does not exist, and add and build the declared indexes that it lacks.
 
@@ -129,23 +132,31 @@ class Table(View, Generic[K, R]):
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
                 function is built again. False: such an index may stay dropped, or wait for `migrate`.
                 None: like True, but an index may wait for `migrate`, which is logged.
+            require_compatible: refuse a new release if its `plan` has failed records or obstacles.
 
         Raises:
-            TableError: the stored table or an index of the same name is different, or a unique index is not enforced.
+            TableError: the stored table or an index of the same name is different, a unique index is not enforced,
+                or the release would give wrong results.
             UsageError: the record type lacks a field of a new index, or the index does not support its type.
             UniqueError, RecordError, LimitError: a record cannot get its entry. The new indexes are removed again.
             NokvError: a request has failed.
         """
         schema = self._schema
-        restored = set(schema.indexes if restore_dropped else schema.dropped_here)
-        unique = {name: one.definition for name, one in schema.indexes.items() if one.definition.unique}
-        if require_unique is not False:  # an index with a function would stop the writers that do not declare it
-            restored.update(name for name, index in unique.items() if not index.needs_function)
-        catalog.create(self._client("create"), schema, on_progress, restored)
+        restored = schema.restored(everything=restore_dropped, unique=require_unique is not False)
+        unique = [name for name, one in schema.indexes.items() if one.definition.unique]
+        catalog.create(self._client("create"), schema, on_progress, restored, is_strict=require_compatible)
         schema.dropped_here.difference_update(restored)
         if require_unique is not False and unique:
             definition = schema.definition(self._target.get(schema.layout.definition))
-            catalog.check_enforced(schema, definition, unique, may_wait=require_unique is None)
+            check_enforced(schema, definition, unique, may_wait=require_unique is None)
+
+    def plan(self) -> TablePlan:
+        """Try this release on all records, and report what `create` and `migrate` would do. It changes nothing."""
+        db = self._client("plan")
+        try:
+            return (try_release(db, self._schema, self._schema.restored(), in_full=True)).report()
+        except (TableError, UsageError) as error:
+            return TablePlan(self.name, refusals=(str(error),))
 
     def migrate(self, *, on_progress: Callable[[BuildProgress], object] | None = None) -> None:
         """Raise the version of the table to that of the last migration, and write all older records again.
@@ -392,7 +403,7 @@ class Table(View, Generic[K, R]):
             ) is None:
                 return None
             if (new := changed.get(raw)) is None:  # a failed condition must not repeat the function
-                result = function(record := schema.typed(primary, raw))
+                result = function(record := schema.decoded(primary, raw).typed)
                 new = changed[raw] = schema.encoded(record if result is None else result)
             if new.primary != primary:
                 text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"

@@ -18,7 +18,8 @@ import msgspec
 from msgspec import NODEFAULT, UNSET, Struct, UnsetType
 
 from nokv.tables import values
-from nokv.tables.definition import FORMATS, CodecName, StoredField
+from nokv.tables.definition import FORMATS, CodecName, StoredField, TypeField
+from nokv.tables.records.code import digest, may_change
 
 ELEMENT: Final = ""
 """The step of a path from a list to its elements."""
@@ -50,6 +51,8 @@ _CLASSES: Final[tuple[tuple[tuple[type, ...], tuple[str, ...]], ...]] = (
     *((classes, (name,)) for name, classes in values.CLASSES.items()),
 )
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+_LEVELS_MAX: Final = 5
+"""Levels of a stored type. Classes that refer to each other have exponentially many paths."""
 
 
 class _Gap(Enum):
@@ -65,6 +68,8 @@ class _Leaf(NamedTuple):
     hint: Any
     defaults: Mapping[int, object] | None
     """See StoredField. None: only the record type can read the field."""
+    path: tuple[str, ...] = ()
+    """The stored names of the steps."""
 
 
 def steps_of(field: str, each: str | bool = False) -> list[str]:
@@ -101,10 +106,42 @@ def stored_field(record_type: object, codec: CodecName, field: str, each: str | 
     declared, leaves = field_types(record_type, codec, field, each), _leaves(record_type, field, each)
     names = tuple(sorted(declared.names)) if declared.is_declared else ()
     ways = {_read_as(leaf.hint) for leaf in leaves}
-    if codec not in FORMATS or len(ways) != 1 or any(leaf.defaults != leaves[0].defaults for leaf in leaves):
+    if codec not in FORMATS or len(ways) != 1 or any(leaf[1:] != leaves[0][1:] for leaf in leaves):
         return StoredField(names)
-    defaults = leaves[0].defaults
-    return StoredField(names) if defaults is None else StoredField(names, ways.pop(), dict(defaults))
+    defaults, path = leaves[0].defaults, ".".join(leaves[0].path)
+    if defaults is None or path.count(".") != field.count("."):
+        return StoredField(names)
+    if path != field:
+        return StoredField(names, "", dict(defaults), path, ways.pop())
+    return StoredField(names, ways.pop(), dict(defaults))
+
+
+def all_fields(hint: Any, prefix: str = "", outer: tuple[type, ...] = ()) -> Iterator[tuple[str, TypeField, type]]:
+    """The fields of a type at all levels, each with its stored path and its class. See StoredType."""
+    for leaf in _follow(hint, [], 0, None):
+        kind, arguments = get_origin(leaf.hint) or leaf.hint, get_args(leaf.hint)
+        if not isinstance(kind, type) or kind in outer or len(outer) == _LEVELS_MAX:
+            continue
+        for part in arguments:
+            yield from all_fields(part, prefix + "*." * issubclass(kind, Mapping), outer)
+        for name, field in _declared(kind).items():
+            inner, path = getattr(field, "annotation", Any), prefix + (_stored_name(name, field) or name)
+            with suppress(NameError, TypeError):  # an annotation cannot be resolved
+                inner = get_type_hints(kind)[name]
+            default = None if (value := _default(field)) is NODEFAULT and not callable(field.default_factory) else ""
+            with suppress(TypeError):
+                default = digest(msgspec.to_builtins(value, order="deterministic"))
+            yield path, TypeField(tuple(sorted(_members(inner))), default), kind
+            yield from all_fields(inner, f"{path}.", (*outer, kind))
+
+
+def _members(hint: Any) -> set[str]:
+    """The members of a union as text. The names of the program's classes do not matter."""
+    kind, inner = get_origin(hint) or hint, {name for part in get_args(hint) for name in _members(part)}
+    if kind in (Union, types.UnionType) or _constants(hint):
+        return set(map(repr, _constants(hint))) or inner
+    name = "object" if isinstance(kind, type) and _declared(kind) else getattr(kind, "__name__", "...")
+    return {f"{name}[{', '.join(sorted(inner))}]" if inner else name}
 
 
 def _leaves(record_type: object, field: str, each: str | bool) -> list[_Leaf]:
@@ -130,7 +167,8 @@ def _follow(hint: Any, steps: list[str], level: int, defaults: Mapping[int, obje
         yield _Leaf(hint, defaults)
     elif hint in (Any, object) or (kind is dict and steps[level] != ELEMENT):
         inner = arguments[1] if arguments else Any
-        yield from _follow(inner, steps, level + 1, None if defaults is None else {**defaults, level: None})
+        for leaf in _follow(inner, steps, level + 1, None if defaults is None else {**defaults, level: None}):
+            yield leaf._replace(path=(steps[level], *leaf.path)) if steps[level] != ELEMENT else leaf
     elif not isinstance(kind, type):
         yield _Leaf(_Gap.UNKNOWN, None)
     elif steps[level] != ELEMENT:
@@ -150,45 +188,66 @@ def _follow_attribute(
         is_closed = known or kind in (list, set, frozenset, tuple) or _types(kind, UNKNOWN).is_declared
         yield _Leaf(_Gap.LACKING if is_closed and not hasattr(kind, name) else _Gap.UNKNOWN, None)
         return
-    is_plain, default = _storage(kind, name)
+    field = _declared(kind).get(name)
+    is_plain = is_typeddict(kind) or (field is not None and _is_plain(kind, name, field, level + 1 == len(steps)))
+    default = None if field is None else _default(field)
     if defaults is not None and is_plain and default is not NODEFAULT:
         try:
             defaults = {**defaults, level: None if default is UNSET else msgspec.to_builtins(default)}
         except TypeError:
             is_plain = False
     hint = get_type_hints(kind, include_extras=True)[name]
-    yield from _follow(hint, steps, level + 1, defaults if is_plain else None)
+    for leaf in _follow(hint, steps, level + 1, defaults if is_plain else None):
+        yield leaf._replace(path=(_stored_name(name, field), *leaf.path))
 
 
-def _storage(kind: Any, name: str) -> tuple[bool, object]:
-    """Whether a field is stored under its name and without code of the program, and its constant default."""
-    field: Any
-    if is_typeddict(kind):
-        return True, None
+def _declared(kind: Any) -> dict[str, Any]:
+    """The objects by which a Struct, a dataclass or a pydantic model describes its fields."""
     if issubclass(kind, Struct):
-        field = next((one for one in msgspec.structs.fields(kind) if one.name == name), None)
-        is_plain = field is not None and field.encode_name == name and not kind.__struct_config__.array_like
-    elif dataclasses.is_dataclass(kind):
-        field = next((one for one in dataclasses.fields(kind) if one.name == name), None)
-        is_plain = field is not None and not hasattr(kind, "__pydantic_decorators__")
-    else:
-        field = getattr(kind, "model_fields", {}).get(name)
-        is_plain = field is not None and _is_plain_in_model(kind, name, field)
-    if not is_plain or hasattr(kind, "__post_init__"):
-        return False, NODEFAULT
+        return {one.name: one for one in msgspec.structs.fields(kind)}
+    if dataclasses.is_dataclass(kind):
+        return {one.name: one for one in dataclasses.fields(kind)}
+    return getattr(kind, "model_fields", {})
+
+
+def _stored_name(name: str, field: Any) -> str:
+    """Empty if the field is read and written under different names."""
+    read, written = (getattr(field, alias, None) or name for alias in ("validation_alias", "serialization_alias"))
+    return getattr(field, "encode_name", written if read == written else "")
+
+
+def _default(field: Any) -> object:
+    """The constant default, or NODEFAULT."""
     if field.default_factory in _EMPTY_FACTORIES:
-        return True, field.default_factory()
+        return field.default_factory()
     is_required = field.default is dataclasses.MISSING or type(field.default).__name__ == "PydanticUndefinedType"
-    return True, NODEFAULT if is_required else field.default
+    return NODEFAULT if is_required else field.default
 
 
-def _is_plain_in_model(model: Any, name: str, field: Any) -> bool:
-    """`_storage` for a pydantic model."""
-    code = model.__pydantic_decorators__
+def _is_plain(kind: Any, name: str, field: Any, is_scalar: bool) -> bool:
+    """Whether a field is stored under one name, and no code of the program changes it."""
+    if may_change(validators(kind, of_fields=False), kind, name, is_scalar=is_scalar):
+        return False
+    if (code := getattr(kind, "__pydantic_decorators__", None)) is None:
+        return not (issubclass(kind, Struct) and kind.__struct_config__.array_like)
+    if dataclasses.is_dataclass(kind) or code.model_serializers or code.root_validators or field.exclude:
+        return False
     of_fields = (*code.validators.values(), *code.field_validators.values(), *code.field_serializers.values())
-    has_code = code.model_validators or code.model_serializers or code.root_validators or model.__pydantic_post_init__
-    is_moved = field.validation_alias or field.serialization_alias or field.exclude
-    return not (has_code or is_moved or any({name, "*"} & set(one.info.fields) for one in of_fields))
+    has_code = any(one.info.mode != "after" for one in code.model_validators.values())
+    return bool(_stored_name(name, field)) and not (
+        has_code or any({name, "*"} & set(one.info.fields) for one in of_fields)
+    )
+
+
+def validators(kind: type, *, of_fields: bool = True) -> list[object]:
+    """The functions of a class that run when a record is decoded."""
+    code, groups = (
+        getattr(kind, "__pydantic_decorators__", None),
+        ["model_validators", *["field_validators"] * of_fields],
+    )
+    hooks = [vars(base).get(name) for base in kind.__mro__ for name in ("__post_init__", "model_post_init")]
+    hooks += [getattr(hook, "__wrapped__", None) for hook in hooks]
+    return hooks + [one.func for group in groups for one in getattr(code, group, {}).values()]
 
 
 def _has_code(metadata: tuple[object, ...]) -> bool:

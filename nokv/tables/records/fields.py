@@ -5,6 +5,7 @@ an index on a new field does not stop older programs.
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from copy import deepcopy
 from typing import Any
 
 import msgspec
@@ -31,7 +32,7 @@ class Fields:
         """`stored`: read documents instead of records. `each`: see IndexDefinition."""
         self._paths = []
         for name in names:
-            steps = list(enumerate(steps_of(name, each)))
+            steps = list(enumerate(stored_steps(name, each, stored.get(name) if stored else None)))
             start = next((level + 1 for level, step in steps if step == ELEMENT), 0)
             self._paths.append((name, start > 0, steps[start:], stored.get(name) if stored else None))
 
@@ -58,6 +59,21 @@ class Fields:
         return tuple(row)
 
 
+def stored_steps(name: str, each: str | bool, stored: StoredField | None) -> list[str]:
+    """`steps_of` with the aliases of a stored field."""
+    names = iter((stored.path if stored and stored.path else name).split("."))
+    return [step and next(names) for step in steps_of(name, each)]
+
+
+def store_default(found: object, steps: list[str], defaults: Mapping[int, object], level: int = 0) -> None:
+    """Add a field to a document that lacks it."""
+    if level < len(steps) and isinstance(found, dict | list):
+        if isinstance(found, dict) and level in defaults:
+            found.setdefault(steps[level], deepcopy(defaults[level]))
+        for inner in found if isinstance(found, list) else [found.get(steps[level])]:
+            store_default(inner, steps, defaults, level + 1)
+
+
 def elements_of(found: object) -> Iterable[object]:
     """The elements that an index with `each` has for a value. Raises TypeError."""
     if found is None:
@@ -75,7 +91,10 @@ def rows_reader(index: IndexDefinition, stored: Mapping[str, StoredField]) -> Ca
     if not isinstance(each := index.each, str):
         return lambda record: [read(record)]
     inner = next(name for name in index.fields if ELEMENT in steps_of(name, each))
-    read_list = Fields([each], {each: StoredField(defaults=stored[inner].defaults)} if inner in stored else None).read
+    outer = {}
+    if (field := stored.get(inner)) is not None:
+        outer[each] = StoredField(defaults=field.defaults, path=field.path)
+    read_list = Fields([each], outer).read
     return lambda record: [read(record, one) for one in elements_of(read_list(record)[0])]
 
 

@@ -4,7 +4,9 @@ Three documents are compared: the stored record, the same record after decoding 
 and the new record. A field that only the first one has is unknown.
 """
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Collection, Iterator
+from fnmatch import fnmatchcase
 from typing import Any
 
 from nokv.client.errors import CodecError
@@ -29,23 +31,60 @@ def unknown_paths(stored: object, known: object, path: str = "") -> Iterator[str
             yield from unknown_paths(value, seen, path)
 
 
-def with_unknown_fields(stored: Any, known: Any, new: Any, typed: tuple[object, object], path: str = "") -> Any:
+def canonical(document: object) -> str:
+    """A text that does not depend on the order of the fields."""
+    if isinstance(document, dict):
+        return f"{{{','.join(sorted(f'{key!a}:{canonical(value)}' for key, value in document.items()))}}}"
+    return f"[{','.join(map(canonical, document))}]" if isinstance(document, list) else ascii(document)
+
+
+def with_unknown_fields(
+    stored: Any, known: Any, new: Any, typed: tuple[object, object], removed: Collection[str]
+) -> Any:
     """The new document with the unknown fields of the stored one. `typed`: the objects of `known` and `new`, as far as
-    they are known. An object of another class, such as another member of a union, inherits nothing.
+    they are known. An object of another class, such as another member of a union, inherits nothing. `removed`: the
+    fields that only earlier releases have, so that a write may lose them.
 
     Raises:
-        CodecError: an element of a list has unknown fields, and may have been changed.
+        CodecError: an object has unknown fields, and was moved, or cannot be recognised in its list.
     """
+    merged = _merged(stored, known, new, typed, "", removed)
+    if stored != known:
+        before, after = Counter(_objects(stored, known, "", removed)), Counter(_objects(merged, new, "", removed))
+        arrived = {seen: path for seen, _, path in after - before}
+        stayed = {(extra, path) for _, extra, path in after if "[" not in path}
+        for seen, extra, path in before - after:
+            if extra and seen in arrived and (extra, path) not in stayed and (seen, extra, arrived[seen]) not in after:
+                raise _refusal(f"an object that moves from {path[1:].replace('[', '')!r}")
+    return merged
+
+
+def _objects(whole: Any, known: Any, path: str, removed: Collection[str]) -> Iterator[tuple[str, str, str]]:
+    """The known fields, the unknown fields and the path of each inner object. "[" marks the elements of a list."""
+    if isinstance(whole, dict) and isinstance(known, dict):
+        extra = _essential({key: whole[key] for key in whole.keys() - known}, path.replace("[", ""), removed)
+        if path:
+            yield canonical(known), canonical(extra) if extra else "", path
+        for key, value in known.items():
+            yield from _objects(whole.get(key), value, f"{path}.{key}", removed)
+    elif isinstance(whole, list) and isinstance(known, list):
+        for one, seen in zip(whole, known, strict=False):
+            yield from _objects(one, seen, f"{path}[", removed)
+
+
+def _merged(
+    stored: Any, known: Any, new: Any, typed: tuple[object, object], path: str, removed: Collection[str]
+) -> Any:
     if typed[0] is not None and typed[1] is not None and type(typed[0]) is not type(typed[1]):
         return new
     if isinstance(stored, dict) and isinstance(known, dict) and isinstance(new, dict):
         merged = {key: value for key, value in stored.items() if key not in known}
         for key, value in new.items():
             parts = _part(typed[0], key), _part(typed[1], key)
-            merged[key] = with_unknown_fields(stored.get(key), known.get(key), value, parts, f"{path}.{key}")
+            merged[key] = _merged(stored.get(key), known.get(key), value, parts, f"{path}.{key}", removed)
         return merged
     if isinstance(stored, list) and isinstance(known, list) and isinstance(new, list) and len(stored) == len(known):
-        return _elements(stored, known, new, path)
+        return _elements(stored, known, new, path, removed)
     return new
 
 
@@ -53,15 +92,17 @@ def _part(typed: object, key: object) -> object:
     return typed.get(key) if isinstance(typed, dict) else getattr(typed, str(key), None)
 
 
-def _without_none(document: Any) -> Any:
+def _essential(document: Any, path: str, removed: Collection[str]) -> Any:
+    """A document without the fields that are None or removed."""
     if isinstance(document, dict):
-        return {key: _without_none(value) for key, value in document.items() if value is not None}
-    return list(map(_without_none, document)) if isinstance(document, list) else document
+        kept = (key for key in document if not any(fnmatchcase(f"{path}.{key}"[1:], one) for one in removed))
+        return {key: _essential(document[key], f"{path}.{key}", removed) for key in kept if document[key] is not None}
+    return [_essential(one, path, removed) for one in document] if isinstance(document, list) else document
 
 
-def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str) -> list[Any]:
+def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, removed: Collection[str]) -> list[Any]:
     """Elements have no identity, so only an unchanged element keeps its unknown fields. None counts as no field."""
-    whole = [with_unknown_fields(old, seen, seen, (None, None), path) for old, seen in zip(stored, known, strict=True)]
+    whole = [_merged(old, seen, seen, (None, None), path, removed) for old, seen in zip(stored, known, strict=True)]
     if whole == known:
         return new
     left, result, has_others = known.copy(), [], False
@@ -73,8 +114,15 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str) ->
         else:
             result.append(element)
             has_others = True
-    if has_others and _without_none(whole) != _without_none(left):
-        text = "has fields that the record type of this program lacks, and the write would erase them"
-        remedy = "update the program, or pass unknown_fields='drop' to the table"
-        raise CodecError(f"a changed element of the list {path[1:]!r} {text}: {remedy}")
+    lost, kept = _essential(whole, path, removed), _essential(result, path, removed)
+    if has_others and lost != _essential(left, path, removed):
+        raise _refusal(f"a changed element of the list {path[1:]!r}")
+    for seen, one in zip(left, lost, strict=True):
+        if any(twin == seen and other != one for twin, other in zip(new, kept, strict=True)):
+            raise _refusal(f"one of several equal elements of the list {path[1:]!r}")
     return result
+
+
+def _refusal(subject: str) -> CodecError:
+    text = "has fields that the record type of this program lacks, and the write would erase them"
+    return CodecError(f"{subject} {text}: update the program, or pass unknown_fields='drop' to the table")

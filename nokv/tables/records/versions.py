@@ -9,13 +9,16 @@ migration. The table has the version of its oldest writers, which only `migrate`
 """
 
 import re
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import product
 from typing import Any, Final
 
 from nokv.client.errors import CodecError, UsageError
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, Constant
 from nokv.tables.errors import call_program
+from nokv.tables.records.code import digest, instructions
 
 Convert = Callable[[Any], Any]
 
@@ -96,6 +99,12 @@ class Versions:
             raise UsageError("migrations need the codec nokv.Json or nokv.Msgpack")
         self._steps = {to: step if isinstance(step, Migration) else Migration(step) for to, step in migrations.items()}
         self._format = FORMATS.get(codec)
+        self.has_functions: Final = not self.only_rename(0)
+
+    @cached_property
+    def codes(self) -> dict[int, str]:
+        """A hash of the code of each upgrade."""
+        return {to: digest(instructions(step.upgrade)) for to, step in self._steps.items()}
 
     def of(self, raw: bytes) -> tuple[int, bytes]:
         """The version of a stored record, and its bytes without the header."""
@@ -112,8 +121,16 @@ class Versions:
         if version < self.oldest:
             raise OtherVersionError(f"it has version {version}, but this program has no migration to {version + 1}")
         for to in range(version + 1, self.newest + 1):
-            body = self._converted(body, self._steps[to].upgrade, f"the migration to version {to}")
+            body = self.step(to, body)
         return body
+
+    def step(self, to: int, body: bytes) -> bytes:
+        """Apply one upgrade. Raises CodecError."""
+        return self._converted(body, self._steps[to].upgrade, f"the migration to version {to}")
+
+    def is_reversible(self, version: int) -> bool:
+        """Whether the program can write records of an older version."""
+        return all(step.downgrade or not step.upgrade for to, step in self._steps.items() if to > version)
 
     def stored(self, body: bytes, table_version: int) -> bytes:
         """The bytes to store for those of the program's codec. Raises CodecError if a downgrade loses data."""
@@ -121,12 +138,24 @@ class Versions:
         while version > table_version and ((step := self._steps[version]).downgrade or not step.upgrade):
             assert self._format is not None
             older = self._converted(body, step.downgrade, f"the downgrade from version {version}")
-            again = self._converted(older, step.upgrade, f"the migration to version {version}")
+            again = self.step(version, older)
             if self._format.decode(again) != self._format.decode(body):
                 text = "would lose data: correct the migration, or write such records only after migrate()"
                 raise CodecError(f"the downgrade from version {version} {text}")
             version, body = version - 1, older
         return body if version == 1 else _MARK + b"v%d:%s" % (version, body)
+
+    def renamed_values(self, version: int, document: Any, fields: Iterable[str]) -> Iterator[tuple[object, object]]:
+        """The constants of the next migration that it exchanges in a field of a record of `version`, and restores."""
+        step, form = self._steps.get(version + 1), self._format
+        if step is None or step.downgrade is None or form is None:
+            return
+        texts = sorted({text for kind, text in instructions(step.upgrade) if kind == "constant"})
+        for field, old in product(fields, texts):
+            with suppress(CodecError, LookupError, TypeError):
+                new = form.decode(body := self.step(version + 1, form.encode(document | {field: old})))[field]
+                if new != old and new in texts and form.decode(self._converted(body, step.downgrade, ""))[field] == old:
+                    yield old, new
 
     def only_rename(self, version: int) -> bool:
         """Whether the migrations above a version do nothing but rename fields."""

@@ -1,0 +1,58 @@
+# Generated from _async/trials.py by `python ops/unasync.py`. Do not edit.
+# fmt: off
+# ruff: noqa
+"""Runs the trial of a release on one snapshot, and stores the release in the history. releases.py has the rules."""
+
+from typing import Any, TypeVar
+
+from nokv.client._sync.client import Client
+from nokv.client._sync.transactions.txn import Txn
+from nokv.client.errors import NokvError
+from nokv.tables._sync.builder import find_duplicates
+from nokv.tables._sync.check import Check
+from nokv.tables.declaration import stored_or_new
+from nokv.tables.definition import Definition
+from nokv.tables.errors import subject
+from nokv.tables.releases import Trial
+from nokv.tables.schema import Schema, log
+
+R = TypeVar("R")
+
+
+def try_release(
+    db: Client, schema: Schema[Any, R], restored: set[str], *, in_full: bool, is_strict: bool = False
+) -> Trial[R]:
+    """Reads the records if the trial needs them. `in_full`: in any case, and also search for duplicates.
+    `is_strict`: in full if the release is new."""
+    layout = schema.layout
+    keys = [layout.definition, layout.annex, layout.history]
+    trial = Trial(schema, *stored_or_new(schema, db.get_many(keys)), restored)
+    in_full = in_full or (is_strict and trial.is_new)
+    if trial.definition.created_ts and (in_full or trial.is_needed):
+        with db.snapshot() as snapshot:
+            trial = Trial(schema, *stored_or_new(schema, snapshot.get_many(keys)), restored)
+            Check(snapshot, schema, trial.definition, trial.annex, has_type=True).run(trial)
+        for indexer in trial.indexers if in_full else ():
+            if indexer.is_building and indexer.index.unique and (error := find_duplicates(db, schema, indexer)):
+                trial.duplicates.append(error)
+    return trial
+
+
+def record(db: Client, trial: Trial[R], definition: Definition) -> None:
+    """Store a release that has passed. A program without the right to write starts all the same."""
+    layout = trial.schema.layout
+
+    def store(tx: Txn) -> None:
+        found = tx.get_many([layout.definition, layout.history], isolation="serializable")
+        if (before := layout.usable(found.get(layout.definition))).created_ts == definition.created_ts:
+            history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
+            tx.put(layout.history, history.encode())
+            if after != before:
+                tx.put(layout.definition, after.encode())
+
+    if trial.recorded(trial.history, definition, 0)[0] != trial.history:
+        try:
+            db.run(store)
+        except NokvError as error:
+            log.info("%s has not stored the record type of this program: %s", subject(layout.name), error)
+        trial.schema.prepared = None

@@ -1,0 +1,72 @@
+"""Summarises the code of a program's functions, because a table cannot store a function.
+
+A different summary never refuses a program. It only makes the table compare the results of the code.
+"""
+
+import dis
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+_LIBRARIES: Final = sys.stdlib_module_names | {"nokv", "msgspec", "pydantic"}
+_DEPTH_MAX: Final = 16
+"""Levels of helpers and nested constants. The limit keeps the walk below Python's limit of recursion."""
+
+
+def digest(*parts: object) -> str:
+    """A short hash of values that have the same `repr` in every process."""
+    return blake2b(ascii(parts).encode(), digest_size=8).hexdigest()
+
+
+def instructions(root: object, owner: type = object) -> list[tuple[str, str]]:
+    """The operations and arguments of functions, and of the constants, helpers and methods of `owner` that they use."""
+    seen: dict[int, object] = {}
+
+    def walk(one: Any, depth: int) -> Iterator[tuple[str, str]]:
+        parts: list[object] = []
+        if isinstance(one, FunctionType | dict | list):
+            if id(one) in seen:
+                return
+            seen[id(one)] = one
+        if isinstance(one, str | bytes | int | float | type):
+            yield "constant", one.__name__ if isinstance(one, type) else repr(one).strip("'")
+        elif isinstance(one, dict | list | tuple | set | frozenset):
+            parts = list(one.items() if isinstance(one, dict) else one)
+            parts = sorted(parts, key=repr) if isinstance(one, set | frozenset) else parts
+        elif isinstance(one, partial | MethodType | property | staticmethod | classmethod):
+            parts = [getattr(one, name, None) for name in ("func", "args", "keywords", "__func__", "fget", "fset")]
+        elif isinstance(one, CodeType):
+            for step in dis.get_instructions(one):
+                yield step.opname, str(step.argval) if isinstance(step.argval, str | int) else ""
+            parts = list(one.co_consts)
+        elif isinstance(one, FunctionType) and _is_own(one.__module__):
+            yield from (own := list(walk(one.__code__, depth)))
+            names = dict.fromkeys(name for _, name in own if not name.startswith("__"))
+            used = map(one.__globals__.get, names)
+            spaces = [*owner.__mro__, *(it if isinstance(it, ModuleType | type) else type(it) for it in used)]
+            scopes = [one.__globals__, *(vars(it) for it in spaces if _is_own(vars(it).get("__module__", it.__name__)))]
+            parts = [one.__defaults__, one.__kwdefaults__, *(scope.get(name) for scope in scopes for name in names)]
+            with suppress(ValueError):  # a variable of the closure has no value yet
+                parts += [cell.cell_contents for cell in one.__closure__ or ()]
+        for part in parts if depth < _DEPTH_MAX else ():
+            if part is not None:
+                yield from walk(part, depth + 1)
+
+    return list(walk(root, 0))
+
+
+def may_change(functions: object, owner: type, field: str, *, is_scalar: bool) -> bool:
+    """Whether validators of a whole record may change a field. Code that only reads a scalar does not change it."""
+    indirect = ("setattr", "__setattr__", "force_setattr", "__dict__", "vars", "model_copy")
+    return any(
+        name in indirect or (name == field and not (is_scalar and operation == "LOAD_ATTR"))
+        for operation, name in instructions(functions, owner)
+    )
+
+
+def _is_own(module: object) -> bool:
+    return str(module).partition(".")[0] not in _LIBRARIES

@@ -1,0 +1,184 @@
+"""A table knows the record types and migrations of its releases, and tries a new release on all records."""
+
+from dataclasses import dataclass, make_dataclass
+from typing import Any
+from unittest.mock import Mock
+from uuid import uuid4
+
+import pytest
+
+import nokv
+from nokv.testing import MemoryClient
+from tests.tables.support import EMAIL, User, assert_correct, ids
+
+pytestmark = pytest.mark.parametrize("db", ["one region"], indirect=True)
+
+
+def declared(db: nokv.Client, kind: Any = dict, step: Any = None, **indexes: Any) -> nokv.Table[Any, Any]:
+    return nokv.Table(db, "t", nokv.Json(kind), key="id", indexes=indexes, migrations={2: step} if step else {})
+
+
+def started(db: nokv.Client, kind: Any = dict, step: Any = None, **indexes: Any) -> nokv.Table[Any, Any]:
+    (table := declared(db, kind, step, **indexes)).create()
+    return table
+
+
+def changing(field: str, function: Any) -> Any:
+    return lambda row: row | {field: function(row[field])}
+
+
+def test_one_changed_entry_among_many_refuses_the_release_and_changes_nothing(db: MemoryClient) -> None:
+    started(db, email=EMAIL).put_many({"id": n, "email": f"u{n}" if n < 250 else "uZ"} for n in range(251))
+    before, new = dict(db.scan()), declared(db, dict, changing("email", str.lower), email=EMAIL)
+    for call in (new.create, new.migrate):
+        with pytest.raises(nokv.TableError, match="record 250"):
+            call()
+    assert not new.plan().ok and dict(db.scan()) == before
+
+
+def test_a_migration_that_changes_a_primary_key_is_refused(db: MemoryClient) -> None:
+    started(db).put_many([{"id": 1}, {"id": -2}])
+    with pytest.raises(nokv.RecordError, match="changes its key to 2"):
+        started(db, dict, changing("id", abs))
+
+
+def test_a_write_is_refused_if_older_programs_would_not_find_it(db: MemoryClient) -> None:
+    started(db, email=EMAIL)
+    new = started(db, dict, nokv.Migration(changing("email", str.upper), changing("email", str.lower)), email=EMAIL)
+    with pytest.raises(nokv.RecordError, match="changes the indexed value"):
+        new.put({"id": 1, "email": "A"})
+
+
+def test_only_the_first_start_of_a_release_reads_the_records(db: MemoryClient) -> None:
+    started(db).put({"id": 1})
+    started(db, dict, step := Mock(return_value=None))
+    started(db).put_many({"id": n} for n in range(50))
+    step.reset_mock()
+    started(db, dict, step)
+    assert step.call_count < 5
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_a_migration_that_has_run_may_be_rewritten_but_not_changed(db: MemoryClient, is_complete: bool) -> None:
+    started(db).put({"id": 1, "price": 3, "name": "secret"})
+    started(db, dict, changing("price", lambda price: price * 10))
+    corrected = started(db, dict, changing("price", lambda price: price * 100))
+    corrected.migrate() if is_complete else corrected.put({"id": 2, "price": 5})
+    assert started(db, dict, lambda row: row.update(price=row.pop("price") * 10 * 10)).get(1)["price"] == 300
+    with pytest.raises(nokv.TableError, match="version 2 with other results"):
+        started(db, dict, changing("price", lambda price: price * 10))
+
+
+def test_a_completed_migration_may_be_emptied(db: MemoryClient) -> None:
+    started(db).put({"id": 1, "a": 1})
+    declared(db, dict, nokv.Rename({"a": "b"})).migrate()
+    with pytest.raises(nokv.TableError, match="other results"):
+        started(db, dict, nokv.Rename({"a": "c"}))
+    assert started(db, dict, nokv.Migration()).get(1) == {"id": 1, "b": 1}
+
+
+def test_random_values_of_a_migration_are_read_only_after_they_are_stored(db: MemoryClient) -> None:
+    started(db).put({"id": 1})
+    new = started(db, dict, lambda row: row | {"token": uuid4().hex})
+    with pytest.raises(nokv.RecordError, match="other values in each read"):
+        new.get(1)
+    new.migrate()
+    assert new.get(1)["token"] == new.get(1)["token"]
+
+
+def test_a_replaced_index_has_pages_and_counts_in_all_steps_of_a_rollout(db: MemoryClient) -> None:
+    old = started(db, email=EMAIL)
+    new = started(db, dict, nokv.Migration(changing("email", int), changing("email", str)), number=EMAIL)
+    old.put_many({"id": n, "email": str(n)} for n in range(12))
+    with pytest.raises(nokv.UniqueError):
+        new.put({"id": 20, "email": 3})
+
+    def compare(_progress: object = None) -> None:
+        found = new.find("number", start=7, reverse=True)
+        rest = found.page(2, after=found.page(2).next_token).records
+        assert ([row["id"] for row in rest], found.count()) == ([9, 8], 5)
+
+    compare()
+    new.migrate(on_progress=compare)
+    assert new.index_states() == {"number": "ready"}
+    assert_correct(new)
+
+
+def test_a_plan_reports_builds_failed_records_and_obstacles(db: MemoryClient) -> None:
+    assert declared(db, User, email=EMAIL).plan() == nokv.TablePlan("t", builds=("email",))
+    started(db, User).put_many([User(1, "a"), User(2), User(3, "a")])
+    before, lower = dict(db.scan()), nokv.Index[User](lambda user: user.email.lower())
+    plan = declared(db, User, email=EMAIL, lower=lower).plan()
+    assert (plan.builds, list(plan.failures), plan.older_can_continue) == (("email", "lower"), [2], False)
+    assert "[1, 3]" in plan.refusals[0]
+    plan = declared(db, User, nokv.Migration(), lower=lower).plan()
+    assert (plan.waiting, plan.to_convert, plan.older_can_continue) == (("lower",), 3, True)
+    with pytest.raises(nokv.TableError, match="'age' changes from"):
+        declared(db, make_dataclass("Next", [("id", int), ("age", float)])).create(require_compatible=True)
+    assert dict(db.scan()) == before
+
+
+def test_older_programs_maintain_an_index_on_a_model_with_aliases_and_a_validator(db: MemoryClient) -> None:
+    pydantic = pytest.importorskip("pydantic")
+
+    class Old(pydantic.BaseModel, alias_generator=str.upper):
+        id: int
+
+    class New(Old):
+        team: str = "a"
+
+        @pydantic.model_validator(mode="after")
+        def check(self) -> Any:
+            assert self.team
+            return self
+
+    old, new = started(db, Old), started(db, New, team=nokv.Index("team"))
+    new.put(New(ID=1, TEAM="b"))
+    old.put_many([Old(ID=1), Old(ID=2)])
+    assert ids(new.find("team")) == [2, 1]
+    assert_correct(new)
+
+
+def test_older_programs_do_not_guess_a_field_that_code_derives(db: MemoryClient) -> None:
+    @dataclass
+    class New:
+        id: int
+        twice: int = 0
+
+        def __post_init__(self) -> None:
+            self.derive()
+
+        def derive(self) -> None:
+            self.twice = 2 * self.id
+
+    old, new = started(db, User), declared(db, New, twice=nokv.Index("twice"))
+    assert not new.plan().older_can_continue
+    new.create()
+    with pytest.raises(nokv.TableError, match="needs the field 'twice'"):
+        old.put(User(1))
+
+
+def carts(db: nokv.Client, *fields: Any) -> nokv.Table[Any, Any]:
+    lines = list[make_dataclass("Line", [("item", str), *fields])]
+    return started(db, make_dataclass("Cart", [("id", int), ("lines", lines), ("later", lines)]))
+
+
+CART = {"id": 1, "lines": [{"item": item, "size": size} for size, item in enumerate("aab")], "later": []}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda cart: cart.lines.remove(cart.lines[0]),
+        lambda cart: cart.later.append(cart.lines.pop()),
+        lambda cart: setattr(cart.lines[2], "item", "c"),
+    ],
+)
+def test_a_write_may_lose_a_removed_field_of_an_element_but_no_new_field(db: MemoryClient, change: Any) -> None:
+    carts(db)
+    carts(db, ("size", int, 0))
+    declared(db).put(CART)
+    with pytest.raises(nokv.RecordError, match="would erase"):
+        carts(db).update(1, change)
+    next_release = carts(db, ("colour", str, ""))
+    assert next_release.update(1, change) == next_release.get(1)

@@ -41,7 +41,8 @@ async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> No
 
     async def store(tx: AsyncTxn) -> None:
         found = await tx.get_many([layout.definition, layout.history], isolation="serializable")
-        if (before := layout.usable(found.get(layout.definition))).created_ts == definition.created_ts:
+        before = layout.usable(found.get(layout.definition))
+        if (before.created_ts, before.version) == (definition.created_ts, definition.version):
             history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
             await tx.put(layout.history, history.encode())
             if after != before:

@@ -44,7 +44,8 @@ def record(db: Client, trial: Trial[R], definition: Definition) -> None:
 
     def store(tx: Txn) -> None:
         found = tx.get_many([layout.definition, layout.history], isolation="serializable")
-        if (before := layout.usable(found.get(layout.definition))).created_ts == definition.created_ts:
+        before = layout.usable(found.get(layout.definition))
+        if (before.created_ts, before.version) == (definition.created_ts, definition.version):
             history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
             tx.put(layout.history, history.encode())
             if after != before:

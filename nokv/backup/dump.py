@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -31,6 +31,7 @@ from nokv.backup.index import (
 )
 from nokv.backup.locations.local import located
 from nokv.backup.locations.location import Location
+from nokv.backup.locations.threads import in_thread
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, setup_of
 from nokv.client.routing.key_range import successor
@@ -40,19 +41,8 @@ PAGE: Final = 1_000
 BLOCK_BYTES: Final = 4 << 20
 """Maximum size of a block, which limits the memory for values of a megabyte."""
 
-T = TypeVar("T")
 Progress = Callable[[str, int, int], None]
 """Receives the file name of a part, the number of changes written, and the bytes read from the cluster."""
-
-
-async def in_thread(work: Callable[..., T], *arguments: object) -> T:
-    """Use the storage without blocking the event loop. A cancelled call waits, so that no write outlives a lock."""
-    running = asyncio.get_running_loop().run_in_executor(None, work, *arguments)
-    try:
-        return await asyncio.shield(running)
-    except asyncio.CancelledError:
-        await asyncio.gather(running, return_exceptions=True)
-        raise
 
 
 async def back_up(
@@ -86,14 +76,15 @@ async def back_up(
     """
     assert jobs > 0
     directory = Directory(path)
-    if since is not None and (earlier := Directory(since).read_index()) and earlier.format == CONTINUOUS_FORMAT:
+    earlier = None if since is None else await in_thread(Directory(since).read_index)
+    if earlier and earlier.format == CONTINUOUS_FORMAT:
         raise BackupRefusedError(f"{since} is a continuous backup, which pruning changes: give an ordinary backup")
     # resolve links: `latest` will soon point to another backup
-    parents = chain(Directory(located(since).resolve())) if since is not None else []
+    parents = await in_thread(chain, Directory(located(since).resolve())) if since is not None else []
     if len(parents) >= CHAIN_MAX:
         raise BackupRefusedError(f"--since ends a chain of {CHAIN_MAX} backups, the limit: make a full backup")
     if parents and parents[-1][0].path.plain is None:  # downloads would block the event loop later
-        await asyncio.to_thread(verify_chain, parents, keep=True)
+        await in_thread(partial(verify_chain, parents, keep=True))
     setup = await setup_of(db, with_users=with_users)
     index = await _index(db, directory, setup, parents, at, selection, warn)
     await in_thread(setup.write, directory.path)
@@ -155,6 +146,8 @@ async def _index(
         number = FORMAT if keys.is_everything else PARTIAL_FORMAT
         index = BackupIndex(number, cluster_id, now.ts, now.made, nokv.__version__, parts_of(regions, keys), parent)
         index = await in_thread(directory.begin, index)
+    elif not index.complete:
+        await in_thread(directory.path.make)
     if index.format == CONTINUOUS_FORMAT:
         raise BackupRefusedError(f"{directory.path} has a continuous backup: give --follow, or another directory")
     if index.cluster_id != cluster_id:

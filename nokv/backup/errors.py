@@ -19,3 +19,7 @@ class StorageUnavailableError(OSError):
 
 class StorageConfigError(OSError):
     """A library, the bucket, the credentials or a permission is missing or wrong."""
+
+
+class CredentialsExpiredError(StorageConfigError):
+    """Temporary credentials have expired, and their source has no newer credentials."""

@@ -21,6 +21,7 @@ from nokv.backup.dump import PAGE, Pair
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Chain, Directory, state_in
 from nokv.backup.index import outside, ranges_in
+from nokv.backup.locations.threads import in_thread
 from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_space import NeededSpace
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
@@ -156,7 +157,7 @@ async def plan_restore(
     """
     if replace and renaming.old != renaming.new and renaming.old.startswith(renaming.new):
         raise BackupRefusedError("the new prefix includes the old prefix, whose keys --replace would delete")
-    source = await asyncio.to_thread(open_source, files, directory, at, selection.keys)
+    source = await in_thread(open_source, files, directory, at, selection.keys)
     origin, now = await history_of(db)
     is_own = bool(origin) and origin == source.origin and now > source.newest.ts
     if at is None and is_own and source.choices:
@@ -171,7 +172,7 @@ async def plan_restore(
     in_cluster = partial(_first_in_cluster, db, ranges)
 
     async def in_backup(keys: KeyRange) -> bytes | None:
-        return await asyncio.to_thread(_first_in_backup, directory, source, selection.keys, keys)
+        return await in_thread(_first_in_backup, directory, source, selection.keys, keys)
 
     await selection.check("the backup", in_backup, warn, target=in_cluster)
     if not (overwrite or replace) and await in_cluster(EVERYTHING) is not None:
@@ -184,7 +185,7 @@ async def plan_restore(
     if (with_users or with_settings) and not rights.admin:
         raise nokv.PermissionDeniedError("--with-users and --with-settings need the right admin")
     present = await setup_of(db, with_users=with_users)
-    wanted = read_setup(source.setup_directory) if with_users or with_settings else Setup()
+    wanted = await in_thread(read_setup, source.setup_directory) if with_users or with_settings else Setup()
     setup = plan_setup(wanted, present, warn, users=with_users, settings=with_settings)
     for warning in () if is_own else restore_warnings(source.setup_directory, setup.applied_to(present)):
         warn(warning)

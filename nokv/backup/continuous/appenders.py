@@ -9,7 +9,7 @@ from typing import BinaryIO, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from nokv.backup.continuous.log import Log, LogEnd, SegmentReader, empty_segment, encode_blocks, encode_head
+from nokv.backup.continuous.log import Log, LogEnd, Segment, SegmentReader, empty_segment, encode_blocks, encode_head
 from nokv.backup.errors import BackupDamagedError, WriteConflictError
 from nokv.backup.locations.location import ABSENT
 from nokv.proto.kv import KeyChange
@@ -20,9 +20,10 @@ SEGMENT_BYTES_MAX: Final = 64 << 20
 SEGMENT_SHARE: Final = 8
 """A growing segment ends at an eighth of the log's size, within the two limits. Pruning removes only whole segments, so
 it leaves little of any log, and a large log still has few files."""
-SEALED_BYTES: Final = 256 << 10
-"""A segment of this size is not replaced again, which limits the bytes that each write repeats. It is part of the
-format: all followers must agree on where a segment ends."""
+SEALED_BYTES: Final = 64 << 10
+SEALED_BLOCKS: Final = 10
+"""A segment of this size, or with this many blocks, is not replaced again. So no byte is uploaded more than ten times.
+Rival followers rely on equal limits; log.py describes the exception."""
 
 
 class Appender(Protocol):
@@ -56,7 +57,7 @@ class FileAppender:
 
     def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
         if end.offset >= self._segment_bytes:
-            share = self._log.size_bytes() // SEGMENT_SHARE
+            share = sum(self._log.segments().values()) // SEGMENT_SHARE
             self._segment_bytes = min(max(SEGMENT_BYTES_MIN, share), SEGMENT_BYTES_MAX)
         if end.offset >= self._segment_bytes and position > end.segment:
             with self._opened_at(end) as file:
@@ -93,6 +94,7 @@ class _Tail(NamedTuple):
     content: bytes
     version: str
     change: KeyChange | None
+    blocks: int = 0
 
     @property
     def ts(self) -> int:
@@ -101,7 +103,7 @@ class _Tail(NamedTuple):
 
     def following(self) -> "_Tail":
         """The segment that takes the next commit."""
-        if len(self.content) < SEALED_BYTES:
+        if len(self.content) < SEALED_BYTES and self.blocks < SEALED_BLOCKS:
             return self
         end = empty_segment(self.ts, self.end.checksum, self.end.number + 1)
         return _Tail(end, encode_head(end), ABSENT, None)
@@ -125,17 +127,14 @@ class ReplacingAppender:
     def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
         while True:
             tail, self._written = self._written or self._find_tail(end), None
-            known_ts = tail.ts
-            if not (lacking := [change for change in changes if change.commit_ts > known_ts]):
+            if not (lacking := [change for change in changes if change.commit_ts > tail.ts]):
                 return tail.end
             tail = tail.following()
-            blocks, checksum = encode_blocks(lacking, tail.end.checksum)
-            content = tail.content + blocks
+            content = tail.content + encode_blocks(lacking, tail.end.checksum)[0]
             with suppress(WriteConflictError):
                 version = (self._path / tail.end.last.name).write(content, tail.version)
-                end = replace(tail.end, offset=len(content), checksum=checksum)
-                self._written = _Tail(end, content, version, lacking[-1])
-                return end
+                self._written = self._parsed(tail.end.last, content, version)
+                return self._written.end
 
     def _find_tail(self, end: LogEnd) -> _Tail:
         """The last stored segment, which is that of `end` or a later segment."""
@@ -151,7 +150,11 @@ class ReplacingAppender:
             content = encode_head(end)
         if content is None or len(content) < end.offset:
             raise BackupDamagedError(f"{file} is missing or has fewer than {end.offset} bytes")
-        reader = SegmentReader(str(file), BytesIO(content), end.last)
+        return self._parsed(end.last, content, version)
+
+    def _parsed(self, segment: Segment, content: bytes, version: str) -> _Tail:
+        reader, blocks = SegmentReader(str(self._path / segment.name), BytesIO(content), segment), 0
         while reader.end.offset < len(content):
             reader.advance()
-        return _Tail(reader.end, content, version, None if reader.end.is_empty else reader.block()[-1])
+            blocks += 1
+        return _Tail(reader.end, content, version, reader.block()[-1] if blocks else None, blocks)

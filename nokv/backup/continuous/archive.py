@@ -188,9 +188,16 @@ class Archive:
         self.path: Final = self.directory.path
         self.locks: Final = None if self.path.local is None else Locks(self.path.local)
 
+    def read_index(self) -> BackupIndex | None:
+        """The content of backup.json. If a lifecycle rule has removed this file, any base has the same facts."""
+        if (index := self.directory.read_index()) is not None:
+            return index
+        bases = (base.read_index() for span in self.spans() for base in span.bases().values())
+        return next((msgspec.structs.replace(base, format=CONTINUOUS_FORMAT, parts=()) for base in bases if base), None)
+
     def exists(self) -> bool:
         """Whether the directory has a continuous backup."""
-        index = self.directory.read_index()
+        index = self.read_index()
         return index is not None and index.format == CONTINUOUS_FORMAT
 
     def index(self) -> BackupIndex:
@@ -199,7 +206,7 @@ class Archive:
         Raises:
             BackupRefusedError: the directory has no continuous backup.
         """
-        index = self.directory.read_index()
+        index = self.read_index()
         if index is None or index.format != CONTINUOUS_FORMAT:
             raise BackupRefusedError(f"{self.path} has no continuous backup: `backup --follow` makes one")
         return index

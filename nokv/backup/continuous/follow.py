@@ -26,10 +26,11 @@ from nokv.backup.continuous.archive import Archive, Span, SpanState, Witness
 from nokv.backup.continuous.locks import FOLLOW_LOCK, READ_LOCK
 from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.backup.continuous.moments import time_of
-from nokv.backup.dump import back_up, in_thread
-from nokv.backup.errors import BackupDamagedError, BackupRefusedError, StorageUnavailableError
+from nokv.backup.dump import back_up
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError, CredentialsExpiredError, StorageUnavailableError
 from nokv.backup.files import Directory, chain, verify_chain
 from nokv.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
+from nokv.backup.locations.threads import REPORT, in_thread
 from nokv.backup.setup import setup_of
 from nokv.client.watching.spool import size_of
 from nokv.client.watching.tail import Tail, history_of
@@ -57,6 +58,8 @@ BASE_LOG_BYTES_MIN: Final = 256 << 20
 """A new base is written when the log after the last base is larger than this size and than the base. So a restore reads
 at most about twice the data."""
 BASE_CHECK_S: Final = 30.0
+CHECKED_SEGMENTS: Final = 2_000
+"""A check lists the segments after the last base. With more segments, checks are rarer, so their cost is constant."""
 BASE_RETRY_S_MAX: Final = 600.0
 """The pause after a failed base doubles up to this limit, because each attempt reads the cluster again."""
 STOP_S: Final = 5.0
@@ -96,26 +99,43 @@ async def follow(
         nokv.NokvError: the cluster refuses the follower, or does not answer before a continuous backup exists.
         OSError: the disk failed before a continuous backup exists.
     """
-    index = _usable_index(archive)
-    if index is None or index.format != CONTINUOUS_FORMAT:
-        _check_cluster(archive, index, await db.cluster.id())
-        async with db.watch():
-            pass  # a user who may not read all keys is refused before any file is created
-        (await setup_of(db, with_users=with_users)).make_directory(archive.path)
-    # The executor ends first: no write may outlive the lock.
-    with await asyncio.to_thread(archive.following), ThreadPoolExecutor(1, "nokv-backup") as disk:
-        async with asyncio.TaskGroup() as group:
-            follower = group.create_task(_Follower(db, archive, disk, metrics, tell, jobs, with_users).run())
-            await stop.wait()
-            asked_at = time.monotonic()
-            while metrics.complete_at < asked_at + CLOCK_STEP_S and time.monotonic() < asked_at + STOP_S:
-                await asyncio.sleep(SYNC_S)
-            follower.cancel()
+
+    def report(error: Exception | None) -> None:
+        metrics.failures += error is not None
+        tell(f"a request fails, and is repeated: {error}" if error else "the request works again")
+
+    async def run() -> NoReturn:
+        REPORT.set(lambda error: follower.get_loop().call_soon_threadsafe(report, error))
+        index = await in_thread(_usable_index, archive)
+        if index is None or index.format != CONTINUOUS_FORMAT:
+            _check_cluster(archive, index, await db.cluster.id())
+            async with db.watch():
+                pass  # a user who may not read all keys is refused before any file is created
+            await in_thread((await setup_of(db, with_users=with_users)).make_directory, archive.path)
+        # The executor ends first: no write may outlive the lock.
+        with await in_thread(archive.following), ThreadPoolExecutor(1, "nokv-backup") as disk:
+            await _Follower(db, archive, disk, metrics, tell, jobs, with_users).run()
+
+    async def end() -> None:
+        await stop.wait()
+        asked_at = time.monotonic()
+        while metrics.complete_at < asked_at + CLOCK_STEP_S and time.monotonic() < asked_at + STOP_S:
+            await asyncio.sleep(SYNC_S)
+        follower.cancel()
+
+    follower, ending = asyncio.create_task(run()), asyncio.create_task(end())
+    try:
+        await follower
+    except asyncio.CancelledError:
+        if not ending.done():
+            raise
+    finally:
+        ending.cancel()
 
 
 def _usable_index(archive: Archive) -> BackupIndex | None:
     """The index of a backup that can be continued; None if the directory is empty."""
-    index = archive.directory.read_index()
+    index = archive.read_index()
     if index is None:
         if archive.directory.has_other_files(FOLLOW_LOCK, READ_LOCK):
             raise BackupRefusedError(f"{archive.path} is not empty and holds no backup: choose an empty directory")
@@ -177,11 +197,11 @@ class _Follower:
 
     async def _open(self) -> Span:
         """The last span, or else a first one."""
-        archive, span = self._archive, self._archive.last_span()
+        archive, span = self._archive, await in_thread(self._archive.last_span)
         if span is not None:
             behind_ms = clocks.wall_ms() - span.state.time_at(span.state.position).wall_ms
             self.metrics.complete_at = time.monotonic() - max(0, behind_ms) / 1000
-        index = _usable_index(archive)  # again, now with the lock
+        index = await in_thread(_usable_index, archive)  # again, now with the lock
         cluster_id = await self.persist("reaching the cluster", self.db.cluster.id)
         _check_cluster(archive, index, cluster_id)
         if span is not None:
@@ -190,10 +210,10 @@ class _Follower:
         now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
         if index is None:
             index = BackupIndex(CONTINUOUS_FORMAT, cluster_id, now.ts, now.made, nokv.__version__, ())
-            _check_cluster(archive, index := archive.directory.begin(index), cluster_id)
+            _check_cluster(archive, index := await in_thread(archive.directory.begin, index), cluster_id)
         if index.parts:
-            await asyncio.to_thread(verify_chain, chain(archive.directory))
-        archive.directory.update_index(lambda present: replace(present or index, format=CONTINUOUS_FORMAT))
+            await in_thread(lambda: verify_chain(chain(archive.directory)))
+        await in_thread(archive.directory.update_index, lambda found: replace(found or index, format=CONTINUOUS_FORMAT))
         return await self._new_span(None, "", Ts(index.ts) if index.parts else None)
 
     async def _cut_damaged_end(self, span: Span) -> None:
@@ -228,8 +248,7 @@ class _Follower:
 
     async def write(self, change: Callable[[], T]) -> T:
         """Change the files in the thread for the disk, as often as it takes."""
-        submit = partial(asyncio.get_running_loop().run_in_executor, self._disk, change)
-        return await self.persist("writing the backup", submit)
+        return await self.persist("writing the backup", partial(in_thread, change, executor=self._disk))
 
     async def persist(self, activity: str, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step until it succeeds or raises an error that cannot end."""
@@ -252,7 +271,7 @@ class _Follower:
 
 
 def _can_end(error: Exception) -> bool:
-    if isinstance(error, nokv.SnapshotTooOldError | nokv.WatchCompactedError):
+    if isinstance(error, nokv.SnapshotTooOldError | nokv.WatchCompactedError | CredentialsExpiredError):
         return False
     return not isinstance(error, nokv.NokvError) or error.retryable or error.outcome == "unknown"
 
@@ -266,6 +285,7 @@ class _SpanFollower:
         self._span: Final = span
         self._tail: Final = Tail(follower.db, span.state.origin)
         self._lead_ms = span.state.lead_ms
+        self._segments = 0
         self._appender: Final = appender_of(span.log)
         self._state_turn: Final = asyncio.Lock()
         """A write of span.json that has failed may have taken effect, so it is repeated before any other."""
@@ -372,7 +392,7 @@ class _SpanFollower:
         while True:
             if not span.state.next_base:
                 while not await write(self._needs_base):
-                    await asyncio.sleep(BASE_CHECK_S)
+                    await asyncio.sleep(BASE_CHECK_S * max(1, self._segments / CHECKED_SEGMENTS))
                     await self._check_files()
                 async with self._state_turn:
                     await write(partial(span.write, replace(span.state, next_base=span.state.position)))
@@ -403,7 +423,8 @@ class _SpanFollower:
         if not (bases := self._span.bases()):
             return True
         newest = max(bases)
-        log_bytes = self._span.log.size_bytes(newest)
+        sizes = self._span.log.segments(newest).values()
+        self._segments, log_bytes = len(sizes), sum(sizes)
         if log_bytes < BASE_LOG_BYTES_MIN:
             return False
         with suppress(BackupDamagedError):  # a damaged base is one more reason for a new one

@@ -12,6 +12,9 @@ foreign blocks or segments are noticed.
 
 Segments that cannot be read in place also have a serial number in their names, so that a listing shows a missing
 segment. The last segment needs no file until it has a block. appenders.py writes the log.
+
+A follower of version 0.4 extends numbered segments up to 256 KiB, even if a newer follower has begun the next segment.
+So readers skip blocks above the next segment's timestamp, and the first of two segments with the same number.
 """
 
 import os
@@ -34,6 +37,7 @@ from nokv.backup.blocks import BODY_BYTES_MAX, COMPRESSION_LEVEL, in_blocks
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.errors import BackupDamagedError
 from nokv.backup.locations.location import Location
+from nokv.backup.locations.threads import read_ahead
 from nokv.proto.ids import Ts
 from nokv.proto.kv import KeyChange
 
@@ -156,35 +160,33 @@ class Log:
     def _needed(self, after: int, end: LogEnd, since: int = 0) -> list[Segment]:
         """The segments that can have commits above `after`."""
         segments = [*(segment for segment in self.segments(since) if segment.ts < end.segment), end.last]
+        segments = [*(one for one, later in pairwise(segments) if not 0 < one.number == later.number), end.last]
         first = bisect_right(segments, after, key=lambda segment: segment.ts) - 1
         if first < 0:
             raise BackupDamagedError(f"{self.path}: the segment with the changes after timestamp {after} is missing")
         return segments[first:]
-
-    def size_bytes(self, after: int = 0) -> int:
-        """The size of the segments that begin at or above a timestamp."""
-        return sum(self.segments(after).values())
 
     def files_up_to(self, ts: int, end: LogEnd) -> list[tuple[Location, int]]:
         """The segments that have no commit above `ts`, with their sizes, the oldest first."""
         first = self._needed(ts, end)[0]
         return [(self.path / segment.name, size) for segment, size in self.segments().items() if segment < first]
 
-    @contextmanager
-    def _reader(self, segment: Segment, end: LogEnd) -> Iterator[SegmentReader]:
+    def _open(self, segment: Segment, end: LogEnd) -> BinaryIO:
         path = self.path / segment.name
-        file: BinaryIO
         try:
-            if path.plain is None:
-                path.download(file := BytesIO())
-            else:
-                file = open(path.plain, "rb")  # noqa: SIM115  # not mapped, because the follower truncates it
+            if path.plain is not None:
+                return open(path.plain, "rb")  # not mapped, because the follower truncates it
+            path.download(file := BytesIO())
+            return file
         except FileNotFoundError:
             if segment != end.last or not end.is_empty:
                 raise BackupDamagedError(f"{path} is missing") from None
-            file = BytesIO(encode_head(end))
+            return BytesIO(encode_head(end))
+
+    @contextmanager
+    def _reader(self, segment: Segment, file: BinaryIO) -> Iterator[SegmentReader]:
         with file:
-            yield SegmentReader(str(path), file, segment)
+            yield SegmentReader(str(self.path / segment.name), file, segment)
 
     def check_segments(self, after: int, end: LogEnd) -> None:
         """Raises BackupDamagedError if a segment with commits above `after` is missing. Reads few bytes."""
@@ -199,7 +201,7 @@ class Log:
     def _are_adjacent(self, earlier: Segment, later: Segment, end: LogEnd) -> bool:
         if later.number:
             return later.number == earlier.number + 1
-        with self._reader(later, end) as reader:
+        with self._reader(later, self._open(later, end)) as reader:
             checksum = reader.end.checksum
         content = (self.path / earlier.name).content()
         at = len(content)
@@ -230,15 +232,20 @@ class Log:
 
     def _blocks(self, after: int, end: LogEnd) -> Iterator[list[KeyChange]]:
         checksum: int | None = None
-        for segment in self._needed(after, end):
-            with self._reader(segment, end) as reader:
+        needed = self._needed(after, end)
+        files = read_ahead(lambda segment: self._open(segment, end), needed, self.path.jobs)
+        for segment, later, file in zip(needed, [*needed[1:], None], files, strict=True):
+            with self._reader(segment, file) as reader:
                 if checksum not in (None, reader.end.checksum):
                     raise BackupDamagedError(f"{reader.name}: {_BROKEN_CHAIN}")
-                size = end.offset if segment == end.last else reader.size
+                checksum, size = reader.end.checksum, reader.size if later else end.offset
                 while reader.end.offset < size:
                     reader.advance()
-                    yield reader.block()
-                checksum = reader.end.checksum
+                    block = reader.block()
+                    if later and later.number and block[0].commit_ts > later.ts:
+                        break
+                    checksum = reader.end.checksum
+                    yield block
         if checksum != end.checksum:
             raise BackupDamagedError(f"{self.path / end.last.name} does not end as span.json says")
 
@@ -250,7 +257,7 @@ class Log:
             BackupDamagedError: no segment can be read.
         """
         for segment in reversed([*(segment for segment in self.segments() if segment.ts < end.segment), end.last]):
-            with suppress(BackupDamagedError), self._reader(segment, end) as reader:
+            with suppress(BackupDamagedError), self._reader(segment, self._open(segment, end)) as reader:
                 with suppress(BackupDamagedError):
                     while reader.end != end:
                         reader.advance()

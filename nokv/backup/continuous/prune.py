@@ -8,7 +8,7 @@ step, all moments from this timestamp on can be restored, and the next run remov
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,10 +20,11 @@ from nokv.backup.continuous.archive import Archive, Span
 from nokv.backup.continuous.locks import PRUNE_LOCK
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.continuous.replay import chain_at, verify_span
-from nokv.backup.errors import BackupDamagedError, BackupRefusedError
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError, WriteConflictError
 from nokv.backup.files import Directory, chain, state_in, verify_chain, write_part
-from nokv.backup.index import ALL_KEYS, FORMAT, Part
+from nokv.backup.index import ALL_KEYS, BOOK_NAME, FORMAT, Part
 from nokv.backup.locations.location import Location
+from nokv.backup.setup import SETUP_NAME
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.runtime.files import sync_directory
 
@@ -172,6 +173,19 @@ def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
     if not archive.index().parts:
         for part, _size in _own_parts(archive):
             part.remove()
+    if archive.locks is None:
+        _renew(archive)
+
+
+def _renew(archive: Archive) -> None:
+    """Upload again the needed files that can be older than the first moment, so that no lifecycle rule removes them."""
+    archive.directory.begin(archive.index())
+    files = [span.path / name for span in archive.spans() for name in (SETUP_NAME, span.state.end.last.name)]
+    for file in (archive.path / BOOK_NAME, *files):
+        content, version = file.read()
+        if content is not None:
+            with suppress(WriteConflictError):  # the follower has just written it
+                file.write(content, version)
 
 
 def _make_directory(archive: Archive, path: Location) -> None:

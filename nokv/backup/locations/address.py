@@ -38,7 +38,7 @@ def parse_url(text: str) -> S3Url | None:
     return S3Url(bucket, key)
 
 
-def open_location(address: Path | S3Url, cipher: Cipher | None = None) -> Location:
+def open_location(address: Path | S3Url, cipher: Cipher | None = None, jobs: int = 4) -> Location:
     """The location of a backup. Raises StorageConfigError."""
     if isinstance(address, Path):
         return LocalLocation(address, cipher)
@@ -46,7 +46,7 @@ def open_location(address: Path | S3Url, cipher: Cipher | None = None) -> Locati
         from nokv.backup.locations import s3
     except ImportError as error:
         raise StorageConfigError(f"s3:// URLs need the extra s3 ({error}): pip install 'nokv[s3]'") from error
-    return s3.S3Location(s3.connect(), *address, cipher)
+    return s3.S3Location(s3.Server(jobs=jobs), *address, cipher)
 
 
 def read_key(path: Path) -> Cipher:

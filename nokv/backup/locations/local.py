@@ -2,8 +2,8 @@
 
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, final
 
@@ -70,10 +70,10 @@ class LocalLocation(Location):
             draft.local.rename(self._path)
         sync_directory(self._path.parent)
 
-    @contextmanager
-    def _open(self) -> Iterator[tuple[Read, str]]:
+    def _fetch(self, consume: Callable[[Read], object]) -> str:
         with open(self._path, "rb") as file:
-            yield file.read, _PRESENT
+            consume(file.read)
+        return _PRESENT
 
     def _store(self, content: Content, version: str) -> str:
         replace_file(self._path, content)

@@ -8,14 +8,14 @@ version that they replace. This also disarms a request that arrives after its se
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from io import BytesIO
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final, NamedTuple, Self
 
-from nokv.backup.errors import BackupRefusedError, WriteConflictError
+from nokv.backup.errors import BackupRefusedError, StorageUnavailableError, WriteConflictError
 from nokv.backup.locations.cipher import CHUNK_BYTES, MAGIC, Cipher, encrypted_size
 
 ABSENT: Final = ""
@@ -39,7 +39,9 @@ class Location(ABC):
     """A file or directory, which need not exist. Methods raise OSError if the storage fails. Reads also raise
     FileNotFoundError, BackupRefusedError if the key does not fit, and BackupDamagedError."""
 
-    def __init__(self, name: str, cipher: Cipher | None, local: Path | None) -> None:
+    def __init__(self, name: str, cipher: Cipher | None, local: Path | None, jobs: int = 1) -> None:
+        self.jobs: Final = jobs
+        """How many small files to read at once."""
         self.name: Final = name
         self.cipher: Final = cipher
         self.local: Final = local
@@ -47,14 +49,14 @@ class Location(ABC):
         self.plain: Final = local if cipher is None else None
         """The path, if the file can also be mapped and appended to."""
 
-    # ---- what each kind of storage implements -----------------------------------------------------------------------
+    # ---- what each kind of storage implements; the defaults need no links or renames --------------------------------
 
     @abstractmethod
     def __truediv__(self, relative: str) -> Self: ...
 
-    @abstractmethod
     def resolve(self) -> Self:
         """The same location without symbolic links."""
+        return self
 
     @abstractmethod
     def relative_to(self, start: "Location") -> str | None:
@@ -72,21 +74,22 @@ class Location(ABC):
     def remove(self) -> None:
         """Remove a file if it exists."""
 
-    @abstractmethod
     def remove_tree(self) -> None:
         """Remove a directory if it exists."""
+        for file, _size in self.walk():
+            file.remove()
 
-    @abstractmethod
     def draft(self, temporary: "Location") -> "Location":
         """Where to write this new directory: in `temporary` if the storage can rename, and otherwise in place."""
+        return self
 
-    @abstractmethod
     def publish(self, draft: "Location") -> None:
         """Give a complete draft this name durably, or discard it if the name exists."""
+        assert str(draft) == str(self)
 
     @abstractmethod
-    def _open(self) -> AbstractContextManager[tuple[Read, str]]:
-        """The stored bytes of a file, and its version."""
+    def _fetch(self, consume: Callable[[Read], object]) -> str:
+        """Let a function read the stored bytes of a file, again after a broken transfer. Returns their version."""
 
     @abstractmethod
     def _store(self, content: Content, version: str) -> str:
@@ -95,8 +98,11 @@ class Location(ABC):
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     def download(self, target: IO[bytes]) -> str:
-        """Copy the content into an open file. Returns its version."""
-        with self._open() as (read, version):
+        """Append the content to an open file. Returns its version."""
+        start = target.tell()
+
+        def consume(read: Read) -> None:
+            target.truncate(target.seek(start))
             head = read(len(MAGIC))
             if self.cipher is not None:
                 if head != MAGIC:
@@ -107,7 +113,8 @@ class Location(ABC):
             else:
                 target.write(head)
                 target.writelines(iter(lambda: read(CHUNK_BYTES), b""))
-        return version
+
+        return self._fetch(consume)
 
     def read(self) -> tuple[bytes | None, str]:
         """The content and version of a small file; None and ABSENT if it does not exist."""
@@ -146,10 +153,12 @@ class Location(ABC):
         try:
             return self._store(stored, version)
         except WriteConflictError:
-            present, version = self.read()
-            if present != content:  # otherwise only the reply to an earlier attempt was lost
-                raise
-            return version
+            present, found = self.read()
+            if present == content:  # only the reply to an earlier attempt was lost
+                return found
+            if found == version:  # callers repeat after a conflict, which must therefore mean progress
+                raise StorageUnavailableError(f"{self}: the server refuses a write whose condition holds") from None
+            raise
 
     def update(self, change: Callable[[bytes | None], bytes]) -> bytes:
         """Replace a small file by a function of its content, without losing the changes of other programs."""

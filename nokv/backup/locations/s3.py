@@ -6,18 +6,25 @@ later reads and listings, as Amazon S3 does.
 
 import errno
 import posixpath
+import random
 import re
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, final
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from threading import Event
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, final
 
 import boto3
 from botocore import exceptions
 from botocore.config import Config
+from botocore.parsers import ResponseParserError
+from botocore.session import Session
+from urllib3.exceptions import HTTPError
 
-from nokv.backup.errors import StorageConfigError, StorageUnavailableError, WriteConflictError
+from nokv.backup.errors import CredentialsExpiredError, StorageConfigError, StorageUnavailableError, WriteConflictError
 from nokv.backup.locations.cipher import Cipher
 from nokv.backup.locations.location import ABSENT, PROBE_NAME, Content, Listing, Location, Read
+from nokv.backup.locations.threads import CANCELLED, REPORT
 
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
@@ -27,36 +34,119 @@ UPLOAD_BYTES: Final = 16 << 20
 UPLOAD_CHUNKS_MAX: Final = 10_000
 PAGE_KEYS: Final = 1_000
 """Both are limits of Amazon S3."""
+REPEAT_S: Final = 60.0
+"""How long a request is repeated after its first failure, unless AWS_MAX_ATTEMPTS is set. It outlasts a restart."""
+PAUSE_S_MIN: Final = 0.1
+PAUSE_S_MAX: Final = 5.0
+REPORTED_FAILURE: Final = 3
+"""Fewer failures of a request are usual."""
 
-_FIRST_KEYS: Final = 10
-_CONFIG: Final = Config(connect_timeout=5, read_timeout=30, retries={"mode": "standard"}, max_pool_connections=64)
+T = TypeVar("T")
 _CREDENTIALS: Final = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
-_BROKEN_TRANSFER: Final = (
-    exceptions.ConnectionError,
-    exceptions.HTTPClientError,
-    exceptions.IncompleteReadError,
-    exceptions.FlexibleChecksumError,
-)
+_BROKEN_CONNECTION: Final = (exceptions.ConnectionError, exceptions.HTTPClientError, HTTPError)
+_BROKEN_REPLY: Final = (exceptions.IncompleteReadError, exceptions.FlexibleChecksumError, ResponseParserError)
+_FIRST_KEYS: Final = 10
+_CONFIG: Final = Config(connect_timeout=5, read_timeout=30, retries={"total_max_attempts": 1}, max_pool_connections=64)
 
 
 def connect() -> "S3Client":
-    """A client as the AWS_* variables and files describe it. Raises StorageConfigError."""
-    try:
-        client: S3Client = boto3.Session().client("s3", config=_CONFIG)
-    except (exceptions.BotoCoreError, ValueError) as error:
-        remedy = "check the AWS_* variables; AWS_ENDPOINT_URL has the form https://HOST:PORT"
-        raise StorageConfigError(f"S3 is not configured correctly ({error}): {remedy}") from error
-    return client
+    """A client as the AWS_* variables and files describe it. Raises BotoCoreError and ValueError."""
+    return cast("S3Client", boto3.Session().client("s3", config=_CONFIG))
+
+
+class _UploadLostError(StorageUnavailableError):
+    """The server has completed or dropped an upload in chunks. The enclosing call repeats the whole upload."""
+
+
+class Server:
+    """Sends and repeats all requests. The retries of boto3 are off: they miss cut downloads and renewed credentials."""
+
+    def __init__(self, connect: Callable[[], "S3Client"] = connect, *, attempts: int = 0, jobs: int = 4) -> None:
+        self._connect: Final = connect
+        self._reconnect_at = 0.0
+        try:
+            self._client = connect()
+            self._attempts: Final = attempts or Session().get_config_variable("max_attempts")
+        except (exceptions.BotoCoreError, ValueError) as error:
+            remedy = "check the AWS_* variables; AWS_ENDPOINT_URL has the form https://HOST:PORT"
+            raise StorageConfigError(f"S3 is not configured correctly ({error}): {remedy}") from error
+        self._name: Final = "the S3 server " + re.sub(r"//.*@", "//", self._client.meta.endpoint_url)
+        self.jobs: Final = jobs
+        self.needs_bare_etags = False
+        """Some versions of Ceph match If-Match only without quotes."""
+
+    def call(self, url: str, request: Callable[["S3Client"], T]) -> T:
+        """Make a request, which must tolerate that a failed attempt takes effect. Raises the errors of a Location."""
+        failures, due, pause_s, has_reconnected = 0, float("inf"), PAUSE_S_MIN, False
+        while True:
+            try:
+                result = request(self._client)
+                if failures >= REPORTED_FAILURE:
+                    REPORT.get()(None)
+                return result
+            except _UploadLostError as error:
+                failure: Exception = error
+            except (exceptions.ClientError, exceptions.BotoCoreError, ResponseParserError, HTTPError) as error:
+                failure = self._translated(url, error)
+                if isinstance(failure, StorageConfigError) and not has_reconnected:
+                    if time.monotonic() >= self._reconnect_at:  # a new client is expensive
+                        with suppress(exceptions.BotoCoreError, ValueError):  # the credentials may be half written
+                            self._client, self._reconnect_at = self._connect(), time.monotonic() + PAUSE_S_MAX
+                    has_reconnected = True
+                    continue
+                if type(failure) not in (StorageUnavailableError, CredentialsExpiredError):
+                    raise failure from error
+            failures, due, has_reconnected = failures + 1, min(due, time.monotonic() + REPEAT_S), False
+            if failures >= self._attempts if self._attempts else time.monotonic() >= due:
+                raise failure
+            if failures == REPORTED_FAILURE:
+                REPORT.get()(failure)
+            if CANCELLED.get(Event()).wait(random.uniform(pause_s / 2, pause_s)):
+                raise failure
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+
+    def _translated(self, url: str, error: Exception) -> Exception:
+        if isinstance(error, exceptions.ClientError):
+            return self._refusal(url, error)
+        if isinstance(error, exceptions.NoCredentialsError):
+            return StorageConfigError(f"{url}: there are no credentials for S3: set {_CREDENTIALS}")
+        if isinstance(error, exceptions.SSLError) and "EOF" not in str(error):  # EOF: the connection was cut
+            return StorageConfigError(f"{url}: {error}: check AWS_ENDPOINT_URL and AWS_CA_BUNDLE")
+        if isinstance(error, _BROKEN_CONNECTION + _BROKEN_REPLY):
+            return StorageUnavailableError(f"{url}: {self._name} does not answer ({type(error).__name__})")
+        return StorageConfigError(f"{url}: {error}")
+
+    def _refusal(self, url: str, error: exceptions.ClientError) -> Exception:
+        detail, status = error.response.get("Error", {}), error.response["ResponseMetadata"]["HTTPStatusCode"]
+        code, headers = detail.get("Code", ""), error.response["ResponseMetadata"].get("HTTPHeaders", {})
+        if code == "NoSuchKey":
+            return FileNotFoundError(errno.ENOENT, "No such object", url)
+        if code == "NoSuchBucket":
+            return StorageConfigError(f"{self._name} has no bucket {url.split('/')[2]}: create it first")
+        if status == 412:
+            return WriteConflictError(f"another program has changed {url}")
+        text = f"{url}: {self._name} answers {error.operation_name} with {code or status} ({detail.get('Message')})"
+        if code == "NoSuchUpload":
+            return _UploadLostError(text)
+        if code in ("ExpiredToken", "TokenRefreshRequired"):
+            return CredentialsExpiredError(f"{text}: renew the credentials")
+        if code == str(status) and "xml" in headers.get("content-type", "") and headers.get("content-length") != "0":
+            return StorageUnavailableError(text)  # boto3 hides that the body with the real code was cut
+        if status in (401, 403):
+            return StorageConfigError(f"{text}: check the credentials ({_CREDENTIALS}) and their permissions")
+        if status in (408, 409, 429, 500) or status > 501 or re.search("Timeout|Throttl|SlowDown|IncompleteBody", code):
+            return StorageUnavailableError(text)
+        return StorageConfigError(f"{text}: check AWS_ENDPOINT_URL and AWS_DEFAULT_REGION")
 
 
 @final
 class S3Location(Location):
     """An object, or all objects whose keys begin with its key and a slash."""
 
-    def __init__(self, client: "S3Client", bucket: str, key: str, cipher: Cipher | None = None) -> None:
+    def __init__(self, server: Server, bucket: str, key: str, cipher: Cipher | None = None) -> None:
         self._key: Final = posixpath.normpath(f"/{key}").lstrip("/")
-        super().__init__(posixpath.basename(self._key), cipher, None)
-        self._client: Final = client
+        super().__init__(posixpath.basename(self._key), cipher, None, server.jobs)
+        self._server: Final = server
         self._bucket: Final = bucket
         self._object: Final[dict[str, Any]] = {"Bucket": bucket, "Key": self._key}
         self._prefix: Final = f"{self._key}/" if self._key else ""
@@ -65,10 +155,7 @@ class S3Location(Location):
         return f"s3://{self._bucket}/{self._key}"
 
     def __truediv__(self, relative: str) -> "S3Location":
-        return S3Location(self._client, self._bucket, self._prefix + relative, self.cipher)
-
-    def resolve(self) -> "S3Location":
-        return self
+        return S3Location(self._server, self._bucket, self._prefix + relative, self.cipher)
 
     def relative_to(self, start: Location) -> str | None:
         if isinstance(start, S3Location) and start._bucket == self._bucket:
@@ -76,14 +163,28 @@ class S3Location(Location):
         return None
 
     def make(self, *, private: bool = False) -> None:
-        """Refuse a server that ignores conditions, because a late request could overwrite newer data there."""
-        probe = self / PROBE_NAME
+        """Refuse a server without conditional writes, because a late request could overwrite newer data there."""
+        if fault := (self / PROBE_NAME)._probe():
+            raise StorageConfigError(f"{self}: the server {fault}; upgrade it, or back up to a directory and copy that")
+
+    def _probe(self) -> str:
+        """Try conditional writes on this file, and find the form of ETags. Returns the server's fault, if any."""
+        try:
+            self._accepts(ABSENT)
+            for _form in range(2):
+                version = self._fetch(lambda read: read(1))
+                if self._accepts(version) or self._fetch(lambda read: read(1)) != version:
+                    return "ignores conditional writes" if any(map(self._accepts, (ABSENT, f'"{0:032}"'))) else ""
+                self._server.needs_bare_etags ^= True
+        except (StorageConfigError, FileNotFoundError) as error:
+            self._send("put_object", Body=b"\n")  # raises unless the condition was the cause
+            return f"does not support conditional writes ({str(error).partition(': check ')[0]})"
+        return "does not support conditional writes (it refuses If-Match with the current ETag)"
+
+    def _accepts(self, version: str) -> bool:
         with suppress(WriteConflictError):
-            probe._store(b"\n", ABSENT)
-        for wrong_version in (ABSENT, f'"{0:032}"'):
-            with suppress(WriteConflictError):
-                probe._store(b"\n", wrong_version)
-                raise StorageConfigError(f"{self}: the server ignores conditional writes: upgrade it")
+            return self._store(b"\n", version) != ABSENT
+        return False
 
     def entries(self, prefix: str = "", after: str = "") -> Listing:
         listing = Listing({}, [])
@@ -104,102 +205,68 @@ class S3Location(Location):
         It always lists a whole directory with a delimiter. In other listings, SeaweedFS 4.18 ends too early: after the
         first page of directories if the prefix ends inside a name, and after empty directories without a delimiter.
         """
-        query: dict[str, Any] = {"Bucket": self._bucket, "Prefix": self._prefix, "Delimiter": "/"}
+        query: dict[str, Any] = {"Bucket": self._bucket, "Prefix": self._prefix, "Delimiter": "/", "MaxKeys": page_keys}
         if after:
             query["StartAfter"] = self._prefix + after
-        with self._translated():
-            pages = self._client.get_paginator("list_objects_v2")
-            for page in pages.paginate(**query, PaginationConfig={"PageSize": page_keys}):
-                sizes = {found["Key"]: found["Size"] for found in page.get("Contents", ())}
-                for key in sorted([*sizes, *(found["Prefix"] for found in page.get("CommonPrefixes", ()))]):
-                    if name := key.removeprefix(self._prefix).rstrip("/"):  # consoles store a directory as an object
-                        yield name, None if key.endswith("/") else sizes[key]
+        while True:
+            page = self._server.call(str(self), lambda client: client.list_objects_v2(**query))
+            sizes = {found["Key"]: found["Size"] for found in page.get("Contents", ())}
+            for key in sorted([*sizes, *(found["Prefix"] for found in page.get("CommonPrefixes", ()))]):
+                if name := key.removeprefix(self._prefix).rstrip("/"):  # consoles store a directory as an object
+                    yield name, None if key.endswith("/") else sizes[key]
+            if not page.get("IsTruncated"):
+                return
+            if page.get("NextContinuationToken") in (None, "", query.get("ContinuationToken")):
+                raise StorageConfigError(f"{self}: the server cannot continue a listing (ListObjectsV2): upgrade it")
+            query["ContinuationToken"] = page["NextContinuationToken"]
 
     def _has_objects(self) -> bool:
         """Servers that keep objects in a file system also list directories without objects."""
         return any(size is not None or (self / name)._has_objects() for name, size in self._listed("", _FIRST_KEYS))
 
     def remove(self) -> None:
-        with suppress(FileNotFoundError), self._translated():
-            self._client.delete_object(**self._object)
+        with suppress(FileNotFoundError):
+            self._send("delete_object")
 
-    def remove_tree(self) -> None:
-        for file, _size in self.walk():
-            file.remove()
+    def _send(self, operation: str, **fields: object) -> Any:
+        return self._server.call(str(self), lambda client: getattr(client, operation)(**self._object, **fields))
 
-    def draft(self, temporary: Location) -> Location:
-        return self
+    def _fetch(self, consume: Callable[[Read], object]) -> str:
+        def download(client: "S3Client") -> str:
+            def read(size: int) -> bytes:
+                data = b""
+                while len(data) < size and (more := body.read(size - len(data))):
+                    data += more
+                return data
 
-    def publish(self, draft: Location) -> None:
-        assert str(draft) == str(self)
-
-    @contextmanager
-    def _open(self) -> Iterator[tuple[Read, str]]:
-        def read(size: int) -> bytes:
-            data = b""
-            while len(data) < size and (more := body.read(size - len(data))):
-                data += more
-            return data
-
-        with self._translated():
-            reply = self._client.get_object(**self._object)
+            reply = client.get_object(**self._object)
             with closing(reply["Body"]) as body:
-                yield read, reply["ETag"]
+                consume(read)
+            return reply["ETag"]
+
+        return self._server.call(str(self), download)
 
     def _store(self, content: Content, version: str) -> str:
-        condition: dict[str, Any] = {"IfNoneMatch": "*"} if version == ABSENT else {"IfMatch": version}
+        etag = version.strip('"') if self._server.needs_bare_etags else version
+        condition = {"IfNoneMatch": "*"} if version == ABSENT else {"IfMatch": etag}
         try:
-            with self._translated():
-                if len(content) > UPLOAD_BYTES:
-                    return self._store_in_chunks(content, condition)
-                return self._client.put_object(**self._object, Body=content[:], **condition)["ETag"]
+            if len(content) > UPLOAD_BYTES:
+                return self._server.call(str(self), lambda client: self._store_in_chunks(client, content, condition))
+            return str(self._send("put_object", Body=content[:], **condition)["ETag"])
         except FileNotFoundError:
             raise WriteConflictError(f"another program has removed {self}") from None
 
-    def _store_in_chunks(self, content: Content, condition: dict[str, Any]) -> str:
-        client, size = self._client, max(UPLOAD_BYTES, len(content) // UPLOAD_CHUNKS_MAX + 1)
-        upload: dict[str, Any] = self._object | {"UploadId": client.create_multipart_upload(**self._object)["UploadId"]}
+    def _store_in_chunks(self, client: "S3Client", content: Content, condition: dict[str, str]) -> str:
+        size = max(UPLOAD_BYTES, len(content) // UPLOAD_CHUNKS_MAX + 1)
+        upload = {"UploadId": self._send("create_multipart_upload")["UploadId"]}
         try:
-            chunks: list[Any] = []
+            chunks = []
             for number, offset in enumerate(range(0, len(content), size), start=1):
-                reply = client.upload_part(**upload, PartNumber=number, Body=content[offset : offset + size])
+                reply = self._send("upload_part", **upload, PartNumber=number, Body=content[offset : offset + size])
                 chunks.append({"PartNumber": number, "ETag": reply["ETag"]})
-            return client.complete_multipart_upload(**upload, MultipartUpload={"Parts": chunks}, **condition)["ETag"]
+            reply = self._send("complete_multipart_upload", **upload, MultipartUpload={"Parts": chunks}, **condition)
+            return str(reply["ETag"])
         except BaseException:
             with suppress(exceptions.BotoCoreError, exceptions.ClientError):
-                client.abort_multipart_upload(**upload)
+                client.abort_multipart_upload(**self._object, **upload)
             raise
-
-    @contextmanager
-    def _translated(self) -> Iterator[None]:
-        """Turn the errors of the library into those of a Location."""
-        server = re.sub(r"//.*@", "//", self._client.meta.endpoint_url)
-        try:
-            yield
-        except exceptions.ClientError as error:
-            raise self._refusal(error, server) from error
-        except exceptions.NoCredentialsError as error:
-            raise StorageConfigError(f"{self}: there are no credentials for S3: set {_CREDENTIALS}") from error
-        except exceptions.SSLError as error:
-            raise StorageConfigError(f"{self}: {error}: check AWS_ENDPOINT_URL and AWS_CA_BUNDLE") from error
-        except _BROKEN_TRANSFER as error:
-            cause = type(error).__name__
-            raise StorageUnavailableError(f"{self}: the S3 server {server} does not answer ({cause})") from error
-        except exceptions.BotoCoreError as error:
-            raise StorageConfigError(f"{self}: {error}") from error
-
-    def _refusal(self, error: exceptions.ClientError, server: str) -> Exception:
-        detail, status = error.response.get("Error", {}), error.response["ResponseMetadata"]["HTTPStatusCode"]
-        code = detail.get("Code", "")
-        if code == "NoSuchKey":
-            return FileNotFoundError(errno.ENOENT, "No such object", str(self))
-        if code == "NoSuchBucket":
-            return StorageConfigError(f"the S3 server {server} has no bucket {self._bucket}: create it first")
-        if status == 412:
-            return WriteConflictError(f"another program has changed {self}")
-        text = f"{self}: the S3 server {server} answers {error.operation_name} with {code} ({detail.get('Message')})"
-        if status in (401, 403):
-            return StorageConfigError(f"{text}: check the credentials ({_CREDENTIALS}) and their permissions")
-        if status in (408, 409, 429, 500) or status > 501 or code in ("RequestTimeout", "NoSuchUpload"):
-            return StorageUnavailableError(text)
-        return StorageConfigError(f"{text}: check AWS_ENDPOINT_URL and AWS_DEFAULT_REGION")

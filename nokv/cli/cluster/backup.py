@@ -30,6 +30,7 @@ from nokv.backup.files import Directory
 from nokv.backup.index import BackupIndex
 from nokv.backup.locations.address import S3Url, open_location, parse_url, read_key
 from nokv.backup.locations.location import Location
+from nokv.backup.locations.threads import REPORT
 from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore import carry_out, verify
 from nokv.backup.restore_plan import Restored, RestorePlan, plan_restore
@@ -80,9 +81,10 @@ class _BackupPath(LocalPath):
         return url or super().convert(value, param, ctx)
 
 
-def _opened(address: Path | S3Url, key_file: Path | None) -> Location:
+def _opened(address: Path | S3Url, key_file: Path | None, jobs: int) -> Location:
+    REPORT.set(lambda error: warn(f"a request fails, and is repeated: {error}") if error else None)
     with explained_failures():
-        return open_location(address, None if key_file is None else read_key(key_file))
+        return open_location(address, None if key_file is None else read_key(key_file), jobs)
 
 
 def _moment(text: str) -> Ts:
@@ -238,7 +240,7 @@ def backup(
         raise click.UsageError("--data-dir reads no cluster: omit --url")
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
         raise click.UsageError("a data directory is named twice")
-    archive = Archive(location := _opened(folder, key_file))
+    archive = Archive(location := _opened(folder, key_file, jobs))
 
     async def run_follower() -> None:
         async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
@@ -393,7 +395,7 @@ def restore(
     """
     selection = _selection(prefixes, tables, "restore")
     renaming = _renaming(prefixes, tables, to_prefix, to_table)
-    location = _opened(folder, key_file)
+    location = _opened(folder, key_file, jobs)
     if overwrite and replace:
         warn("--overwrite has no effect beside --replace, which deletes the keys that the backup lacks")
     connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-restore")

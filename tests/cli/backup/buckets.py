@@ -1,7 +1,7 @@
 """A bucket in memory with the calls of boto3 that backups use, and faults for it or for a real server."""
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
@@ -47,11 +47,17 @@ class MemoryBucket:
         return {}
 
     def list_objects_v2(
-        self, Bucket: str, Prefix: str, MaxKeys: int, Delimiter: str = "", StartAfter: str = ""
+        self,
+        Bucket: str,
+        Prefix: str,
+        MaxKeys: int,
+        Delimiter: str = "",
+        StartAfter: str = "",
+        ContinuationToken: str = "",
     ) -> Reply:
         objects = {key: body for key, body in self._objects.copy().items() if key.startswith(Prefix)}
         folded = {Prefix + "".join(key[len(Prefix) :].partition("/")[:2]) for key in objects} if Delimiter else objects
-        names = sorted(name for name in folded if name > StartAfter)
+        names = sorted(name for name in folded if name > (ContinuationToken or StartAfter))
         page = names[:MaxKeys]
         return {
             "Contents": [{"Key": name, "Size": len(objects[name])} for name in page if name in objects],
@@ -59,16 +65,6 @@ class MemoryBucket:
             "IsTruncated": page != names,
             "NextContinuationToken": max(page, default=""),
         }
-
-    def get_paginator(self, _operation: str) -> "MemoryBucket":
-        return self
-
-    def paginate(self, PaginationConfig: dict[str, int], **query: str) -> Iterator[Reply]:
-        while True:
-            yield (page := self.list_objects_v2(MaxKeys=PaginationConfig["PageSize"], **query))
-            if not page["IsTruncated"]:
-                return
-            query["StartAfter"] = page["NextContinuationToken"]
 
 
 class Intercepted:

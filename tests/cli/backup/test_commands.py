@@ -357,6 +357,7 @@ def test_the_owner_can_use_a_backup_that_root_has_pruned(run: Run, live: Archive
     ("variables", "expected_code", "cause"),
     [
         ({"AWS_MAX_ATTEMPTS": "1"}, 4, "does not answer"),
+        ({"AWS_MAX_ATTEMPTS": "many"}, 5, "not configured correctly"),
         ({"AWS_ACCESS_KEY_ID": ""}, 5, "no credentials"),
         ({"AWS_ENDPOINT_URL": "127.0.0.1:1"}, 5, "AWS_ENDPOINT_URL has the form"),
     ],

@@ -68,7 +68,7 @@ def client(request: pytest.FixtureRequest) -> Intercepted:
 
 @pytest.fixture
 def place(client: Intercepted) -> Location:
-    return s3.S3Location(client, BUCKET, f"tests/a b+é/{os.urandom(8).hex()}", CIPHER)
+    return s3.S3Location(s3.Server(lambda: client, attempts=1), BUCKET, f"tests/a b+é/{os.urandom(8).hex()}", CIPHER)
 
 
 @pytest.fixture
@@ -254,7 +254,7 @@ def test_a_listing_has_all_pages_and_no_emptied_directory(place: Location) -> No
 
 
 def test_a_server_that_ignores_conditions_is_refused(client: Intercepted, place: Location) -> None:
-    client.send = lambda _request: {"ETag": "any"}
+    client.send = lambda request: request.func(**{name: request.keywords[name] for name in ("Bucket", "Key", "Body")})
     with pytest.raises(StorageConfigError, match="ignores conditional writes"):
         place.make()
 
@@ -270,7 +270,7 @@ def test_a_large_file_is_uploaded_in_chunks_and_only_once(place: Location) -> No
 @pytest.mark.parametrize("client", [REAL], indirect=True)
 def test_a_missing_bucket_and_wrong_credentials_are_named(client: Intercepted, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(StorageConfigError, match="has no bucket missing"):
-        Directory(s3.S3Location(client, "missing", "daily")).read_index()
+        Directory(s3.S3Location(s3.Server(lambda: client, attempts=1), "missing", "daily")).read_index()
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     with pytest.raises(StorageConfigError, match="check the credentials"):
-        Directory(s3.S3Location(s3.connect(), BUCKET, "daily")).read_index()
+        Directory(s3.S3Location(s3.Server(), BUCKET, "daily")).read_index()

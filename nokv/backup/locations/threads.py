@@ -1,0 +1,41 @@
+"""Runs calls of the storage in threads. An object store repeats requests for long, so context variables tell it
+whether the caller still waits, and who wants to know of failures."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
+from threading import Event
+from typing import Final, TypeVar
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+CANCELLED: Final = ContextVar[Event]("cancelled")
+"""When the event is set, failed requests are not repeated."""
+REPORT: Final = ContextVar[Callable[[Exception | None], object]]("report", default=lambda _error: None)
+"""Receives the error of a request that keeps failing, and None when this request has succeeded."""
+
+
+async def in_thread(work: Callable[..., T], *arguments: object, executor: Executor | None = None) -> T:
+    """Use the storage without blocking the event loop. A cancelled call waits, so that no write outlives a lock."""
+    context, cancelled = copy_context(), Event()
+    context.run(CANCELLED.set, cancelled)
+    running = asyncio.get_running_loop().run_in_executor(executor, lambda: context.run(work, *arguments))
+    try:
+        return await asyncio.shield(running)
+    except asyncio.CancelledError:
+        cancelled.set()
+        await asyncio.gather(running, return_exceptions=True)
+        raise
+
+
+def read_ahead(read: Callable[[S], T], items: Sequence[S], jobs: int) -> Iterator[T]:
+    """Like `map`, with `jobs` calls at once. Failed calls are repeated in the caller's thread, which can be stopped."""
+    (cancelled := Event()).set()
+    with ThreadPoolExecutor(jobs, "nokv-read", CANCELLED.set, (cancelled,)) as pool:
+        running = deque(pool.submit(read, item) for item in items[:jobs])
+        for ahead, item in enumerate(items, start=jobs):
+            yield read(item) if (first := running.popleft()).exception() else first.result()
+            running.extend(pool.submit(read, later) for later in items[ahead : ahead + 1])

@@ -17,6 +17,7 @@ PROGRAMS: Final = {
     "lagging-store": "a store returns after far more writes than logs are kept for",
     "split-pauses": "no write fails while regions are split; reports how long writes wait",
     "idle-cost": "CPU time and memory of an idle cluster stay within their limits",
+    "steady": "CPU time, memory and disk space do not grow while tables, a queue and Celery have a constant load",
     "hot-region": "one region gets nearly all requests, and the schedulers distribute them",
     "growth": "one node with much data grows to four nodes under load, and the schedulers distribute the data",
     "disk-space": "the data directory shrinks after most keys are deleted, and crashes of a compaction lose nothing",
@@ -45,6 +46,7 @@ MODULES: Final = {
     "table-versions": "tables.versions",
     "upgrade": "upgrade.rolling",
     "growth": "growth.joins",
+    "steady": "steady.run",
 }
 
 

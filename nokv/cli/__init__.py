@@ -1,20 +1,23 @@
 """The command lines `nokv-node` (node.py, the server and its operation) and `nokv` (data.py, reading and writing keys).
 
-Each command has a module of its own, which is imported when the command runs, so that --help stays quick.
+The module of a command is imported only when the command runs, so that --help stays quick.
 
-Commands:
+Commands of `nokv-node`, whose script begins in linux_only.py:
 
-    local/     commands for this machine: start, drain, config, keys, CPUs, Redis gateway, demo
-    cluster/   commands that change the cluster: regions, stores, schedulers, backups
+    local/     commands for this machine: start, drain, config, keys, CPUs, Redis gateway, copy-redis, demo
+    cluster/   commands that change the cluster: regions, stores, schedulers, settings, users, backups
     inspect/   commands that only read: status, stats, doctor, debug, manifest
+    doctor/    the checks of `nokv-node doctor`
+    recover/   `nokv-node recover`
     top/       the live view `nokv-node top`
     bench/     the load generator `nokv-node bench`
-    transfer   `nokv import` and `nokv export`
+
+Commands of `nokv`, besides those in data.py:
+
+    transfer                       `nokv import` and `nokv export`
+    tables/                        reads CSV and JSON files for the import; unrelated to nokv.tables
     table_reports, table_lookups   `nokv table`
-    queue_reports   `nokv queue`
+    queue_reports                  `nokv queue`
 
-Larger parts of these commands have their own packages: `backup/` writes and reads backups, `doctor/` has the checks of
-`nokv-node doctor`, and `tables/` reads CSV files.
-
-`common/` has what all commands use: options, output and exit codes.
+`common/` has what all commands use: options, output and exit codes. nokv.backup does the work of backups.
 """

@@ -1,9 +1,34 @@
-"""The errors of recipes."""
+"""The errors of recipes, and how recipes treat the errors of the client."""
 
-from nokv.client.errors import NokvError
+from nokv.client.errors import (
+    CommitUnknownError,
+    LimitError,
+    NokvError,
+    SnapshotTooOldError,
+    TimeoutError,
+    WatchCompactedError,
+)
 
 
 class LeaseLostError(NokvError):
     """A lock, claim or registration has expired, or somebody else has it now. What it protects may have changed."""
 
     default_code = "lease_lost"
+
+
+def is_temporary(error: NokvError) -> bool:
+    """Whether an attempt that begins by reading the current state may succeed later."""
+    return error.retryable or isinstance(error, CommitUnknownError) or is_outdated(error)
+
+
+def is_outdated(error: NokvError) -> bool:
+    """Whether a timestamp was too old, as after a long pause of the program."""
+    is_old_transaction = isinstance(error, LimitError) and error.what == "lock_ttl_ms_max"
+    return is_old_transaction or isinstance(error, WatchCompactedError | SnapshotTooOldError)
+
+
+def as_timeout(error: CommitUnknownError) -> TimeoutError:
+    """The error that a put would raise instead, for work that is safe to apply twice."""
+    timeout = TimeoutError(str(error), outcome="unknown")
+    timeout.primary, timeout.start_ts = error.primary, error.start_ts
+    return timeout

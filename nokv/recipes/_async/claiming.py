@@ -26,9 +26,10 @@ from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.kv import Claim, Mark, MutationOp
 from nokv.proto.updates import Add, encode_steps
 from nokv.recipes._async.job import add_job, decode_job, fail_job, give_back_job, make_dead, remove_job
-from nokv.recipes._async.lease import Predecessors, Terms, Written, new_token, run_timed, seconds_until
+from nokv.recipes._async.lease import remove_lease, run_timed
 from nokv.recipes._async.line import Blocked
 from nokv.recipes._async.retries import add_to, transact
+from nokv.recipes.lease_terms import Predecessors, Terms, Written, new_token, seconds_until
 from nokv.recipes.queue_layout import ATTEMPT, DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, due_ms, job_id_at
 
 CHOICE: Final = 32
@@ -116,7 +117,7 @@ class NextJobs(Generic[V]):
 
     @cached_property
     def _predecessors(self) -> Predecessors:
-        return Predecessors(self._db)
+        return Predecessors(self._db.expiry_clock())
 
     async def take_at_once(self) -> tuple[Taken[V], Written] | None:
         """A claim is a log entry even if it finds no job, so a worker that is mostly idle reads first."""
@@ -201,7 +202,7 @@ class NextJobs(Generic[V]):
         for job_id, _raw, attempts in surplus:
             await give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
         for job in jobs:
-            if await self._terms(taken, job.job_id).remove(tx):
+            if await remove_lease(tx, self._terms(taken, job.job_id)):
                 moved += await self._claim(tx, taken, job)
         return moved
 

@@ -15,9 +15,10 @@ from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._async.lease import TTL_S, AsyncLease, Terms
+from nokv.recipes._async.lease import AsyncLease, remove_lease
 from nokv.recipes._async.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_kind
+from nokv.recipes.lease_terms import TTL_S, Terms
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
@@ -69,7 +70,7 @@ async def give_back_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, claim: Ter
 
     This needs the claim: without it, the count may belong to the next worker, whose attempt has the same number.
     """
-    if not await claim.remove(tx) or (value := await tx.get(keys.jobs + job_id)) is None:
+    if not await remove_lease(tx, claim) or (value := await tx.get(keys.jobs + job_id)) is None:
         return
     if attempt > 1:
         await tx.put(keys.attempts(job_id), b"%d" % (attempt - 1))
@@ -224,7 +225,7 @@ class AsyncJob(Generic[V]):
         """Remove the claim. Unless a transaction has finished the job, retry it later or make it a dead job."""
 
         async def end(tx: AsyncTxn) -> None:
-            await self._lease.terms.remove(tx)
+            await remove_lease(tx, self._lease.terms)
             finishing = self._lease.ends_with
             if (finishing is None or finishing.outcome != "committed") and await self._is_ours(tx, needs_claim=False):
                 await self._move(tx, reason)
@@ -283,7 +284,7 @@ class AsyncJobs(list[AsyncJob[V]]):
             for job in unused:
                 if not isinstance(error, Exception) or len(unused) < self._entered_jobs:
                     await job._give_back(tx)
-                elif await job._lease.terms.remove(tx):
+                elif await remove_lease(tx, job._lease.terms):
                     await job._move(tx, error_text(error))
 
         if not unused:

@@ -17,35 +17,21 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import deadline
-from nokv.client.errors import (
-    ACCESS_ERRORS,
-    ClientClosedError,
-    CommitUnknownError,
-    NokvError,
-    TimeoutError,
-    WrongThreadError,
-)
-from nokv.client.limits import checked_seconds, checked_ttl
-from nokv.client.results import KV
+from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, NokvError, WrongThreadError
 from nokv.client.transactions.write import Write
-from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import Condition, Mutation, MutationOp
+from nokv.proto.kv import Condition
 from nokv.proto.region import printable
 from nokv.recipes._async.renewer import Renewer
 from nokv.recipes._async.retries import add_to, clean_up, commit_if, log, transact
 from nokv.recipes.async_helper import AsyncHelper
-from nokv.recipes.errors import LeaseLostError
+from nokv.recipes.errors import LeaseLostError, as_timeout
+from nokv.recipes.lease_terms import ROUNDING_S, SAFE_PART, Terms, Written
 
-TTL_S: Final = 15.0
-"""Default duration of a lease."""
-SAFE_PART: Final = 0.8
-ROUNDING_S: Final = 0.002
-"""The oracle rounds its clock and its windows to milliseconds."""
 RENEWALS: Final = 3
 """Renewals per TTL."""
 RENEWED_TOGETHER_MAX: Final = 32
@@ -56,52 +42,12 @@ COMMIT_POLL_S: Final = 0.002
 R = TypeVar("R")
 
 
-class Terms(NamedTuple):
-    """A lease as it is stored. Each owner must use a different value and a different marker."""
-
-    key: bytes
-    value: bytes
-    ttl: float
-    marker: bytes = b""
-    """The key of the marker, if the lease needs one."""
-    marker_ttl: float = 0.0
-
-    @property
-    def marker_value(self) -> bytes:
-        """For how many milliseconds the owner considers the lease valid."""
-        return b"%d" % math.ceil(SAFE_PART * self.ttl * 1000)
-
-    def exclusive(self, marker: bytes, jump_s: float) -> "Terms":
-        """The same with a marker, unless the TTL covers a jump of the oracle's clock by `jump_s`."""
-        marker_ttl = SAFE_PART * self.ttl + jump_s
-        return self._replace(marker=marker, marker_ttl=marker_ttl) if marker_ttl > self.ttl else self
-
-    def puts(self) -> list[Mutation]:
-        """The mutations that store the lease with a full TTL."""
-        puts = [Mutation(MutationOp.PUT, self.key, self.value, checked_ttl(self.ttl))]
-        if self.marker:
-            puts.append(Mutation(MutationOp.PUT, self.marker, self.marker_value, checked_ttl(self.marker_ttl)))
-        return puts
-
-    def removal(self) -> list[Mutation]:
-        """The mutations that remove a lease that exists."""
-        return [Mutation(MutationOp.DELETE, key) for key in (self.key, self.marker) if key]
-
-    async def remove(self, tx: AsyncTxn) -> bool:
-        """Remove the lease, and return whether it existed. A write of it that is still in flight fails afterwards."""
-        if (found := await tx.get(self.key)) is None:
-            await tx.lock(self.key)
-        await add_to(tx, [delete for delete in self.removal() if delete.key != self.key or found == self.value])
-        return found == self.value
-
-
-class Written(NamedTuple):
-    """When a transaction has committed."""
-
-    since: float
-    """Before it began, on the expiry clock."""
-    ts: float
-    """Its commit timestamp. Infinite if it is not known."""
+async def remove_lease(tx: AsyncTxn, terms: Terms) -> bool:
+    """Remove the lease, and return whether it existed. A write of it that is still in flight fails afterwards."""
+    if (found := await tx.get(terms.key)) is None:
+        await tx.lock(terms.key)
+    await add_to(tx, [delete for delete in terms.removal() if delete.key != terms.key or found == terms.value])
+    return found == terms.value
 
 
 async def run_timed(db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]]) -> tuple[R, Written]:
@@ -120,32 +66,7 @@ async def run_repeatable(db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R
     try:
         return await run_timed(db, work)
     except CommitUnknownError as error:
-        raise _as_timeout(error) from error
-
-
-def _as_timeout(error: CommitUnknownError) -> TimeoutError:
-    timeout = TimeoutError(str(error), outcome="unknown")
-    timeout.primary, timeout.start_ts = error.primary, error.start_ts
-    return timeout
-
-
-class Predecessors:
-    """Tells a new owner how long the owners of expired leases may still consider them valid."""
-
-    def __init__(self, db: AsyncClient) -> None:
-        self._now = db.expiry_clock().now
-        self._seen: dict[bytes, tuple[int, float]] = {}
-        """For each marker: its expiry, and when that version was first read. Its renewal began before that time."""
-
-    def wait_s(self, markers: Iterable[KV], read_ts: int) -> float:
-        """The seconds to wait for markers that were just read at `read_ts`. 0: none of their owners is left."""
-        now, wait_s = self._now(), 0.0
-        for marker in markers:
-            if self._seen.get(marker.key, (0, 0.0))[0] != marker.expire_ms:
-                self._seen[marker.key] = marker.expire_ms, now
-            valid_s = self._seen[marker.key][1] + int(marker.value) / 1000 - now
-            wait_s = max(wait_s, min(valid_s, seconds_until(marker.expire_ms, read_ts)))
-        return wait_s
+        raise as_timeout(error) from error
 
 
 class AsyncLease:
@@ -301,14 +222,14 @@ class AsyncLease:
         except BaseException as error:
             await clean_up(partial(transact, self._db, self._remove), after=error, within_s=self.terms.ttl)
             if isinstance(error, CommitUnknownError):
-                raise _as_timeout(error) from error
+                raise as_timeout(error) from error
             raise
 
     async def _remove(self, tx: AsyncTxn) -> bool:
         if self._renewer is not None and await self._renewer.is_foreign(tx):
             await tx.lock(self.terms.key)  # a renewal that is still in flight fails
             return False
-        return await self.terms.remove(tx)
+        return await remove_lease(tx, self.terms)
 
     def _check_process(self) -> None:
         if self.is_inherited:
@@ -375,24 +296,3 @@ class Keeper:
             elif self.leases.pop(key, None) is not None:
                 log.warning("the lease of %s expires, because the program dropped the object", printable(key))
         return await AsyncLease.maintain(leases) if leases else math.inf
-
-
-def new_token() -> int:
-    """A number that tells the lease of one owner from all others."""
-    return int.from_bytes(os.urandom(8))
-
-
-def seconds_until(expire_ms: int, ts: int) -> float:
-    """The seconds from a timestamp to a time of the oracle."""
-    return (expire_ms - physical_ms(Ts(ts))) / 1000
-
-
-def checked_lease_ttl(ttl: float) -> float:
-    """The duration of a lease in seconds.
-
-    Raises:
-        TypeError: not a number.
-        UsageError: not above 0.
-    """
-    checked_ttl(checked_seconds("a ttl", ttl))
-    return ttl

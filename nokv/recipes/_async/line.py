@@ -24,8 +24,10 @@ from nokv.client.errors import NokvError, TimeoutError
 from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.results import Change
 from nokv.client.watching.async_watch import AsyncWatch
-from nokv.recipes._async.lease import Written, run_timed
-from nokv.recipes._async.retries import ISOLATION, Retries, clean_up, is_temporary, transact
+from nokv.recipes._async.lease import run_timed
+from nokv.recipes._async.retries import ISOLATION, Retries, clean_up, transact
+from nokv.recipes.errors import is_temporary
+from nokv.recipes.lease_terms import Written
 from nokv.recipes.local_line import LocalLine, Place, line_of
 
 CHECK_S: Final = 3.0

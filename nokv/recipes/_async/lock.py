@@ -1,15 +1,5 @@
-"""Locks with leases and fencing tokens, and the election of a leader.
+"""Locks with leases and fencing tokens, and the election of a leader. `lock_layout` describes their keys."""
 
-The key of a lock has a value while somebody holds it: a unique number and the name of the owner. The token is the
-commit timestamp of this value. Holders of version 0.3 use the start timestamp of their transaction, which fails if the
-key was written since. So each token is higher than all earlier ones. Further keys begin with the key and SUFFIX:
-
-    fence         has no value. Every new holder locks it, and so does a guarded transaction that overlaps a renewal
-    marker:NUMBER the marker of a short lease, see `lease`
-    wait:...      the line of waiters
-"""
-
-import hashlib
 import os
 import socket
 from collections.abc import AsyncIterator
@@ -26,46 +16,22 @@ from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompac
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
-from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.routing.key_range import KeyRange
 from nokv.client.transactions.write import Write
 from nokv.client.watching.async_watch import AsyncWatch
-from nokv.proto.kv import Condition, Mutation, MutationOp
-from nokv.proto.region import KEY_BYTES_MAX, printable
-from nokv.recipes._async.lease import (
-    TTL_S,
-    AsyncLease,
-    Keeper,
-    Predecessors,
-    Terms,
-    Written,
-    checked_lease_ttl,
-    new_token,
-)
+from nokv.proto.kv import Condition
+from nokv.proto.region import printable
+from nokv.recipes._async.lease import AsyncLease, Keeper, remove_lease
 from nokv.recipes._async.line import Blocked, Waiter
 from nokv.recipes._async.retries import Retries, add_to, clean_up, commit_if, transact
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.async_helper import AsyncHelper
+from nokv.recipes.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
 from nokv.recipes.local_line import LocalLine, Place
+from nokv.recipes.lock_layout import LockKeys, owner_of
 
-SUFFIX: Final = b"\0nokv:"
-PLAIN_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 32
-"""The further keys of a longer key end with its hash, so that they do not exceed the limit."""
 LOSS_POLL_S: Final = 0.5
 """How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
-
-
-class _Keys:
-    """The keys of one lock."""
-
-    def __init__(self, key: bytes) -> None:
-        self.lock = key
-        if len(key) > PLAIN_KEY_BYTES_MAX:
-            key = key[: PLAIN_KEY_BYTES_MAX - 32] + hashlib.sha256(key).digest()
-        self.further = key + SUFFIX
-        self.fence = self.further + b"fence"
-        self.markers = self.further + b"marker:"
-        self.tickets = self.further + b"wait:"
-        self.end = prefix_end(self.further)
 
 
 class _Try(NamedTuple):
@@ -116,7 +82,7 @@ class AsyncLock:
         """
         # Constant
         self._db = checked_kind("db", db, AsyncClient)
-        self._keys = _Keys(checked_key(key))
+        self._keys = LockKeys(checked_key(key))
         self._ttl = checked_lease_ttl(ttl)
         self._owner = owner
         self._auto_renew = auto_renew
@@ -206,7 +172,7 @@ class AsyncLock:
                     await lease.renew()
             except BaseException as error:
                 lease.stop()
-                await clean_up(partial(transact, db, lease.terms.remove), after=error, within_s=self._ttl)
+                await clean_up(partial(transact, db, remove_lease, lease.terms), after=error, within_s=self._ttl)
                 raise
         return lease
 
@@ -323,18 +289,18 @@ class AsyncLock:
         Raises:
             NokvError: the cluster does not answer.
         """
-        return _owner_of(await self._db.get(self._keys.lock))
+        return owner_of(await self._db.get(self._keys.lock))
 
 
 class _FreeLock:
     """The resource that `acquire` waits for. See line.Resource."""
 
-    def __init__(self, db: AsyncClient, keys: _Keys, ttl: float, owner: str) -> None:
+    def __init__(self, db: AsyncClient, keys: LockKeys, ttl: float, owner: str) -> None:
         self._db = db
         self._keys = keys
         self._ttl = ttl
         self._owner = owner
-        self._predecessors = Predecessors(db)
+        self._predecessors = Predecessors(db.expiry_clock())
         self._has_markers = False
         self._is_first_try = True
         self.tried: _Try | None = None
@@ -344,7 +310,7 @@ class _FreeLock:
         db, keys, terms = self._db, self._keys, self._new_terms()
         if terms.marker or not self._is_first_try:
             return None
-        write = Write(self._acquisition(terms), (Condition(keys.lock), Condition(keys.markers, None, keys.end)))
+        write = Write(keys.acquisition(terms), (Condition(keys.lock), Condition(keys.markers, None, keys.end)))
         self._is_first_try, self.tried, since = False, _Try(terms, write), db.expiry_clock().now()
         if await commit_if(db, write):
             return self.tried, Written(since, write.progress.commit_ts)
@@ -372,21 +338,16 @@ class _FreeLock:
             return Blocked(ts)
         if wait_s:
             return Blocked(ts, wait_s, is_soon=True)
-        await add_to(tx, self._acquisition(terms := self._new_terms()))
+        await add_to(tx, keys.acquisition(terms := self._new_terms()))
         return _Try(terms)
 
-    def _acquisition(self, terms: Terms) -> list[Mutation]:
-        return [*terms.puts(), Mutation(MutationOp.LOCK, self._keys.fence)]
-
     def _new_terms(self) -> Terms:
-        keys, number = self._keys, new_token()
-        terms = Terms(keys.lock, b"%d %s" % (number, self._owner.encode()), self._ttl)
-        return terms.exclusive(b"%s%016x" % (keys.markers, number), self._db.expiry_clock().jump_s)
+        return self._keys.new_terms(self._owner, self._ttl, self._db.expiry_clock().jump_s)
 
     async def give_back(self, tx: AsyncTxn, tried: _Try) -> None:
         if tried.blind_write is not None:  # it would not conflict with this transaction
             await self._db.settle(tried.blind_write)
-        await tried.terms.remove(tx)
+        await remove_lease(tx, tried.terms)
 
     async def is_free(self) -> bool:
         return not await self._db.exists(self._keys.lock)
@@ -424,12 +385,9 @@ class _Leaders(AsyncIterator[str | None]):
         """The last result, if there was one."""
         self._changes: AsyncWatch[Change[bytes, bytes]] | None = None
 
-    def __aiter__(self) -> Self:
-        return self
-
     async def __anext__(self) -> str | None:
         retries = Retries(f"watching the leader of {printable(self._key)}")
-        while (leader := _owner_of(await retries.run(self._next_value))) in self._reported:
+        while (leader := owner_of(await retries.run(self._next_value))) in self._reported:
             pass
         self._reported = [leader]
         return leader
@@ -446,7 +404,3 @@ class _Leaders(AsyncIterator[str | None]):
             self._changes.close()
             self._changes = None
             raise
-
-
-def _owner_of(value: bytes | None) -> str | None:
-    return None if value is None else value.partition(b" ")[2].decode(errors="replace")

@@ -19,10 +19,11 @@ from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._async.claiming import NextJobs, Undecodable
 from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job, decode_job
-from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, checked_lease_ttl
+from nokv.recipes._async.lease import AsyncLease, Keeper
 from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_kind
+from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy
 
 KEYS_PER_JOB: Final = 8

@@ -9,8 +9,9 @@ from typing import Generic, Self, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.async_space import AsyncSpace
-from nokv.recipes._async.lease import TTL_S, AsyncLease, Keeper, Terms, checked_lease_ttl, run_repeatable
+from nokv.recipes._async.lease import AsyncLease, Keeper, remove_lease, run_repeatable
 from nokv.recipes._async.retries import add_to, clean_up, transact
+from nokv.recipes.lease_terms import TTL_S, Terms, checked_lease_ttl
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -72,7 +73,7 @@ class AsyncRegistration(Generic[K, V]):
         except NokvError:
             raise  # a cleanup could remove the entry of the program's next attempt
         except BaseException as error:
-            await clean_up(partial(transact, self._db, terms.remove), after=error, within_s=0.0)
+            await clean_up(partial(transact, self._db, remove_lease, terms), after=error, within_s=0.0)
             raise
         finally:
             self._starting_pid = 0

@@ -29,9 +29,10 @@ from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.kv import Claim, Mark, MutationOp
 from nokv.proto.updates import Add, encode_steps
 from nokv.recipes._sync.job import add_job, decode_job, fail_job, give_back_job, make_dead, remove_job
-from nokv.recipes._sync.lease import Predecessors, Terms, Written, new_token, run_timed, seconds_until
+from nokv.recipes._sync.lease import remove_lease, run_timed
 from nokv.recipes._sync.line import Blocked
 from nokv.recipes._sync.retries import add_to, transact
+from nokv.recipes.lease_terms import Predecessors, Terms, Written, new_token, seconds_until
 from nokv.recipes.queue_layout import ATTEMPT, DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, due_ms, job_id_at
 
 CHOICE: Final = 32
@@ -119,7 +120,7 @@ class NextJobs(Generic[V]):
 
     @cached_property
     def _predecessors(self) -> Predecessors:
-        return Predecessors(self._db)
+        return Predecessors(self._db.expiry_clock())
 
     def take_at_once(self) -> tuple[Taken[V], Written] | None:
         """A claim is a log entry even if it finds no job, so a worker that is mostly idle reads first."""
@@ -204,7 +205,7 @@ class NextJobs(Generic[V]):
         for job_id, _raw, attempts in surplus:
             give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
         for job in jobs:
-            if self._terms(taken, job.job_id).remove(tx):
+            if remove_lease(tx, self._terms(taken, job.job_id)):
                 moved += self._claim(tx, taken, job)
         return moved
 

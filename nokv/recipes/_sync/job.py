@@ -18,9 +18,10 @@ from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._sync.lease import TTL_S, Lease, Terms
+from nokv.recipes._sync.lease import Lease, remove_lease
 from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_kind
+from nokv.recipes.lease_terms import TTL_S, Terms
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 ERROR_CHARACTERS_MAX: Final = 1000
@@ -72,7 +73,7 @@ def give_back_job(tx: Txn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt
 
     This needs the claim: without it, the count may belong to the next worker, whose attempt has the same number.
     """
-    if not claim.remove(tx) or (value := tx.get(keys.jobs + job_id)) is None:
+    if not remove_lease(tx, claim) or (value := tx.get(keys.jobs + job_id)) is None:
         return
     if attempt > 1:
         tx.put(keys.attempts(job_id), b"%d" % (attempt - 1))
@@ -227,7 +228,7 @@ class Job(Generic[V]):
         """Remove the claim. Unless a transaction has finished the job, retry it later or make it a dead job."""
 
         def end(tx: Txn) -> None:
-            self._lease.terms.remove(tx)
+            remove_lease(tx, self._lease.terms)
             finishing = self._lease.ends_with
             if (finishing is None or finishing.outcome != "committed") and self._is_ours(tx, needs_claim=False):
                 self._move(tx, reason)
@@ -286,7 +287,7 @@ class Jobs(list[Job[V]]):
             for job in unused:
                 if not isinstance(error, Exception) or len(unused) < self._entered_jobs:
                     job._give_back(tx)
-                elif job._lease.terms.remove(tx):
+                elif remove_lease(tx, job._lease.terms):
                     job._move(tx, error_text(error))
 
         if not unused:

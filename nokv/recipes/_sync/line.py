@@ -27,8 +27,10 @@ from nokv.client.errors import NokvError, TimeoutError
 from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.results import Change
 from nokv.client.watching.blocking_watch import Watch
-from nokv.recipes._sync.lease import Written, run_timed
-from nokv.recipes._sync.retries import ISOLATION, Retries, clean_up, is_temporary, transact
+from nokv.recipes._sync.lease import run_timed
+from nokv.recipes._sync.retries import ISOLATION, Retries, clean_up, transact
+from nokv.recipes.errors import is_temporary
+from nokv.recipes.lease_terms import Written
 from nokv.recipes.local_line import LocalLine, Place, line_of
 
 CHECK_S: Final = 3.0

@@ -22,10 +22,11 @@ from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._sync.claiming import NextJobs, Undecodable
 from nokv.recipes._sync.job import Job, Jobs, add_job, decode_job
-from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, checked_lease_ttl
+from nokv.recipes._sync.lease import Lease, Keeper
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_kind
+from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy
 
 KEYS_PER_JOB: Final = 8

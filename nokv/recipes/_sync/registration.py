@@ -12,8 +12,9 @@ from typing import Generic, Self, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client.errors import NokvError, UnreachableError, UsageError
 from nokv.client.spaces.blocking_space import Space
-from nokv.recipes._sync.lease import TTL_S, Lease, Keeper, Terms, checked_lease_ttl, run_repeatable
+from nokv.recipes._sync.lease import Lease, Keeper, remove_lease, run_repeatable
 from nokv.recipes._sync.retries import add_to, clean_up, transact
+from nokv.recipes.lease_terms import TTL_S, Terms, checked_lease_ttl
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -75,7 +76,7 @@ class Registration(Generic[K, V]):
         except NokvError:
             raise  # a cleanup could remove the entry of the program's next attempt
         except BaseException as error:
-            clean_up(partial(transact, self._db, terms.remove), after=error, within_s=0.0)
+            clean_up(partial(transact, self._db, remove_lease, terms), after=error, within_s=0.0)
             raise
         finally:
             self._starting_pid = 0

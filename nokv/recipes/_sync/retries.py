@@ -16,21 +16,14 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.call_context import CLOCK_S
 from nokv.client.deadline import block_deadline
-from nokv.client.errors import (
-    CommitUnknownError,
-    LimitError,
-    NokvError,
-    SnapshotTooOldError,
-    TimeoutError,
-    UsageError,
-    WatchCompactedError,
-)
+from nokv.client.errors import NokvError, TimeoutError, UsageError
 from nokv.client.limits import checked_seconds
 from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.routing.backoff import Backoff
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.recipes.blocking_helper import BlockingHelper
+from nokv.recipes.errors import is_outdated, is_temporary
 
 CLEANUP_WAIT_S: Final = 0.5
 """How long a cancelled or interrupted call waits for its cleanup, because the program may end next."""
@@ -117,7 +110,7 @@ class Retries:
         Raises:
             NokvError: `error`, if another attempt cannot help or there is no time for it.
         """
-        if not is_temporary(error) or not (self.left_s or _is_outdated(error)):
+        if not is_temporary(error) or not (self.left_s or is_outdated(error)):
             raise error
         level = logging.INFO if self.has_failed else logging.WARNING
         self._backoff = self._backoff or Backoff(Random())
@@ -134,17 +127,6 @@ class Retries:
                 return attempt()
             except NokvError as error:
                 self.pause_after(error)
-
-
-def is_temporary(error: NokvError) -> bool:
-    """Whether an attempt that begins by reading the current state may succeed later."""
-    return error.retryable or isinstance(error, CommitUnknownError) or _is_outdated(error)
-
-
-def _is_outdated(error: NokvError) -> bool:
-    """Whether a timestamp was too old, as after a long pause of the program."""
-    is_old_transaction = isinstance(error, LimitError) and error.what == "lock_ttl_ms_max"
-    return is_old_transaction or isinstance(error, WatchCompactedError | SnapshotTooOldError)
 
 
 def clean_up(work: Callable[[], R], *, after: BaseException, within_s: float) -> None:

@@ -1,0 +1,99 @@
+"""How a lease is stored, and how long its owners may rely on it. `_async/lease.py` explains and renews leases."""
+
+import math
+import os
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from nokv.client.expiry_clock import ExpiryClock
+from nokv.client.limits import checked_seconds, checked_ttl
+from nokv.client.results import KV
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import Mutation, MutationOp
+
+TTL_S: Final = 15.0
+"""Default duration of a lease."""
+SAFE_PART: Final = 0.8
+ROUNDING_S: Final = 0.002
+"""The oracle rounds its clock and its windows to milliseconds."""
+
+
+class Terms(NamedTuple):
+    """A lease as it is stored. Each owner must use a different value and a different marker."""
+
+    key: bytes
+    value: bytes
+    ttl: float
+    marker: bytes = b""
+    """The key of the marker, if the lease needs one."""
+    marker_ttl: float = 0.0
+
+    @property
+    def marker_value(self) -> bytes:
+        """For how many milliseconds the owner considers the lease valid."""
+        return b"%d" % math.ceil(SAFE_PART * self.ttl * 1000)
+
+    def exclusive(self, marker: bytes, jump_s: float) -> "Terms":
+        """The same with a marker, unless the TTL covers a jump of the oracle's clock by `jump_s`."""
+        marker_ttl = SAFE_PART * self.ttl + jump_s
+        return self._replace(marker=marker, marker_ttl=marker_ttl) if marker_ttl > self.ttl else self
+
+    def puts(self) -> list[Mutation]:
+        """The mutations that store the lease with a full TTL."""
+        puts = [Mutation(MutationOp.PUT, self.key, self.value, checked_ttl(self.ttl))]
+        if self.marker:
+            puts.append(Mutation(MutationOp.PUT, self.marker, self.marker_value, checked_ttl(self.marker_ttl)))
+        return puts
+
+    def removal(self) -> list[Mutation]:
+        """The mutations that remove a lease that exists."""
+        return [Mutation(MutationOp.DELETE, key) for key in (self.key, self.marker) if key]
+
+
+class Written(NamedTuple):
+    """When a transaction has committed."""
+
+    since: float
+    """Before it began, on the expiry clock."""
+    ts: float
+    """Its commit timestamp. Infinite if it is not known."""
+
+
+class Predecessors:
+    """Tells a new owner how long the owners of expired leases may still consider them valid."""
+
+    def __init__(self, clock: ExpiryClock) -> None:
+        self._now = clock.now
+        self._seen: dict[bytes, tuple[int, float]] = {}
+        """For each marker: its expiry, and when that version was first read. Its renewal began before that time."""
+
+    def wait_s(self, markers: Iterable[KV], read_ts: int) -> float:
+        """The seconds to wait for markers that were just read at `read_ts`. 0: none of their owners is left."""
+        now, wait_s = self._now(), 0.0
+        for marker in markers:
+            if self._seen.get(marker.key, (0, 0.0))[0] != marker.expire_ms:
+                self._seen[marker.key] = marker.expire_ms, now
+            valid_s = self._seen[marker.key][1] + int(marker.value) / 1000 - now
+            wait_s = max(wait_s, min(valid_s, seconds_until(marker.expire_ms, read_ts)))
+        return wait_s
+
+
+def new_token() -> int:
+    """A number that tells the lease of one owner from all others."""
+    return int.from_bytes(os.urandom(8))
+
+
+def seconds_until(expire_ms: int, ts: int) -> float:
+    """The seconds from a timestamp to a time of the oracle."""
+    return (expire_ms - physical_ms(Ts(ts))) / 1000
+
+
+def checked_lease_ttl(ttl: float) -> float:
+    """The duration of a lease in seconds.
+
+    Raises:
+        TypeError: not a number.
+        UsageError: not above 0.
+    """
+    checked_ttl(checked_seconds("a ttl", ttl))
+    return ttl

@@ -297,6 +297,8 @@ PURE = [
     "client.transactions.commit_machine",
     "client.transactions.precedence",
     "client.transactions.write",
+    "client.transactions.lease_demand",
+    "client.transactions.lock_status",
     "client.transactions.contention",
     "client.errors",
     "client.routing.key_range",

@@ -10,7 +10,9 @@ that began earlier can still commit below the timestamp. Such a read is a *fence
 - The gets of a program that asks for no timestamps have no additional cost.
 """
 
+from nokv.client.errors import SnapshotTooOldError
 from nokv.proto.control import RegionRoute
+from nokv.proto.errors import ErrorDetail, InvalidArgument
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.region import RegionEpoch
 
@@ -37,3 +39,9 @@ class Fences:
     def is_needed(self, route: RegionRoute | None) -> bool:
         """Whether a get in this region must send a fence first. REQUIRES: `ts` is not 0."""
         return route is None or (route.region.id, route.region.epoch) not in self.fenced
+
+
+def end_if_not_issued(detail: ErrorDetail) -> None:
+    """A timestamp far ahead of the oracle is from a cluster that was replaced, and no watch can begin at it."""
+    if isinstance(detail, InvalidArgument):
+        raise SnapshotTooOldError(detail.reason)

@@ -5,8 +5,8 @@ from typing import Final, NamedTuple
 
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
-from nokv.proto.ids import Ts
-from nokv.proto.kv import Follow
+from nokv.proto.ids import LATEST, Ts
+from nokv.proto.kv import Follow, LookupReply
 
 NO_RANGE: Final = KeyRange(b"\0", b"\0")
 
@@ -48,3 +48,15 @@ class Found(NamedTuple):
         """The values of those of the keys that have one, in their order."""
         values = self.values
         return {key: value for key in keys if (value := values[key]) is not None}
+
+
+def are_one_snapshot(first: LookupReply, rest: list[LookupReply]) -> bool:
+    """Whether no value of `rest` can come from a transaction that has locked keys after another reply read them."""
+    untimed = [one for one in (first, *rest) if one.ts == LATEST]
+    return all(one.changed_ts <= other.issued_ts for one in rest for other in untimed if other is not one)
+
+
+def missing_keys(query: Query, found: Found) -> list[bytes]:
+    """The keys of the query, and those that the pairs name, that have not been read yet."""
+    named = query.follow.keys_of(found.pairs) if query.follow is not None else ()
+    return [key for key in dict.fromkeys((*query.keys, *named)) if key not in found.values]

@@ -1,12 +1,18 @@
 """The results of calls that return more than bytes. The CLI prints the same fields as JSON."""
 
+from collections.abc import Sequence
 from typing import Generic, Literal, NamedTuple, Self, TypeVar
 
+import msgspec
 from msgspec import Struct
 
-from nokv.proto.control import StoreInfo
+from nokv.client.errors import error_of
+from nokv.proto.access import is_denial
+from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
+from nokv.proto.errors import decode_error
+from nokv.proto.frame import Kind
 from nokv.proto.kv import ScanReply
-from nokv.proto.stats import NodeStatus
+from nokv.proto.stats import NodeStatus, has_control_leader
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -109,3 +115,29 @@ def pairs_of(reply: ScanReply) -> list[KV]:
         if 0 <= at < len(pairs):
             pairs[at] = ExpiringKV(*pairs[at], expire_ms)
     return pairs
+
+
+def cluster_status(
+    answers: Sequence[tuple[StoreInfo, tuple[int, bytes]]], routes: Sequence[RegionRoute]
+) -> ClusterStatus:
+    """Combine the answers of all nodes. Raises PermissionDeniedError if a node has denied its status."""
+    nodes = tuple(_node_view(store, code, reply) for store, (code, reply) in answers)
+    leaderless = sum(not route.leader_store for route in routes)
+    answering = sum(node.status is not None for node in nodes)
+    led = has_control_leader({node.store.id: node.status.control_leader if node.status else 0 for node in nodes})
+    healthy = led and answering == len(nodes) and not leaderless
+    state = "healthy" if healthy else "degraded" if answering else "unavailable"
+    return ClusterStatus(state, nodes, len(routes), leaderless)
+
+
+def _node_view(store: StoreInfo, code: int, body: bytes) -> NodeView:
+    try:
+        if code == Kind.OK:
+            return NodeView(store, status=msgspec.msgpack.decode(body, type=StatusReply).node)
+        if code == Kind.ERROR:
+            if is_denial(detail := decode_error(body)):
+                raise error_of(detail)
+            return NodeView(store, error=str(error_of(detail)))
+    except msgspec.MsgspecError as error:
+        return NodeView(store, error=f"unreadable answer: {error}")
+    return NodeView(store, error=body.decode(errors="replace"))

@@ -23,15 +23,15 @@ from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.scan import AsyncScan
 from nokv.client._async.snapshot import AsyncSnapshot
-from nokv.client._async.transactions.attempts import AsyncAttempts, OnRetry
+from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.locks import AsyncLocks, LockResolver
-from nokv.client._async.transactions.one_phase import CommitParts, Declined
+from nokv.client._async.transactions.one_phase import CommitParts
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
 from nokv.client._async.transactions.value_leases import ValueLeases
-from nokv.client._async.writes import PendingWrite, Writes, check_size
+from nokv.client._async.writes import Writes
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
@@ -62,8 +62,9 @@ from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.read_set import Isolation, checked_isolation
+from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
-from nokv.client.transactions.write import ConditionError, Write
+from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.client.watching.async_watch import AsyncWatch, AsyncWatches
 from nokv.proto.ids import LATEST, physical_ms
 from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, name_at

@@ -20,23 +20,15 @@ from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.errors import LimitError, SnapshotTooOldError
-from nokv.client.fences import Fences
+from nokv.client.fences import Fences, end_if_not_issued
 from nokv.client.lookup import Found
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal, RegionRequest
 from nokv.client.timestamps import refuse_before_origin
-from nokv.proto.errors import ErrorDetail, InvalidArgument, KeyIsLocked
+from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, Ts, physical_ms
-from nokv.proto.kv import (
-    BatchGetReply,
-    BatchGetRequest,
-    GetReply,
-    GetRequest,
-    ReadMode,
-    ScanReply,
-    ScanRequest,
-)
+from nokv.proto.kv import BatchGetReply, BatchGetRequest, GetReply, GetRequest, ReadMode, ScanReply, ScanRequest
 from nokv.proto.region import Region
 
 BATCH_KEYS: Final = 1024
@@ -283,11 +275,5 @@ class Reads:
 
         own = ctx.child(ctx.name, self._net.now())
         with suppress(SnapshotTooOldError):  # a region begins no write below its safe point
-            await self.sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, _end_if_not_issued)
+            await self.sender.call(own, Kind.KV_SCAN, self._cache.lookup, key, build, _decode_scan, end_if_not_issued)
         fenced.add((asked[-1].id, asked[-1].epoch))
-
-
-def _end_if_not_issued(detail: ErrorDetail) -> None:
-    """A timestamp far ahead of the oracle is from a cluster that was replaced, and no watch can begin at it."""
-    if isinstance(detail, InvalidArgument):
-        raise SnapshotTooOldError(detail.reason)

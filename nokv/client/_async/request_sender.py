@@ -347,7 +347,7 @@ class RequestSender:
             raise
         if decision.next_step is NextStep.REFRESH:
             await self.routes.refresh(ctx)
-            if (refusal := self.routes.key_refusal()) is not None:
+            if (refusal := self.routes.sources.key_refusal()) is not None:
                 raise ctx.failed(refusal)
             latest = self.cache.current(route)
             if latest is not None and ctx.attempts_in(route.region.id).is_new(latest.region):

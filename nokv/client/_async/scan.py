@@ -59,9 +59,6 @@ class AsyncScan(AsyncIterator[KV]):
         self._buffer: deque[KV] = deque()
         self._owner: object = None
 
-    def __aiter__(self) -> "AsyncScan":
-        return self
-
     async def __anext__(self) -> KV:
         owner = current_owner()
         if owner is not self._owner:
@@ -142,9 +139,6 @@ class AsyncTxnScan(AsyncIterator[KV]):
         self._left = limit
         self._peeked: KV | None = None
         self._exhausted = wanted.is_empty
-
-    def __aiter__(self) -> "AsyncTxnScan":
-        return self
 
     async def __anext__(self) -> KV:
         self._use()

@@ -26,15 +26,15 @@ from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.scan import Scan
 from nokv.client._sync.snapshot import Snapshot
-from nokv.client._sync.transactions.attempts import Attempts, OnRetry
+from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.locks import Locks, LockResolver
-from nokv.client._sync.transactions.one_phase import CommitParts, Declined
+from nokv.client._sync.transactions.one_phase import CommitParts
 from nokv.client._sync.transactions.reservations import Reservations
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.transactions.txn_view import TxnParts
 from nokv.client._sync.transactions.value_leases import ValueLeases
-from nokv.client._sync.writes import PendingWrite, Writes, check_size
+from nokv.client._sync.writes import Writes
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
@@ -65,8 +65,9 @@ from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.blocking_space import Space
 from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.read_set import Isolation, checked_isolation
+from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
-from nokv.client.transactions.write import ConditionError, Write
+from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.client.watching.blocking_watch import Watch, BlockingWatches
 from nokv.proto.ids import LATEST, physical_ms
 from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, name_at

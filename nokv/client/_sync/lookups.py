@@ -18,7 +18,7 @@ import msgspec
 from nokv.client._sync.reads import BATCH_KEYS, CALL_KEYS, Reads
 from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client.call_context import CallContext
-from nokv.client.lookup import NO_RANGE, Found, Query
+from nokv.client.lookup import NO_RANGE, Found, Query, are_one_snapshot, missing_keys
 from nokv.client.older_nodes import UnsupportedError
 from nokv.client.results import pairs_of
 from nokv.client.routing.key_range import Cursor
@@ -124,8 +124,8 @@ class Lookups:
         if ts == reply.ts != LATEST and not reply.page.pairs:
             self._reads.check_history(ctx, ts)
         found = Found(reply.ts, pairs_of(reply.page), reply.values, dict(reply.expiries))
-        if reply.ts == LATEST and not reply.is_complete and self._may_combine(len(rest := _missing(query, found))):
-            return found, _are_one_snapshot(reply, self._ask_workers(ctx, rest, found)) and not found.expiries
+        if reply.ts == LATEST and not reply.is_complete and self._may_combine(len(rest := missing_keys(query, found))):
+            return found, are_one_snapshot(reply, self._ask_workers(ctx, rest, found)) and not found.expiries
         return found, has_keys and reply.is_complete and cursor.done
 
     def _ask_workers(self, ctx: CallContext, keys: list[bytes], found: Found) -> list[LookupReply]:
@@ -167,7 +167,7 @@ class Lookups:
             lease = self._leases.use(query.stable)
             if lease is not None and lease.since <= ts < lease.until:
                 values[query.stable] = lease.value
-        missing = _missing(query, found)
+        missing = missing_keys(query, found)
         if len(missing) > 1 and self._may_combine(len(missing)) and not self._are_together(Query(missing)):
             with suppress(UnsupportedError):
                 if LATEST in [one.changed_ts for one in self._ask_workers(ctx, missing, found)]:
@@ -176,14 +176,3 @@ class Lookups:
         if missing:
             self._reads.read_keys(ctx, missing[:CALL_KEYS], found)
         return len(missing) > CALL_KEYS
-
-
-def _are_one_snapshot(first: LookupReply, rest: list[LookupReply]) -> bool:
-    """Whether no value of `rest` can come from a transaction that has locked keys after another reply read them."""
-    untimed = [one for one in (first, *rest) if one.ts == LATEST]
-    return all(one.changed_ts <= other.issued_ts for one in rest for other in untimed if other is not one)
-
-
-def _missing(query: Query, found: Found) -> list[bytes]:
-    named = query.follow.keys_of(found.pairs) if query.follow is not None else ()
-    return [key for key in dict.fromkeys((*query.keys, *named)) if key not in found.values]

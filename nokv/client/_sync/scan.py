@@ -62,9 +62,6 @@ class Scan(Iterator[KV]):
         self._buffer: deque[KV] = deque()
         self._owner: object = None
 
-    def __iter__(self) -> "Scan":
-        return self
-
     def __next__(self) -> KV:
         owner = current_owner()
         if owner is not self._owner:
@@ -145,9 +142,6 @@ class TxnScan(Iterator[KV]):
         self._left = limit
         self._peeked: KV | None = None
         self._exhausted = wanted.is_empty
-
-    def __iter__(self) -> "TxnScan":
-        return self
 
     def __next__(self) -> KV:
         self._use()

@@ -16,14 +16,13 @@ from msgspec.structs import replace
 
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.transactions.commits import Commits
-from nokv.client._sync.transactions.one_phase import CommitParts, Declined, OnePhaseCommit, Reply
+from nokv.client._sync.transactions.one_phase import CommitParts, OnePhaseCommit, Reply
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.call_context import CallContext
-from nokv.client.errors import ConflictError, LimitError, NokvError
-from nokv.client.limits import Limits
+from nokv.client.errors import ConflictError, NokvError
 from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal
-from nokv.client.transactions.write import BATCH_KEYS_MAX, Progress, Write
+from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
@@ -49,13 +48,6 @@ DELETE_PAGE_KEYS: Final = 1000
 """Keys that one log entry deletes. This takes about 20 ms on each replica. Stores may stop earlier."""
 
 _NO_EPOCH: Final = RegionEpoch(0, 0)
-
-
-class PendingWrite:
-    """The mutations of `client.write_if`, and the progress of their commit."""
-
-    def __init__(self, *mutations: Mutation) -> None:
-        self.mutations, self.progress = mutations, Progress()
 
 
 class _BatchCommit(OnePhaseCommit):
@@ -101,21 +93,6 @@ class _Operation(OnePhaseCommit):
 
     def _request(self, epoch: RegionEpoch) -> Struct:
         return replace(self._body, epoch=epoch, start_ts=self._progress.start_ts)
-
-
-def check_size(mutations: Sequence[Mutation], limits: Limits) -> None:
-    """Check the size of a write of many keys.
-
-    Raises:
-        LimitError: too many bytes. Or too many keys, if the nodes do not accept the requests of large transactions.
-    """
-    if len(mutations) > limits.txn_keys_max < BATCH_KEYS_MAX:
-        raise LimitError("txn_keys_max", limits.txn_keys_max, len(mutations))
-    size_bytes = sum(len(mutation.key) + len(mutation.value) for mutation in mutations)
-    if size_bytes > limits.txn_bytes_max:
-        error = LimitError("txn_bytes_max", limits.txn_bytes_max, size_bytes)
-        error.add_note("client.loader writes any number of pairs, but not atomically.")
-        raise error
 
 
 class Writes:

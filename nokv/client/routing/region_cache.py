@@ -11,6 +11,7 @@ each refusal corrects it.
   handler, or to the child if another thread forks. Both see the empty table and load the routes again.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -277,3 +278,18 @@ def learn_topology(path: str, cache: RegionCache, session: Session) -> None:
     session.cluster_id = topology.cluster_id
     routes = tuple(RegionRoute(region, topology.leaders.get(region.id, NO_STORE)) for region in topology.regions)
     cache.learn_routes(RoutesReply(topology.cluster_id, topology.stores, routes, labels=dict(topology.labels)))
+
+
+def is_listed(region: Region, routes: Sequence[RegionRoute]) -> bool:
+    """Whether the routes have this version of the region's first key, or a later one."""
+    at = bisect_right(routes, region.start, key=lambda route: route.region.start) - 1
+    listed = routes[at].region if at >= 0 else None
+    return listed is not None and listed.covers(region.start) and listed.epoch.version >= region.epoch.version
+
+
+def route_among(routes: Iterable[RegionRoute], region_id: int) -> RegionRoute:
+    """The route of a region. Raises UsageError if there is none."""
+    for route in routes:
+        if route.region.id == region_id:
+            return route
+    raise UsageError(f"there is no region {region_id}")

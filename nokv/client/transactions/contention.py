@@ -192,3 +192,11 @@ def identity_of(function: Callable[..., object]) -> Hashable:
     inner = getattr(function, "__wrapped__", None) or getattr(function, "func", function)
     code: Hashable = getattr(inner, "__code__", None)
     return id(type(inner) if code is None else code), tenant.get()
+
+
+class WaitOutcome(Enum):
+    """How a wait for a reservation has ended."""
+
+    GRANTED = "all leaders have granted the reservation"
+    STILL_QUEUED = "the time has ended while older calls had the keys"
+    NO_QUEUE = "a leader was not asked or has refused, or a lock has stayed"

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncView
-from nokv.client._async.transactions.attempts import OnRetry
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import View
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.client.transactions.read_set import Isolation, checked_isolation
+from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import check_async_def, check_blocking
 
 P = ParamSpec("P")

@@ -15,8 +15,10 @@ from typing import Final, Literal
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from nokv.client.errors import NokvError
+from nokv.client.errors import LimitError, NokvError, error_of
+from nokv.client.limits import Limits
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
+from nokv.proto.errors import ErrorDetail, ReadConflict
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import SPANS_MAX, Condition, Mutation, MutationOp, Secondaries, Until, WithExpiry, are_within
 from nokv.proto.region import Region, printable
@@ -175,6 +177,15 @@ class Write(Struct, frozen=True):
             return None
         return replace(self, mutations=[inserts.get(one.key, one) for one in self.mutations], conditions=inside)
 
+    def error_for(self, detail: ErrorDetail) -> NokvError:
+        """The error for a final refusal of a commit in one request."""
+        if isinstance(detail, ReadConflict):
+            if self.leased and detail.key == self.mutations[0].key and not detail.conflict_commit_ts:
+                return LeaseEndedError("a lease has ended before the commit")
+            if not self.snapshot_ts or any(condition.key == detail.key for condition in self.conditions):
+                return ConditionError(detail.key)
+        return error_of(detail)
+
     def identify(self, error: NokvError) -> None:
         """Name the write in an error with an unknown outcome, for `client.resolve`."""
         if error.outcome == "unknown" and not error.start_ts:
@@ -195,3 +206,38 @@ def chunks_of(
         chunk.append(mutation)
         chunk_bytes += size_bytes
     yield chunk
+
+
+class Declined(Enum):
+    """Why one request cannot commit a write. Nothing was written."""
+
+    MANY_REGIONS = "its keys lie in several regions"
+    NOT_STAMPED = "it needs a stamped request, which the leader does not accept"
+    TOO_LARGE = "one log entry cannot check it"
+    TOO_SLOW = "its locks in other regions need heartbeats"
+
+
+class LeaseEndedError(NokvError):
+    """The commit has come after `commit_before`, and its start timestamp is rolled back."""
+
+
+class PendingWrite:
+    """The mutations of `client.write_if`, and the progress of their commit."""
+
+    def __init__(self, *mutations: Mutation) -> None:
+        self.mutations, self.progress = mutations, Progress()
+
+
+def check_size(mutations: Sequence[Mutation], limits: Limits) -> None:
+    """Check the size of a write of many keys.
+
+    Raises:
+        LimitError: too many bytes. Or too many keys, if the nodes do not accept the requests of large transactions.
+    """
+    if len(mutations) > limits.txn_keys_max < BATCH_KEYS_MAX:
+        raise LimitError("txn_keys_max", limits.txn_keys_max, len(mutations))
+    size_bytes = sum(len(mutation.key) + len(mutation.value) for mutation in mutations)
+    if size_bytes > limits.txn_bytes_max:
+        error = LimitError("txn_bytes_max", limits.txn_bytes_max, size_bytes)
+        error.add_note("client.loader writes any number of pairs, but not atomically.")
+        raise error

@@ -8,9 +8,8 @@ import pytest
 
 import nokv
 from nokv.client._async.transactions.value_leases import LEASE_MS, USES_MIN
-from nokv.client._async.writes import PendingWrite
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine
-from nokv.client.transactions.write import ConditionError, Write
+from nokv.client.transactions.write import ConditionError, PendingWrite, Write
 from nokv.proto import kv
 from nokv.proto.errors import KeyIsLocked, ServerFault, ServerIsBusy, UnknownKind
 from nokv.proto.frame import Kind

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from nokv.client._async.admin.data_format import call_with_format, raise_format
 from nokv.client._async.request_sender import RequestSender
+from nokv.client.access_arguments import as_limit, as_public_keys, as_text, as_texts, role_of
 from nokv.client.call_context import CallContext
 from nokv.client.errors import ProtocolError, UsageError
-from nokv.client.limits import BytesLike, as_bytes
+from nokv.client.limits import BytesLike
 from nokv.proto.access import (
-    LIMIT_MAX,
     AccessChange,
     AccessPolicy,
     AccessReply,
@@ -29,14 +29,12 @@ from nokv.proto.access import (
     RemoveRole,
     RemoveUser,
     RevokeRights,
-    Role,
     RoleUsage,
     SwitchAccess,
     User,
     format_of,
 )
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.public_keys import NOT_PUBLIC, is_secret_or_mistyped
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 
 APPLIED_S: Final = 1.0
@@ -131,17 +129,17 @@ class AsyncAccess:
             max_rate: requests per second of all users of the role together; 0: no limit.
             max_bytes: stored bytes under the prefixes in `write`; 0: no limit.
         """
-        role = _role(name, read, write, monitor=monitor, admin=admin, gateway=gateway)
-        role = replace(role, max_rate=_limit("max_rate", max_rate), max_bytes=_limit("max_bytes", max_bytes))
+        role = role_of(name, read, write, monitor=monitor, admin=admin, gateway=gateway)
+        role = replace(role, max_rate=as_limit("max_rate", max_rate), max_bytes=as_limit("max_bytes", max_bytes))
         await self.change("add_role", AddRole(role))
 
     async def limit(self, role: str, *, max_rate: int | None = None, max_bytes: int | None = None) -> None:
         """Change the limits of a role (see `add_role`). None keeps a limit, and 0 removes it."""
         if max_rate is None and max_bytes is None:
             raise UsageError("no limit was given: pass max_rate or max_bytes; 0 removes a limit")
-        rate = None if max_rate is None else _limit("max_rate", max_rate)
-        size = None if max_bytes is None else _limit("max_bytes", max_bytes)
-        await self.change("limit", LimitRole(_text("the role", role), rate, size))
+        rate = None if max_rate is None else as_limit("max_rate", max_rate)
+        size = None if max_bytes is None else as_limit("max_bytes", max_bytes)
+        await self.change("limit", LimitRole(as_text("the role", role), rate, size))
 
     async def usage(self) -> dict[str, RoleUsage]:
         """The `rate` and the `stored_bytes` of the roles in `policy` that have limits. They are a few seconds old.
@@ -162,7 +160,9 @@ class AsyncAccess:
         gateway: bool = False,
     ) -> None:
         """Add rights to a role. See `add_role`."""
-        await self.change("grant", GrantRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway)))
+        await self.change(
+            "grant", GrantRights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+        )
 
     async def revoke(
         self,
@@ -176,18 +176,18 @@ class AsyncAccess:
     ) -> None:
         """Take rights from a role. Prefixes must be given exactly as they were granted."""
         await self.change(
-            "revoke", RevokeRights(_role(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
+            "revoke", RevokeRights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )
 
     async def remove_role(self, name: str) -> None:
         """Delete a role that no user has."""
-        await self.change("remove_role", RemoveRole(_text("name", name)))
+        await self.change("remove_role", RemoveRole(as_text("name", name)))
 
     # ---- users ------------------------------------------------------------------------------------------------------
 
     async def add_user(self, name: str, *, keys: Iterable[str] = (), roles: Iterable[str] = ()) -> None:
         """Create a user with public CURVE keys and existing roles. It is no error if the same user exists."""
-        user = User(_text("name", name), _public_keys("keys", keys), _texts("roles", roles))
+        user = User(as_text("name", name), as_public_keys("keys", keys), as_texts("roles", roles))
         await self.change("add_user", AddUser(user))
 
     async def change_user(
@@ -200,19 +200,19 @@ class AsyncAccess:
         remove_roles: Iterable[str] = (),
     ) -> None:
         """Change the keys and roles of a user in one step."""
-        keys = _public_keys("add_keys", add_keys), _texts("remove_keys", remove_keys)
-        roles = _texts("add_roles", add_roles), _texts("remove_roles", remove_roles)
-        await self.change("change_user", ChangeUser(_text("name", name), *keys, *roles))
+        keys = as_public_keys("add_keys", add_keys), as_texts("remove_keys", remove_keys)
+        roles = as_texts("add_roles", add_roles), as_texts("remove_roles", remove_roles)
+        await self.change("change_user", ChangeUser(as_text("name", name), *keys, *roles))
 
     async def set_password_hash(self, name: str, password_hash: str) -> None:
         """Set a user's password for the Redis gateway to the result of
         `nokv.gateway.security.passwords.hash_password`. "" removes the password."""
-        change = ChangeUser(_text("name", name), password_hash=_text("password_hash", password_hash))
+        change = ChangeUser(as_text("name", name), password_hash=as_text("password_hash", password_hash))
         await self.change("set_password_hash", change)
 
     async def remove_user(self, name: str) -> None:
         """Delete a user. Its open connections lose their access."""
-        await self.change("remove_user", RemoveUser(_text("name", name)))
+        await self.change("remove_user", RemoveUser(as_text("name", name)))
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
@@ -239,44 +239,3 @@ class AsyncAccess:
             ]
             if behind:
                 await self._net.sleep(POLL_S)
-
-
-def _role(
-    name: str, read: Iterable[BytesLike], write: Iterable[BytesLike], *, monitor: bool, admin: bool, gateway: bool
-) -> Role:
-    flags = bool(monitor), bool(admin), bool(gateway)
-    return Role(_text("the role", name), _prefixes("read", read), _prefixes("write", write), *flags)
-
-
-def _limit(argument: str, limit: int) -> int:
-    if not isinstance(limit, int) or isinstance(limit, bool):
-        raise TypeError(f"{argument} must be an int, not {type(limit).__name__}")
-    if not 0 <= limit <= LIMIT_MAX:
-        raise UsageError(f"{argument} is {limit}: pass a positive number of at most 63 bits, or 0 for no limit")
-    return limit
-
-
-def _prefixes(argument: str, prefixes: Iterable[BytesLike]) -> tuple[bytes, ...]:
-    if isinstance(prefixes, str | bytes | bytearray | memoryview):
-        raise TypeError(f"{argument} must be a list of prefixes, not {type(prefixes).__name__}")
-    return tuple(as_bytes("prefix", prefix) for prefix in prefixes)
-
-
-def _public_keys(argument: str, keys: Iterable[str]) -> tuple[str, ...]:
-    """The client checks this, because a secret key must not reach the nodes, which store and log the keys of users."""
-    texts = _texts(argument, keys)
-    if any(map(is_secret_or_mistyped, texts)):
-        raise UsageError(NOT_PUBLIC)
-    return texts
-
-
-def _texts(argument: str, texts: Iterable[str]) -> tuple[str, ...]:
-    if isinstance(texts, str | bytes):
-        raise TypeError(f"{argument} must be a list of str, not {type(texts).__name__}")
-    return tuple(_text(f"each of {argument}", text) for text in texts)
-
-
-def _text(argument: str, text: str) -> str:
-    if not isinstance(text, str):
-        raise TypeError(f"{argument} must be a str, not {type(text).__name__}")
-    return text

@@ -5,9 +5,8 @@
 - After a conflict, the next attempt begins when it has reserved the keys of the failed attempt (reservations.py).
 """
 
-import warnings
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Mapping
 from operator import attrgetter
 from random import Random
 from types import TracebackType
@@ -15,7 +14,6 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
-from nokv.client._async.writes import check_size
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.deadline import block_deadline
@@ -24,31 +22,22 @@ from nokv.client.errors import (
     LimitError,
     LockedError,
     NokvError,
-    TimeoutError,
     TransientError,
-    UnavailableError,
     UsageError,
 )
-from nokv.client.routing.backoff import Backoff
-from nokv.client.routing.retry import may_run_again, txn_log
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
-from nokv.client.transactions.txn_function import (
-    check_async,
-)
-from nokv.client.transactions.write import ConditionError, Write
+from nokv.client.transactions.retry_state import OnRetry, RetryState
+from nokv.client.transactions.txn_function import check_async
+from nokv.client.transactions.write import ConditionError, Write, check_size
 from nokv.client.transactions.write_buffer import mutations_of
-from nokv.proto.ids import Ts
-from nokv.proto.kv import Condition, Span
+from nokv.proto.kv import Condition
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-OnRetry = Callable[[NokvError, int], None]
-"""Called before a retry, with the error and the number of the attempt that failed."""
 
-
-class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
+class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
     """The result of `attempts`: an iterator that yields transactions until one has committed.
 
     Use each of them in a `with` block. The block suppresses an error that the next attempt may avoid, so the loop must
@@ -68,40 +57,13 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         isolation: Isolation = "snapshot",
         lazy: bool = False,
     ) -> None:
-        # Constant
+        super().__init__(parts.sender.session, parts.hooks, net.now, random, deadline, max_attempts, on_retry)
         self._parts = parts
         self._net = net
-        self._deadline = deadline
         self._isolation = isolation
-        self._max_attempts = max_attempts
-        self._on_retry = on_retry
-        self._random = random
-        self.begun_s = net.now()
-
-        # Volatile
-        self._function: Hashable = LOOPS
-        self._reservation: Reservation | None = None
         self.starts_late = lazy
-        self.reserves = True
-        """False: attempts only pause after a conflict, so that they delay no writer of a key that they read."""
-        self._count = 0
-        self._limits = parts.sender.session.limits
-        """The limits with which the current attempt has begun."""
-        self._backoff: Backoff | None = None
-        self._delay_s = 0.0
-        self._is_conflict = False
-        """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
-        self._continues = True
+        self._function: Hashable = LOOPS
         self._last: AsyncAttempt | None = None
-        self._suppressed = ""
-        """The error of the last attempt, until the next attempt starts. Kept as text: an exception keeps frames
-        alive."""
-
-        # Checked last, because __del__ uses the fields above.
-        if max_attempts is not None and not isinstance(max_attempts, int):
-            raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
-        if max_attempts is not None and max_attempts < 1:
-            raise UsageError(f"max_attempts must be 1 or more, not {max_attempts}")
 
     def __aiter__(self) -> "AsyncAttempts":
         return self
@@ -179,16 +141,6 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
                 raise
         return bool(write.progress.commit_ts)
 
-    @property
-    def reservation(self) -> Reservation | None:
-        """The keys that the attempts reserve. None before the first conflict."""
-        return self._reservation
-
-    @property
-    def is_last(self) -> bool:
-        """Whether `max_attempts` allows no attempt after the current one."""
-        return self._max_attempts is not None and self._count >= self._max_attempts
-
     async def reserve(self, ctx: CallContext, reservation: Reservation) -> None:
         """Wait until the keys are reserved for the current attempt, or else for the delay after the previous attempt.
 
@@ -211,14 +163,6 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
         if self._reservation is not None and self._reservation.trace:
             await self._parts.reservations.keep(self._reservation)
 
-    def add_conflict(
-        self, key: bytes, written: Iterable[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
-    ) -> None:
-        """Let the next attempt reserve the keys and reads of a commit that has failed because of `key`."""
-        self._reservation = self._reservation or Reservation()
-        self._reservation.add_conflict(key, written, start_ts, attempt_s)
-        self._reservation.add_reads(key, reads)
-
     def committed(self, written: Collection[bytes], attempt_s: float) -> None:
         """Record that the current attempt has committed these keys in `attempt_s` seconds."""
         self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
@@ -226,61 +170,6 @@ class AsyncAttempts(AsyncIterator["AsyncAttempt"]):
     def repeat_with_start_ts(self) -> None:
         """Begin the current attempt again, with a snapshot from its beginning."""
         self._count, self._continues, self.starts_late = self._count - 1, True, False
-
-    def may_go_on(self, error: BaseException) -> bool:
-        """Whether another attempt follows after this error. If so, the error is suppressed."""
-        now = self._net.now()
-        if not isinstance(error, NokvError):
-            return False
-        if not (may_run_again(error) or self._is_lifted(error)):
-            if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
-                error.gave_up(self._count, now - self.begun_s)
-            return False
-        self._backoff = self._backoff or Backoff(self._random)
-        delay_s = self._backoff.next(getattr(error, "retry_after", 0.0))
-        if self.is_last or now + delay_s >= min(self._deadline, block_deadline()):
-            error.gave_up(self._count, now - self.begun_s)
-            return False
-        self._announce_retry(error, delay_s)
-        return True
-
-    def repeat_without_guesses(self, wrong_guess: ConflictError) -> None:
-        """Let the next attempt follow at once, because a key did not have its expected value."""
-        self._announce_retry(wrong_guess, 0.0)
-
-    def _announce_retry(self, error: NokvError, delay_s: float) -> None:
-        self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)
-        self._continues = True
-        txn_log.debug(
-            "attempt %d failed: %s/%s; next in %.3f s", self._count, type(error).__name__, error.code, delay_s
-        )
-        for hook in self._parts.hooks:
-            hook.retry("txn", self._count, error, delay_s, error.trace)
-        if self._on_retry is not None:
-            self._on_retry(error, self._count)
-        self._suppressed = f"{type(error).__name__}: {error}"
-
-    def _is_lifted(self, error: NokvError) -> bool:
-        """Whether the error names a limit that was raised far enough during the current attempt."""
-        if not isinstance(error, LimitError) or error.outcome != "not_applied":
-            return False
-        name = error.what.replace("txn_", "commit_")  # see Limits.check_commit
-        before, now = (getattr(limits, name, 0) for limits in (self._limits, self._parts.sender.session.limits))
-        return before < error.actual <= now
-
-    def __del__(self) -> None:
-        """Warn if the loop was left while a retry was pending, because the program may not have seen any error.
-
-        A finalizer cannot see an exception that leaves the loop, so a program may get both the exception and the
-        warning.
-        """
-        if self._suppressed:
-            text = (
-                f"a transaction was NOT committed: attempt {self._count} failed ({self._suppressed}), and the loop "
-                "over attempts() was left before the next one; return or break after the loop, not inside it"
-            )
-            txn_log.error("%s", text)
-            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
 class AsyncAttempt(AsyncTxn):

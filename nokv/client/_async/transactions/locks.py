@@ -12,32 +12,27 @@ outcome of the transaction, and then commits or rolls back the lock.
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
-from nokv.client.errors import LockedError, NokvError, PermissionDeniedError, TimeoutError, UnavailableError, error_of
+from nokv.client.errors import NokvError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
 from nokv.client.routing.retry import RegionRequest, txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
 from nokv.client.transactions.contention import WAIT_MS_MIN
+from nokv.client.transactions.lock_status import LiveLock, StatusWithheldError, TxnNotFoundError, raise_if_not_found
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import WINDOW_KEYS_MAX
-from nokv.proto.errors import ErrorDetail, KeyIsLocked, TxnNotFound
+from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import (
-    CheckTxnStatusReply,
-    CheckTxnStatusRequest,
-    ResolveLockReply,
-    ResolveLockRequest,
-    TxnAction,
-)
+from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockReply, ResolveLockRequest, TxnAction
 from nokv.proto.region import Region
 from nokv.proto.waiting.reservations import AwaitUnlockRequest, decode_await_unlock_reply
 
@@ -56,28 +51,6 @@ TIME_LEFT_S_MIN: Final = 0.5
 _KeysIn = Callable[[Region], tuple[bytes, ...]]
 _decode_status: Final = msgspec.msgpack.Decoder(CheckTxnStatusReply).decode
 _decode_resolved: Final = msgspec.msgpack.Decoder(ResolveLockReply).decode
-
-
-class LiveLock(NamedTuple):
-    """A lock of a transaction that is not over. It expires in `left_s` seconds unless its owner sends a heartbeat."""
-
-    lock: KeyIsLocked
-    left_s: float
-
-    def error(self) -> LockedError:
-        """The error for a call that waits for this lock."""
-        error = error_of(self.lock)
-        assert isinstance(error, LockedError)
-        error.ttl_left = self.left_s
-        return error
-
-
-class _TxnNotFound(NokvError):
-    """The primary's region has no record of the transaction."""
-
-
-class _StatusWithheld(PermissionDeniedError):
-    """The user may read the primary, but may not decide its transaction."""
 
 
 class LockResolver:
@@ -236,9 +209,9 @@ class LockResolver:
         lookup = self._cache.lookup
         try:
             reply = await self._sender.call(
-                ctx, Kind.KV_CHECK_TXN_STATUS, lookup, primary, build, _decode_status, _raise_if_not_found
+                ctx, Kind.KV_CHECK_TXN_STATUS, lookup, primary, build, _decode_status, raise_if_not_found
             )
-        except _TxnNotFound:
+        except TxnNotFoundError:
             return None
         if not reply.lock_ttl_ms:
             return reply
@@ -271,7 +244,7 @@ class LockResolver:
         left_ms = physical_ms(lock.start_ts) + lock.ttl_ms - physical_ms(now_ts)
         try:
             status = await self.ask(ctx, lock.primary, lock.start_ts, now_ts, rollback_if_missing=left_ms < 0)
-        except _StatusWithheld:
+        except StatusWithheldError:
             status = None  # the region's leader resolves the lock
         # If the region has no record of the transaction, the prewrite of the primary may still be on its way.
         return status if status is not None else CheckTxnStatusReply(TxnAction.NONE, Ts(0), max(1, left_ms))
@@ -308,14 +281,6 @@ class LockResolver:
         self._outcomes[txn] = commit_ts
         if len(self._outcomes) > OUTCOMES_MAX:
             self._outcomes.popitem(last=False)
-
-
-def _raise_if_not_found(detail: ErrorDetail) -> None:
-    """A lock of another transaction on the primary's key also means that this transaction has no lock there."""
-    if isinstance(detail, TxnNotFound) and detail.withheld:
-        raise _StatusWithheld("permission denied: the status of a transaction needs the right to write its primary")
-    if isinstance(detail, TxnNotFound | KeyIsLocked):
-        raise _TxnNotFound("the transaction is not known")
 
 
 class AsyncLocks:

@@ -9,7 +9,6 @@ take only this step, and the general protocol uses it for its last region.
 """
 
 from collections.abc import Iterable
-from enum import Enum
 from typing import Final, NamedTuple
 
 import msgspec
@@ -26,9 +25,9 @@ from nokv.client.errors import LockedError, NokvError, ProtocolError, Unreachabl
 from nokv.client.routing.key_range import ManyRegionsError
 from nokv.client.routing.retry import WriteStep, after_refused_write
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import ConditionError, Outcome, Write
+from nokv.client.transactions.write import Declined, Outcome, Write
 from nokv.proto import kv
-from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, OutcomeUnknown, ReadConflict, RolledBack
+from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, OutcomeUnknown, RolledBack
 from nokv.proto.frame import Kind
 from nokv.proto.region import Region, RegionEpoch
 
@@ -43,19 +42,6 @@ class CommitParts(NamedTuple):
     reads: Reads
     resolver: LockResolver
     reservations: Reservations
-
-
-class Declined(Enum):
-    """Why one request cannot commit a write. Nothing was written."""
-
-    MANY_REGIONS = "its keys lie in several regions"
-    NOT_STAMPED = "it needs a stamped request, which the leader does not accept"
-    TOO_LARGE = "one log entry cannot check it"
-    TOO_SLOW = "its locks in other regions need heartbeats"
-
-
-class LeaseEndedError(NokvError):
-    """The commit has come after `commit_before`, and its start timestamp is rolled back."""
 
 
 class _Refused(Exception):
@@ -243,7 +229,7 @@ class OnePhaseCommit:
             case WriteStep.NEW_START | WriteStep.FAIL:
                 ctx.maybe_applied, self._refused_outcome, self._has_conflicted = False, Outcome.NOT_APPLIED, True
                 if step is WriteStep.FAIL:
-                    raise self._error_of(detail)
+                    raise self._write.error_for(detail)
                 await sender.back_off(ctx, error_of(detail))
                 await self._start_anew()
                 return None
@@ -253,15 +239,6 @@ class OnePhaseCommit:
     def _rules(self) -> Precedence:
         self._precedence = self._precedence or Precedence(self._write, frozenset())
         return self._precedence
-
-    def _error_of(self, detail: ErrorDetail) -> NokvError:
-        write = self._write
-        if isinstance(detail, ReadConflict):
-            if write.leased and detail.key == write.mutations[0].key and not detail.conflict_commit_ts:
-                return LeaseEndedError("a lease has ended before the commit")
-            if not write.snapshot_ts or any(condition.key == detail.key for condition in write.conditions):
-                return ConditionError(detail.key)
-        return error_of(detail)
 
     async def _settle(self) -> kv.OnePhaseReply | None:
         """Find the outcome of the requests so far. None: their start timestamp is rolled back now."""

@@ -10,7 +10,7 @@ While a client has the lease, its calls in other regions neither read the key no
 """
 
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -20,14 +20,14 @@ from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.errors import ConflictError, NokvError
-from nokv.proto.errors import ErrorDetail, KeyIsLocked
+from nokv.client.errors import NokvError
+from nokv.client.transactions.lease_demand import Demand, ValueLease, yield_to_writer
+from nokv.proto.errors import KeyIsLocked
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.kv import Mutation, MutationOp, PrewriteReply, PrewriteRequest
 from nokv.proto.region import Region
-from nokv.proto.waiting.reservations import reserved_key
 
 LEASE_MS: Final = 1000
 """The lifetime of a lease, for which a writer of the key may wait. It also marks the lock as a lease."""
@@ -40,39 +40,6 @@ USES_MIN: Final = 4
 
 _LEASE_S: Final = LEASE_MS / 1000
 _decode: Final = msgspec.msgpack.Decoder(PrewriteReply).decode
-
-
-class ValueLease(NamedTuple):
-    """A key has `value` at all timestamps from `since` and below `until`. That is at about the time `ends_s`."""
-
-    value: bytes | None
-    since: Ts
-    until: Ts
-    ends_s: float
-    new_nodes: int
-    """A node that the client meets later may belong to a cluster that was founded again."""
-
-
-class _Demand:
-    """The calls that have needed a key in the period that ends at `ends_s`, and the lease for that period."""
-
-    __slots__ = ("ends_s", "is_asking", "lease", "may_ask", "own_ts", "uses")
-
-    def __init__(self, ends_s: float, *, may_ask: bool) -> None:
-        self.ends_s = ends_s
-        self.may_ask = may_ask
-        """Whether the client may ask for a lease before the period ends."""
-        self.is_asking = not may_ask
-        self.uses = 0
-        self.lease: ValueLease | None = None
-        self.own_ts = Ts(0)
-        """The start_ts of the lock, if this client has written it."""
-
-
-def _yield_to_writer(detail: ErrorDetail) -> None:
-    """A repeated request would be admitted in spite of the reservation."""
-    if key := reserved_key(detail):
-        raise ConflictError("a writer waits for the key", key=key)
 
 
 class ValueLeases(Forkable):
@@ -90,13 +57,13 @@ class ValueLeases(Forkable):
 
     def begin_anew(self) -> None:
         """See Forkable."""
-        self._demands: dict[bytes, _Demand] = {}
+        self._demands: dict[bytes, Demand] = {}
 
     def use(self, key: bytes) -> ValueLease | None:
         """Count a call that needs the key, and return the lease if the call can probably use it."""
         now, demand = self._net.now(), self._demands.get(key)
         if demand is None or (demand.may_ask and now >= demand.ends_s):
-            demand = self._demands[key] = _Demand(now + _LEASE_S, may_ask=True)
+            demand = self._demands[key] = Demand(now + _LEASE_S, may_ask=True)
         demand.uses += 1
         if demand.may_ask and demand.uses == USES_MIN and self.is_enabled:
             self._task.wake()
@@ -132,7 +99,7 @@ class ValueLeases(Forkable):
 
     async def _renew(self, key: bytes) -> None:
         """Begin the next period, with a lease if that is possible."""
-        demand = self._demands[key] = _Demand(self._net.now() + _LEASE_S, may_ask=False)
+        demand = self._demands[key] = Demand(self._net.now() + _LEASE_S, may_ask=False)
         if self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
             with suppress(NokvError):
                 await self._take(self._sender.context("lease", _LEASE_S), key, demand)
@@ -141,7 +108,7 @@ class ValueLeases(Forkable):
             with suppress(NokvError):  # calls in several regions are cheaper once the format has been raised
                 await self._sender.refresh_limits()
 
-    async def _take(self, ctx: CallContext, key: bytes, demand: _Demand) -> None:
+    async def _take(self, ctx: CallContext, key: bytes, demand: Demand) -> None:
         new_nodes, lock_ts = self._sender.session.new_nodes, await self._lock(ctx, key, demand)
         asked_s, since = self._net.now(), await self._reads.new_timestamp(ctx)
         until_ms = physical_ms(lock_ts) + LEASE_MS
@@ -150,7 +117,7 @@ class ValueLeases(Forkable):
             demand.lease = ValueLease(found.value, since, ts_of(until_ms), asked_s + left_s, new_nodes)
             demand.ends_s = self._net.now() + max(0.0, left_s) + 0.002  # the lock has expired by then
 
-    async def _lock(self, ctx: CallContext, key: bytes, demand: _Demand) -> Ts:
+    async def _lock(self, ctx: CallContext, key: bytes, demand: Demand) -> Ts:
         """Write the lock of a lease, or find that of another client. Returns its start_ts. 0: a writer has the key."""
 
         def build(region: Region) -> bytes:
@@ -159,7 +126,7 @@ class ValueLeases(Forkable):
         while True:
             ts = await self._reads.new_timestamp(ctx)
             locate = self._sender.cache.lookup
-            reply = await self._sender.call(ctx, Kind.KV_PREWRITE, locate, key, build, _decode, _yield_to_writer)
+            reply = await self._sender.call(ctx, Kind.KV_PREWRITE, locate, key, build, _decode, yield_to_writer)
             if not reply.errors:
                 demand.own_ts = ts
                 return ts

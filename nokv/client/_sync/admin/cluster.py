@@ -6,28 +6,18 @@
 Requests for the status go to the manifest processes, not to the workers, so even a busy node answers.
 """
 
-from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
 
 from nokv.client._sync.admin.data_format import call_with_format, raise_format
 from nokv.client._sync.admin.region_changes import RegionChanges
-from nokv.client.errors import ProtocolError, UsageError, error_of
+from nokv.client.errors import ProtocolError, UsageError
 from nokv.client.limits import as_bytes
-from nokv.client.results import ClusterStatus, NodeView
-from nokv.proto.access import is_denial
-from nokv.proto.control import (
-    HoldSafePointRequest,
-    RegionRoute,
-    StatusReply,
-    StatusRequest,
-    StoreInfo,
-    TsoReply,
-    TsoRequest,
-)
-from nokv.proto.errors import decode_error
+from nokv.client.results import ClusterStatus, cluster_status
+from nokv.client.routing.region_cache import is_listed
+from nokv.proto.control import HoldSafePointRequest, RegionRoute, StatusRequest, StoreInfo, TsoReply, TsoRequest
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import StoreId, Ts
@@ -41,18 +31,10 @@ from nokv.proto.placement.scheduling import (
     SchedulersRequest,
     SchedulerStatus,
 )
-from nokv.proto.region import Region
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, RecordsChanged
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
-from nokv.proto.stats import Hold, has_control_leader
-from nokv.proto.stores import (
-    DecommissionReply,
-    DecommissionRequest,
-    StoresReply,
-    StoresRequest,
-    StoreState,
-    StoreView,
-)
+from nokv.proto.stats import Hold
+from nokv.proto.stores import DecommissionReply, DecommissionRequest, StoresReply, StoresRequest, StoreState, StoreView
 
 STATUS_S: Final = 3.0
 """How long to wait for the status of a node."""
@@ -64,7 +46,6 @@ POLL_S: Final = 0.05
 _decode_prepare: Final = msgspec.msgpack.Decoder(PrepareLoadReply).decode
 _decode_timestamps: Final = msgspec.msgpack.Decoder(TsoReply).decode
 _decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
-_decode_status: Final = msgspec.msgpack.Decoder(StatusReply).decode
 
 
 class Cluster(RegionChanges):
@@ -116,7 +97,7 @@ class Cluster(RegionChanges):
             until = min(ctx.started + LISTED_S, (ctx.started + ctx.deadline) / 2)
             while True:
                 routes = (self._routes.load(ctx)).regions
-                if all(_is_listed(region, routes) for region in changed) or self._net.now() >= until:
+                if all(is_listed(region, routes) for region in changed) or self._net.now() >= until:
                     return routes
                 self._net.sleep(POLL_S)
 
@@ -132,13 +113,7 @@ class Cluster(RegionChanges):
             stores = sorted(routes.stores, key=lambda store: store.id)
             due = self._net.now() + STATUS_S
             answers = self._sender.ask_stores(ctx, stores, Kind.STATUS, StatusRequest(), due)
-        nodes = tuple(_node_view(store, code, reply) for store, (code, reply) in answers)
-        leaderless = sum(not route.leader_store for route in routes.regions)
-        answering = sum(node.status is not None for node in nodes)
-        led = has_control_leader({node.store.id: node.status.control_leader if node.status else 0 for node in nodes})
-        healthy = led and answering == len(nodes) and not leaderless
-        state = "healthy" if healthy else "degraded" if answering else "unavailable"
-        return ClusterStatus(state, nodes, len(routes.regions), leaderless)
+        return cluster_status(answers, routes.regions)
 
     def advance_timestamps(self, above: int) -> int:
         """Make all later timestamps of the cluster higher than `above`, and return the first of them.
@@ -325,23 +300,3 @@ class Cluster(RegionChanges):
                 if error.code != "unknown_kind":
                     raise
                 return PrepareLoadReply()
-
-
-def _node_view(store: StoreInfo, code: int, body: bytes) -> NodeView:
-    try:
-        if code == Kind.OK:
-            return NodeView(store, status=_decode_status(body).node)
-        if code == Kind.ERROR:
-            if is_denial(detail := decode_error(body)):
-                raise error_of(detail)
-            return NodeView(store, error=str(error_of(detail)))
-    except msgspec.MsgspecError as error:
-        return NodeView(store, error=f"unreadable answer: {error}")
-    return NodeView(store, error=body.decode(errors="replace"))
-
-
-def _is_listed(region: Region, routes: Sequence[RegionRoute]) -> bool:
-    """Whether the routes have this version of the region's first key, or a later one."""
-    at = bisect_right(routes, region.start, key=lambda route: route.region.start) - 1
-    listed = routes[at].region if at >= 0 else None
-    return listed is not None and listed.covers(region.start) and listed.epoch.version >= region.epoch.version

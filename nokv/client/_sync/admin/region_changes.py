@@ -11,7 +11,7 @@ state, asks for the next step, and repeats until the change is complete.
 - If a call fails after a step has taken effect, its error has the outcome "unknown".
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final, TypeVar
 
 import msgspec
@@ -22,14 +22,8 @@ from nokv.client.call_context import CallContext
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER
 from nokv.client.errors import MembershipError, TimeoutError, TransientError, UsageError, error_of
 from nokv.client.limits import as_bytes
-from nokv.proto.control import (
-    RegionRoute,
-    StatusReply,
-    StatusRequest,
-    StoreInfo,
-    TransferLeaderReply,
-    TransferLeaderRequest,
-)
+from nokv.client.routing.region_cache import route_among
+from nokv.proto.control import StatusReply, StatusRequest, StoreInfo, TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, ServerIsBusy, decode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import RegionId, StoreId, WorkerId
@@ -74,8 +68,6 @@ _STEPS: Final[dict[tuple[PeerChangeKind, ...], str]] = {
     (_REMOVE,): "removing the replica on store {}",
     (_PROMOTE, _REMOVE): "store {} gets the vote of store {}",
 }
-_OK: Final = int(Kind.OK)
-_ERROR: Final = int(Kind.ERROR)
 _decode_change: Final = msgspec.msgpack.Decoder(ChangePeersReply).decode
 _decode_merge: Final = msgspec.msgpack.Decoder(MergeReply).decode
 _decode_move: Final = msgspec.msgpack.Decoder(MoveWorkerReply).decode
@@ -122,7 +114,7 @@ class RegionChanges:
     def _current_region(self, ctx: CallContext, region_id: int) -> Region:
         # Load the routes, then use the cache, not the reply: the cache may have newer routes from other answers.
         self._routes.load(ctx)
-        return _route_among(self._cache.routes(), region_id).region
+        return route_among(self._cache.routes(), region_id).region
 
     # ---- split and merge --------------------------------------------------------------------------------------------
 
@@ -186,7 +178,7 @@ class RegionChanges:
         the target's worker first.
         """
         self._routes.load(ctx)
-        source, target = (_route_among(self._cache.routes(), one).region for one in (source_id, target_id))
+        source, target = (route_among(self._cache.routes(), one).region for one in (source_id, target_id))
         lookup = self._cache.lookup
 
         def build(region: Region) -> bytes:
@@ -336,7 +328,7 @@ class RegionChanges:
             # The old leader answers before the election, so the routes must show the new leader.
             body = encode_body(TransferLeaderRequest(StoreId(store)))
             while True:
-                route = _route_among((self._routes.load(ctx)).regions, region)
+                route = route_among((self._routes.load(ctx)).regions, region)
                 if route.leader_store == store:
                     return
                 if route.region.peer_on(StoreId(store)) is None:
@@ -348,7 +340,7 @@ class RegionChanges:
                 ctx.maybe_applied = True
                 for _ in range(LEADER_POLLS):
                     self._sender.pause(ctx, LEADER_POLL_S)
-                    if _route_among((self._routes.load(ctx)).regions, region).leader_store == store:
+                    if route_among((self._routes.load(ctx)).regions, region).leader_store == store:
                         return
 
     # ---- workers ----------------------------------------------------------------------------------------------------
@@ -400,9 +392,9 @@ class RegionChanges:
         ctx.attempts += 1
         due = ctx.attempt_due(self._net.now())
         ((_, (code, body)),) = self._sender.ask_stores(ctx, [store], Kind.MOVE_WORKER, request, due)
-        if code == _OK:
+        if code == Kind.OK:
             return ctx.decode(_decode_move, body)
-        if code != _ERROR:
+        if code != Kind.ERROR:
             ctx.maybe_applied = ctx.maybe_applied or code in (NO_ANSWER, LOST_ANSWER)
             return None
         detail = ctx.decode(decode_error, body)
@@ -412,10 +404,3 @@ class RegionChanges:
         if isinstance(detail, EpochNotMatch):
             raise ctx.failed(UsageError(f"store {store.id} has no replica of region {request.region_id}"))
         raise ctx.failed(error_of(detail))
-
-
-def _route_among(routes: Iterable[RegionRoute], region_id: int) -> RegionRoute:
-    for route in routes:
-        if route.region.id == region_id:
-            return route
-    raise UsageError(f"there is no region {region_id}")

@@ -36,7 +36,7 @@ from msgspec.structs import replace
 from nokv.client._sync.admin.data_format import request_format
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.transactions.background_commits import BackgroundCommits
-from nokv.client._sync.transactions.one_phase import CommitParts, Declined, LeaseEndedError, OnePhaseCommit
+from nokv.client._sync.transactions.one_phase import CommitParts, OnePhaseCommit
 from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client.call_context import CallContext
 from nokv.client.errors import (
@@ -55,7 +55,7 @@ from nokv.client.routing.retry import RegionRequest, is_temporary, needs_format
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine, Phase
 from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import ConditionError, Outcome, Write
+from nokv.client.transactions.write import ConditionError, Declined, LeaseEndedError, Outcome, Write
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
 from nokv.proto.formats import EXPIRY_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Kind

@@ -14,7 +14,6 @@ polling. nokv.workers.replica.wait_queues has the rules of the leaders.
 from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from enum import Enum
 from typing import Any, Final
 
 from nokv.client._sync.request_sender import DECODERS, RequestSender
@@ -27,7 +26,15 @@ from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import OnRefusal, RegionRequest, learn
-from nokv.client.transactions.contention import HOLD_MS_MIN, WAIT_MS_MIN, HotKeys, Reservation, Strictness, is_nested
+from nokv.client.transactions.contention import (
+    HOLD_MS_MIN,
+    WAIT_MS_MIN,
+    HotKeys,
+    Reservation,
+    Strictness,
+    WaitOutcome,
+    is_nested,
+)
 from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, decode_error
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
@@ -42,14 +49,6 @@ SINGLE_WRITE_WAIT_S: Final = 1.0
 """Longest wait of a single write for reservations. A queue of slow transactions must not make the write time out."""
 UPDATE_WAIT_S: Final = 0.35
 """How long updates wait in one turn. Between the turns, their commit looks for a deadlock."""
-
-
-class _Outcome(Enum):
-    """How a wait for a reservation has ended."""
-
-    GRANTED = "all leaders have granted the reservation"
-    STILL_QUEUED = "the time has ended while older calls had the keys"
-    NO_QUEUE = "a leader was not asked or has refused, or a lock has stayed"
 
 
 class Reservations(Forkable):
@@ -87,10 +86,10 @@ class Reservations(Forkable):
         # A commit that runs out of time leaves locks, which would delay the whole queue until they expire.
         needed_s = min(reservation.hold_ms / 1000, (ctx.deadline - self._net.now()) / 2)
         outcome = self._wait(ctx, reservation, reservation.hold_ms, ctx.deadline - needed_s)
-        if outcome is _Outcome.STILL_QUEUED:
+        if outcome is WaitOutcome.STILL_QUEUED:
             key = min(reservation.contended)
             raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
-        return outcome is _Outcome.GRANTED
+        return outcome is WaitOutcome.GRANTED
 
     def keep(self, reservation: Reservation) -> None:
         """Renew a reservation until the caller is cancelled or the client is closed."""
@@ -121,7 +120,7 @@ class Reservations(Forkable):
         # A repeated attempt keeps the age of its call. The priority also identifies a reservation, so it must differ.
         reservation.priority = Ts((start_ts if ctx.reservation is None else ctx.reservation.priority or start_ts) + 1)
         until = min(self._net.now() + UPDATE_WAIT_S, ctx.deadline)
-        return self._wait(ctx, reservation, HOLD_MS_MIN, until) is _Outcome.GRANTED
+        return self._wait(ctx, reservation, HOLD_MS_MIN, until) is WaitOutcome.GRANTED
 
     # ---- single writes ----------------------------------------------------------------------------------------------
 
@@ -182,22 +181,22 @@ class Reservations(Forkable):
     def _wait_for_key(self, ctx: CallContext, reservation: Reservation, key: bytes, hold_ms: int) -> bool:
         reservation.keys = (key,)
         until = ctx.started + min(SINGLE_WRITE_WAIT_S, (ctx.deadline - ctx.started) / 2)
-        return self._wait(ctx, reservation, hold_ms, until) is _Outcome.GRANTED
+        return self._wait(ctx, reservation, hold_ms, until) is WaitOutcome.GRANTED
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
-    def _wait(self, ctx: CallContext, reservation: Reservation, hold_ms: int, until: float) -> _Outcome:
+    def _wait(self, ctx: CallContext, reservation: Reservation, hold_ms: int, until: float) -> WaitOutcome:
         """Ask the leaders in rounds until all of them have granted the reservation."""
         if is_nested() or until - self._net.now() <= TICK_S:
-            return _Outcome.NO_QUEUE
+            return WaitOutcome.NO_QUEUE
         reservation.priority = reservation.priority or self._oracle.get_timestamp(ctx)
         reservation.trace = reservation.trace or ctx.trace
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
-        redirects, outcome, strict = 0, _Outcome.NO_QUEUE, reservation.strictness is Strictness.STRICT
+        redirects, outcome, strict = 0, WaitOutcome.NO_QUEUE, reservation.strictness is Strictness.STRICT
         with suppress(UnreachableError):
             while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
-                outcome = _Outcome.NO_QUEUE
+                outcome = WaitOutcome.NO_QUEUE
                 replies = self._ask(own, reservation, hold_ms, strict=strict)
                 if replies is None:
                     return outcome
@@ -209,9 +208,9 @@ class Reservations(Forkable):
                     reservation.contended.update(reply.contended)
                 if all(reply.granted for reply in replies):
                     reservation.granted(hold_ms)
-                    return _Outcome.GRANTED
+                    return WaitOutcome.GRANTED
                 if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
-                    outcome = _Outcome.STILL_QUEUED
+                    outcome = WaitOutcome.STILL_QUEUED
                 if locks := [reply.lock for reply in replies if reply.lock is not None]:
                     # The owner of a live lock may have to write a reserved key before it can remove the lock.
                     strict &= not self._resolver.resolve(own, locks)

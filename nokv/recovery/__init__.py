@@ -9,10 +9,11 @@ reasons.
 
 - A survey changes nothing, and a plan depends only on the surveys.
 - A rewrite can be repeated after a crash at any point. The store does not start in between.
-- Only `directory` and `kept_copy` open files or read a clock, so the simulator runs all other modules unchanged.
+- Only `procedure`, `directory` and `kept_copy` use files or a clock, so the simulator runs all other modules unchanged.
 
 Files:
 
+    procedure       the order of these steps on data directories
     replay          applies the logs of a stopped store without Raft
     survey          what one store has after its replay
     histories       refuses stores that were founded again or recovered separately

@@ -9,7 +9,7 @@ Layout of a node's directory (each part is created when it is first needed):
     manifest/     the manifest process: LOCK VERSION wal/ lmdb/
     START         number of the node's newest run here, and its random token
     JOIN          how the store joined a running cluster, if it did (`JoinRecord`)
-    RECOVERY      the plan of the last recovery, if there was one, beside the reports (nokv.cli.recover)
+    RECOVERY      the plan of the last recovery, if there was one, beside the reports (nokv.recovery.procedure)
     before-recovery-TS/   a copy of this directory from before a recovery (nokv.recovery.kept_copy)
     worker-00/    worker 0: LOCK VERSION wal/ lmdb/
     worker-01/    ...

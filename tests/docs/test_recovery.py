@@ -15,7 +15,7 @@ import pytest
 import nokv
 from nokv.cli.common import entry
 from nokv.cli.node import node as node_cli
-from nokv.cli.recover import command as recover
+from nokv.recovery import procedure
 from nokv.runtime import fault_sites
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_RETIRED, EXIT_UNREACHABLE
 from nokv.storage.engine import StorageError
@@ -80,7 +80,7 @@ def test_the_plan_changes_nothing_and_an_interrupted_recovery_is_repeated(
 
     for failure in (StorageError("the disk failed"), KeyboardInterrupt()):
         with monkeypatch.context() as patch:
-            patch.setattr(recover, "begin_rewrite", Mock(side_effect=failure))
+            patch.setattr(procedure, "begin_rewrite", Mock(side_effect=failure))
             assert "repeat the command" in run(CONFIRM, directory)[1]
     assert not list(directory.glob("recovery-*.json"))
 

@@ -1,1 +1,1 @@
-"""`nokv-node recover`: `command` has the steps and the files, and `text` prints a plan. nokv.recovery does the work."""
+"""`nokv-node recover`: `command` has the options and checks, and `text` prints a plan. nokv.recovery does the work."""

@@ -1,13 +1,7 @@
-"""`nokv-node recover`: makes a working cluster from stopped nodes that have no majority.
+"""`nokv-node recover`: makes a working cluster from stopped nodes that have no majority."""
 
-The command gets a plan, prints it, and after a confirmation rewrites the given directories. Each directory is copied,
-and keeps the plan before anything else is changed, so the same command continues an interrupted recovery.
-"""
-
-import secrets
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -24,11 +18,11 @@ from nokv.manifest.identity import IdentityError
 from nokv.node.admin import Address, AdminClient, AdminError, ConnectionFault, StalledHandshakeError, status_request
 from nokv.proto.control import StatusReply
 from nokv.proto.ids import Ts, ts_of
-from nokv.recovery.directory import StoppedNode, read_node, survey_node, write_node
-from nokv.recovery.kept_copy import copy_path, keep_copy
-from nokv.recovery.plan import Plan, RecoveryRefusedError, make_plan
+from nokv.recovery.directory import read_node
+from nokv.recovery.plan import Plan, RecoveryRefusedError
+from nokv.recovery.procedure import REPORT_FILE, carry_out, prepare, survey_survivor
 from nokv.recovery.report import SCHEMA, report_of
-from nokv.recovery.rewrite import Step, begin_rewrite, check_plan, rewrite
+from nokv.recovery.rewrite import Step
 from nokv.recovery.survey import Survey
 from nokv.router.curve import KeyFileError, node_keys
 from nokv.runtime.exit_codes import (
@@ -40,12 +34,8 @@ from nokv.runtime.exit_codes import (
     EXIT_UNEXPECTED,
     EXIT_USAGE,
 )
-from nokv.storage.datadir import FORMAT, PLAN_FILE, DataDirLockedError, DataDirRefusedError, raise_format
-from nokv.storage.disk import replace_file
+from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
-
-REPORT_FILE: Final = "recovery-{origin}.json"
-"""A later recovery does not repeat the losses of an earlier one, so each has its own report."""
 
 Document = TypeVar("Document", Survey, Plan)
 _INPUT: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -125,17 +115,8 @@ def recover(
     try:
         if save_survey:
             return _save_survey(data_dirs[0], save_survey, as_json=as_json)
-        with ExitStack() as stack:
-            nodes = [stack.enter_context(read_node(path)) for path in data_dirs]
-            plan = _load(plan_file, Plan) if plan_file else None if surveys else _begun_plan(nodes)
-            steps = {check_plan(node.store, plan, node.start).step for node in nodes} if plan else {Step.SETTLE}
-            plan = plan or _new_plan(nodes, surveys, Ts(above))
-        copies = {node.path: copy_path(keep_in or node.path, node.identity.store_id, plan.origin) for node in nodes}
-        if above >= plan.origin:
-            raise RecoveryRefusedError(
-                "--above cannot change a recovery that has begun: repeat the command without it, start the survivors, "
-                "and call db.cluster.advance_timestamps before programs use the cluster"
-            )
+        source = _load(plan_file, Plan) if plan_file else [_load(file, Survey) for file in surveys]
+        plan, steps, copies = prepare(data_dirs, source, Ts(above), keep_in, lambda file: _load(file, Plan))
         is_done = steps == {Step.DONE}
         if Step.SETTLE in steps:
             _refuse_running(plan, curve_dir or "")
@@ -143,13 +124,14 @@ def recover(
             click.echo(describe(plan) + "\n")
         if save_plan:
             _save(save_plan, plan)
-            return _finish(plan, "planned", _next_steps(save_plan), as_json=as_json)
+            command = f"nokv-node recover --data-dir DIR --plan {save_plan} --yes"
+            return _finish(plan, "planned", f"Nothing was changed. On each survivor, run: {command}", as_json=as_json)
         if not (is_done or yes or _is_confirmed(as_json=as_json)):
             _finish(plan, "planned", "Nothing was changed. To carry out this plan, add --yes.", as_json=as_json)
             return EXIT_DEGRADED
         if not is_done:
             try:
-                _carry_out(plan, data_dirs, {} if no_keep else copies)
+                carry_out(plan, data_dirs, {} if no_keep else copies)
             except KeyboardInterrupt as error:
                 text = "the recovery was interrupted: repeat the command before you start a node"
                 raise CommandError(text, EXIT_INTERRUPTED) from error
@@ -169,47 +151,15 @@ def _lies_in(path: Path, directories: Sequence[Path]) -> bool:
     return any(directory.resolve() in path.resolve().parents for directory in directories)
 
 
-# ---- the plan -------------------------------------------------------------------------------------------------------
-
-
 def _save_survey(path: Path, file: Path, *, as_json: bool) -> int:
     with read_node(path) as node:
-        survey = _survey(node)
+        survey = survey_survivor(node)
     _save(file, survey)
     if as_json:
         emit_json(SCHEMA, {"state": "surveyed", "cluster_id": survey.cluster_id, "survivors": [survey.store_id]})
     else:
         click.echo(f"The survey of store {survey.store_id} is in {file}. Keep the node stopped.")
     return EXIT_FINE
-
-
-def _survey(node: StoppedNode) -> Survey:
-    if node.identity.retired:
-        raise CommandError(
-            f"store {node.identity.store_id} has left its cluster, and cannot be a survivor: leave it out. "
-            "nokv-node backup --data-dir can still read its keys",
-            EXIT_DATA_DIR,
-        )
-    return survey_node(node)
-
-
-def _new_plan(nodes: Sequence[StoppedNode], files: Sequence[Path], above: Ts) -> Plan:
-    surveys = [*(_load(file, Survey) for file in files), *map(_survey, nodes)]
-    return make_plan(surveys, above=above, secret=secrets.token_bytes())
-
-
-def _begun_plan(nodes: Sequence[StoppedNode]) -> Plan | None:
-    """The plan of an interrupted recovery, or of a finished one whose nodes are all here and have not run since."""
-    for node in nodes:
-        progress = node.progress
-        if progress is None or (progress.step is Step.DONE and progress.start != node.start):
-            continue
-        plan = _load(node.path / PLAN_FILE, Plan)
-        survivors = {survivor.store_id for survivor in plan.survivors}
-        is_same = plan.digest() == progress.plan_digest and survivors == {one.identity.store_id for one in nodes}
-        if is_same or progress.step is not Step.DONE:
-            return plan
-    return None
 
 
 def _save(file: Path, document: Survey | Plan) -> None:
@@ -266,36 +216,10 @@ def _has_handshake(answer: StatusReply | AdminError) -> bool:
     return isinstance(answer, AdminError) and (answer.detail is not None or answer.fault is ConnectionFault.KEY_REFUSED)
 
 
-# ---- carrying it out ------------------------------------------------------------------------------------------------
-
-
 def _is_confirmed(*, as_json: bool) -> bool:
     if as_json or not sys.stdin.isatty():
         return False
     return click.confirm("The lost nodes can never return. Carry out the plan?")
-
-
-def _carry_out(plan: Plan, data_dirs: Sequence[Path], copies: Mapping[Path, Path]) -> None:
-    """Rewrite the directories. `copies`: where to copy each of them first."""
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(write_node(path)) for path in data_dirs]
-        checked = [check_plan(node.store, plan, node.start) for node in nodes]
-        for node, progress in zip(nodes, checked, strict=True):
-            if node.path in copies and node.progress != progress:  # otherwise its rewrite has begun
-                keep_copy(node.path, copies[node.path])
-        report = msgspec.json.format(msgspec.json.encode({"schema": SCHEMA, **report_of(plan)}), indent=1)
-        for node, progress in zip(nodes, checked, strict=True):
-            raise_format(node.path, FORMAT)  # older versions cannot tell the lost nodes to end
-            replace_file(node.path / PLAN_FILE, msgspec.json.encode(plan))
-            begin_rewrite(node.store, progress)
-            # Until here the node could still start as it was, and must not have the report of a recovery.
-            replace_file(node.path / REPORT_FILE.format(origin=plan.origin), report + b"\n")
-        for node in nodes:
-            rewrite(node.store, plan)
-
-
-def _next_steps(file: Path) -> str:
-    return f"Nothing was changed. On each survivor, run: nokv-node recover --data-dir DIR --plan {file} --yes"
 
 
 def _last_steps(plan: Plan, data_dirs: Sequence[Path], kept: Sequence[Path]) -> str:

@@ -1,0 +1,89 @@
+"""The order of a recovery: `prepare` chooses the plan, and `carry_out` rewrites the survivors' directories. Each
+directory is copied and gets the plan before it is rewritten, so the same calls continue an interrupted recovery."""
+
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from nokv.manifest.identity import IdentityError
+from nokv.proto.ids import Ts
+from nokv.recovery.directory import StoppedNode, read_node, survey_node, write_node
+from nokv.recovery.kept_copy import copy_path, keep_copy
+from nokv.recovery.plan import Plan, RecoveryRefusedError, make_plan
+from nokv.recovery.report import SCHEMA, report_of
+from nokv.recovery.rewrite import Step, begin_rewrite, check_plan, rewrite
+from nokv.recovery.survey import Survey
+from nokv.storage.datadir import FORMAT, PLAN_FILE, raise_format
+from nokv.storage.disk import replace_file
+
+REPORT_FILE: Final = "recovery-{origin}.json"
+"""A later recovery does not repeat the losses of an earlier one, so each has its own report."""
+
+
+def prepare(
+    paths: Sequence[Path], source: Plan | list[Survey], above: Ts, keep_in: Path | None, load: Callable[[Path], Plan]
+) -> tuple[Plan, set[Step], dict[Path, Path]]:
+    """The plan, the next steps of the directories, and the paths for their copies. `source` is a saved plan, or the
+    surveys of survivors on other machines. `load` reads the plan of a recovery that has begun."""
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(read_node(path)) for path in paths]
+        source = source or _begun_plan(nodes, load) or []
+        if isinstance(source, Plan):
+            plan, steps = source, {check_plan(node.store, source, node.start).step for node in nodes}
+        else:
+            surveys = [*source, *map(survey_survivor, nodes)]
+            plan, steps = make_plan(surveys, above=above, secret=secrets.token_bytes()), {Step.SETTLE}
+    copies = {node.path: copy_path(keep_in or node.path, node.identity.store_id, plan.origin) for node in nodes}
+    if above >= plan.origin:
+        raise RecoveryRefusedError(
+            "--above cannot change a recovery that has begun: repeat the command without it, start the survivors, "
+            "and call db.cluster.advance_timestamps before programs use the cluster"
+        )
+    return plan, steps, copies
+
+
+def survey_survivor(node: StoppedNode) -> Survey:
+    """Like `survey_node`, but raises IdentityError for a store that has left its cluster."""
+    if node.identity.retired:
+        raise IdentityError(
+            f"store {node.identity.store_id} has left its cluster, and cannot be a survivor: leave it out. "
+            "nokv-node backup --data-dir can still read its keys"
+        )
+    return survey_node(node)
+
+
+def _begun_plan(nodes: Sequence[StoppedNode], load: Callable[[Path], Plan]) -> Plan | None:
+    """The plan of an interrupted recovery, or of a finished one whose nodes are all here and have not run since."""
+    for node in nodes:
+        progress = node.progress
+        if progress is None or (progress.step is Step.DONE and progress.start != node.start):
+            continue
+        plan = load(node.path / PLAN_FILE)
+        survivors = {survivor.store_id for survivor in plan.survivors}
+        is_same = plan.digest() == progress.plan_digest and survivors == {one.identity.store_id for one in nodes}
+        if is_same or progress.step is not Step.DONE:
+            return plan
+    return None
+
+
+def carry_out(plan: Plan, data_dirs: Sequence[Path], copies: Mapping[Path, Path]) -> None:
+    """Rewrite the directories. `copies`: where to copy each of them first."""
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(write_node(path)) for path in data_dirs]
+        checked = [check_plan(node.store, plan, node.start) for node in nodes]
+        for node, progress in zip(nodes, checked, strict=True):
+            if node.path in copies and node.progress != progress:  # otherwise its rewrite has begun
+                keep_copy(node.path, copies[node.path])
+        report = msgspec.json.format(msgspec.json.encode({"schema": SCHEMA, **report_of(plan)}), indent=1)
+        for node, progress in zip(nodes, checked, strict=True):
+            raise_format(node.path, FORMAT)  # older versions cannot tell the lost nodes to end
+            replace_file(node.path / PLAN_FILE, msgspec.json.encode(plan))
+            begin_rewrite(node.store, progress)
+            # Until here the node could still start as it was, and must not have the report of a recovery.
+            replace_file(node.path / REPORT_FILE.format(origin=plan.origin), report + b"\n")
+        for node in nodes:
+            rewrite(node.store, plan)

@@ -1,6 +1,6 @@
 """The parts of the published results, and the program that measures each.
 
-The parameters are chosen so that all parts together take less than 20 minutes on two slow cores.
+The parameters are chosen so that all parts together take about 30 minutes on two slow cores.
 """
 
 from pathlib import Path
@@ -8,7 +8,7 @@ from typing import Final
 
 DATA: Final = Path("/tmp")
 """`LocalCluster` keeps its data below this directory, so the comparisons do too."""
-COMPARISON: Final = f"--json --dir {DATA} --rounds 3 --seconds 1 --warmup 0.3"
+COMPARISON: Final = f"--json --dir {DATA} --rounds 3 --seconds 3 --warmup 0.3"
 PARTS: Final = {
     "application-1": f"ops.bench.compare_postgres --cases '*-1n' {COMPARISON}",
     "application-3": f"ops.bench.compare_postgres --cases '*-3n' {COMPARISON}",
@@ -19,18 +19,18 @@ PARTS: Final = {
     "data": "ops.bench.data_costs --megabytes 100",
     "control-plane": "tests.server.manifest.bench --json 100x2000 100x20000",
     "idle": "ops.cluster_tests idle-cost --settle 10 --rounds 3 --seconds 2",
-    "contention": "ops.bench.contention --json --processes 16 --rounds 3 --seconds 2",
-    "many-regions": "ops.bench.many_regions --regions 8 1000 --keys 20000 --rounds 3 --seconds 1 --warmup 0.5",
+    "contention": "ops.bench.contention --json --processes 16 --rounds 3 --seconds 3",
+    "many-regions": "ops.bench.many_regions --regions 8 1000 --keys 20000 --rounds 3 --seconds 3 --warmup 0.5",
     "crash-all": "ops.cluster_tests crashes --kill all --rounds 3",
     "crash-one": "ops.cluster_tests crashes --kill child --rounds 3",
     "zone-loss": "ops.cluster_tests zone-loss --losses 4 --seconds 1",
-    "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 1",
+    "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
 REGION_PARTS: Final = {
     "application-regions": "ops.bench.compare_postgres "
     "--cases 'get-8b-1n,find-8b-1n,page-8b-1n,insert-8b-1n,update-8b-1n,order-8b-1n,*-8r*' "
-    f"--json --dir {DATA} --rounds 3 --seconds 1 --warmup 0.5"
+    f"--json --dir {DATA} --rounds 3 --seconds 3 --warmup 0.5"
 }
 """The parts of the second file of results, which compares tables in one region and in several."""
 WITH_POSTGRES: Final = {*REGION_PARTS, "application-1", "application-3"}

@@ -1,6 +1,14 @@
 """Programs that measure NoKV on this machine: against other systems, against its other versions, and in special states.
 
-`compare_etcd`, `compare_postgres` and `compare_versions` measure `cases` in interleaved `rounds`. Each system that they
-compare is a `Peer`: `nokv_peer`, `etcd_peer` or `postgres_peer`. `python_clients` repeats the same `calls` on all of
-them. `results` has medians and ratios. `published` measures and renders the results in the manual.
+    comparison   NoKV against etcd, PostgreSQL and its other versions, in interleaved rounds
+    systems      starts and loads each of these systems
+    calls        the calls that the comparisons make
+    gateway      the Redis gateway
+    scaling      many clients, regions and watches
+    storage      stored, deleted and overwritten keys
+    profiles     where a call spends its CPU time
+    published    measures and renders the results in the manual
+
+The `.py` files beside these packages are symbolic links. They keep the short commands, such as
+`python -m ops.bench.contention` and `python ops/bench/contention.py`. Import a module from its package.
 """

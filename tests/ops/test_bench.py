@@ -14,19 +14,20 @@ import pytest
 import nokv
 from nokv.cli.doctor.facts import ReplicaFacts
 from nokv.testing.lost_writes.writers import key_of
-from ops.bench import compare_etcd, compare_postgres, compare_versions, many_regions, postgres_cluster
 from ops.bench.calls import nokv_shop
 from ops.bench.calls.shop import Shop
-from ops.bench.comparison import command
+from ops.bench.comparison import command, compare_etcd, compare_postgres, compare_versions
 from ops.bench.comparison.cases import APPLICATION_CALLS, CASES, Case, Layout, choose
 from ops.bench.comparison.consistency import unequal_regions
 from ops.bench.comparison.cpu_time import CpuTime, cpu_seconds
 from ops.bench.comparison.plot import plot
 from ops.bench.comparison.results import busiest_thread, compare, median
 from ops.bench.comparison.rounds import Load, Period, Sample, measure_rounds
-from ops.bench.etcd_load import parse_report
-from ops.bench.hot_functions import Function, hottest
-from ops.bench.nokv_peer import NokvPeer, Version, parse_version
+from ops.bench.profiles.hot_functions import Function, hottest
+from ops.bench.scaling import many_regions
+from ops.bench.systems import postgres_cluster
+from ops.bench.systems.etcd_load import parse_report
+from ops.bench.systems.nokv_peer import NokvPeer, Version, parse_version
 
 ROOT = Path(__file__).parents[2]
 

@@ -10,13 +10,13 @@ import pytest
 from msgspec import structs
 
 from ops.bench.comparison.cpu_time import cpu_seconds
-from ops.bench.nokv_peer import parse_version
 from ops.bench.published import conditions, measure, render
 from ops.bench.published.markdown import number, of_part
 from ops.bench.published.measure import PartError, main, measure_part, measure_parts
 from ops.bench.published.parts import PARTS
 from ops.bench.published.render import rendered
 from ops.bench.published.run import ROOT, Machine, Measurement, Report, Run, load, save
+from ops.bench.systems.nokv_peer import parse_version
 
 MACHINE = Machine("cpu", 2, 8, "ext4", "6.1", "3.11.2")
 COMMIT = "0123abcd"

@@ -6,7 +6,7 @@ from multiprocessing import get_context
 
 import pytest
 
-from ops.bench.path_length import measure, typical_calls
+from ops.bench.profiles.path_length import measure, typical_calls
 
 CALLS_MAX = {
     "get": {"client": 44, "router": 30, "manifest": 0, "worker": 88},

@@ -8,7 +8,7 @@ once the regions have not changed for RESTS_FOR_S.
 - Real rates would take hours to simulate. So all costs of a call are multiplied by the same factor, and the
   lease on the table's definition lasts for the whole run: a slowed renewal would look like a change of the load.
 
-To measure the costs again: `python -m ops.bench.split_costs > tests/sim/split_costs.json`.
+To measure the costs again: `python -m ops.bench.scaling.split_costs > tests/sim/split_costs.json`.
 """
 
 import argparse
@@ -25,7 +25,7 @@ from msgspec import structs
 
 from nokv.client._async.transactions import value_leases
 from nokv.config import NodeConfig, ScheduleSection
-from ops.bench.split_costs import CALLS, Application
+from ops.bench.scaling.split_costs import CALLS, Application
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.scaling import ScalingWorld, draw_cluster
 from tests.sim.watch import Broken

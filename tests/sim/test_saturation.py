@@ -2,7 +2,7 @@
 
 import pytest
 
-from ops.bench.split_costs import CALLS
+from ops.bench.scaling.split_costs import CALLS
 from tests.sim.saturation import RATE_MIN, measured_costs, saturate
 
 pytestmark = pytest.mark.soak

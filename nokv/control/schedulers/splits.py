@@ -39,7 +39,7 @@ TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
 """For the first split inside a table, and inside another structure: the multiple of `schedule.worker_busy_min` that the
 worker must use, and the factor by which calls with several keys get more expensive. That of a table is for two workers
-(ops/bench/split_costs.py). The other is an estimate, since a single request becomes a transaction with conflicts."""
+(ops/bench/scaling/split_costs.py). The other is an estimate, since one request becomes a transaction with conflicts."""
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:

@@ -1,1 +1,1 @@
-"""What the comparisons have in common: cases, options, rounds of measurements, and their results."""
+"""The comparisons, and what they have in common: cases, options, rounds of measurements, and their results."""

@@ -10,9 +10,9 @@ from typing import Final
 import psutil
 
 from ops.bench.comparison.results import file_system
-from ops.bench.nokv_peer import Version
 from ops.bench.published.parts import DATA
 from ops.bench.published.run import OTHER_CORES_MAX, ROOT, Machine
+from ops.bench.systems.nokv_peer import Version
 
 CODE: Final = ("nokv", "ops", "tests/server", "pyproject.toml")
 """What the results depend on. The benchmark of the control plane is in tests/server."""

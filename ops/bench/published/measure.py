@@ -27,9 +27,6 @@ import msgspec
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import MissingError
-from ops.bench.etcd_load import BUILD, Benchmark, find_generator
-from ops.bench.nokv_peer import parse_version
-from ops.bench.postgres_peer import PostgresPeer
 from ops.bench.published import conditions, render
 from ops.bench.published.parts import PARTS, REGION_PARTS, WITH_ETCD, WITH_POSTGRES
 from ops.bench.published.run import (
@@ -44,6 +41,9 @@ from ops.bench.published.run import (
     load,
     save,
 )
+from ops.bench.systems.etcd_load import BUILD, Benchmark, find_generator
+from ops.bench.systems.nokv_peer import parse_version
+from ops.bench.systems.postgres_peer import PostgresPeer
 from ops.cluster_tests.program import log_to_stderr as log
 
 STOP_S: Final = 20.0

@@ -30,8 +30,8 @@ from ops.bench.comparison import command, results
 from ops.bench.comparison.cases import APPLICATION_CATALOG, Case, Layout
 from ops.bench.comparison.options import add_options, finish
 from ops.bench.comparison.rounds import MissingError, Samples
-from ops.bench.nokv_peer import NokvPeer, add_versions, chosen_versions
-from ops.bench.postgres_peer import PostgresPeer
+from ops.bench.systems.nokv_peer import NokvPeer, add_versions, chosen_versions
+from ops.bench.systems.postgres_peer import PostgresPeer
 
 RATE_RATIO_MIN: Final = {
     "get": 0.45,

@@ -21,7 +21,7 @@ import redis
 from celery import Celery
 
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
-from ops.bench.redis_servers import durable_redis, gateway
+from ops.bench.gateway.redis_servers import durable_redis, gateway
 
 RANDOM_KEYS: Final = 10_000
 FILL_ELEMENTS: Final = 1000

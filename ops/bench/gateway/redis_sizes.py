@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import redis
 
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
-from ops.bench.redis_servers import gateway
+from ops.bench.gateway.redis_servers import gateway
 
 SMALL_SIZE: Final = 1000
 BULK_ELEMENTS: Final = 2000

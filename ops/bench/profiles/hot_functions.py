@@ -28,7 +28,7 @@ from ops.bench.comparison.cases import Case, choose
 from ops.bench.comparison.cpu_time import CLIENT, cpu_seconds
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import Period
-from ops.bench.nokv_peer import NokvPeer, Version, parse_version
+from ops.bench.systems.nokv_peer import NokvPeer, Version, parse_version
 
 SAMPLES_PER_S: Final = 100
 BEFORE_END_S: Final = 0.1

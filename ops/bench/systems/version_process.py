@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+CHECKOUT = Path(__file__).resolve().parents[3]
 FILL_BATCH = 500
-CLIENTS = {"client": "nokv.cli.bench.load", "python-clients": "ops.bench.python_clients"}
+CLIENTS = {"client": "nokv.cli.bench.load", "python-clients": "ops.bench.systems.python_clients"}
 
 
 class ClusterSpec(Struct, frozen=True):

@@ -14,13 +14,13 @@ from msgspec import Struct, structs
 from nokv.cli.bench.clients import Launch, Watch, measure
 from nokv.cli.bench.command import summarise
 from nokv.cli.bench.load import LoadSpec
-from ops.bench import python_clients
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.consistency import inconsistencies
 from ops.bench.comparison.cpu_time import CpuTime
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import Load, Period, Sample, sample_of
-from ops.bench.version_process import ClusterSpec, Serving
+from ops.bench.systems import python_clients
+from ops.bench.systems.version_process import ClusterSpec, Serving
 
 PROGRAM: Final = Path(__file__).with_name("version_process.py")
 STOP_S: Final = 30.0

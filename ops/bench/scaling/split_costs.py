@@ -1,4 +1,4 @@
-"""`python -m ops.bench.split_costs`: measures the CPU time that workers need for a call on a table that is split.
+"""`python -m ops.bench.scaling.split_costs`: measures the CPU time that workers need for a call on a split table.
 
 A real node has 1, 2, 4 or 8 workers, and each leads one equal part of the table. CLIENTS clients make TASKS calls at
 a time for each worker. The program prints microseconds per call for all workers together, as in

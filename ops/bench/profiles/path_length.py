@@ -24,7 +24,7 @@ import nokv
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.recipes import Queue
 from nokv.testing.cluster import LocalCluster
-from ops.bench.call_recorder import sitecustomize as recorder
+from ops.bench.profiles.call_recorder import sitecustomize as recorder
 
 WARM_UPS: Final = 20
 REPETITIONS: Final = 40

@@ -5,11 +5,11 @@ from importlib import import_module, metadata, util
 from pathlib import Path
 from typing import Final
 
-from ops.bench import python_clients
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.cpu_time import CpuTime
 from ops.bench.comparison.rounds import MissingError, Period, Sample, sample_of
-from ops.bench.postgres_cluster import PostgresCluster, find_programs, version
+from ops.bench.systems import python_clients
+from ops.bench.systems.postgres_cluster import PostgresCluster, find_programs, version
 
 CLIENT: Final = "psycopg"
 CALLS: Final = "ops.bench.calls.postgres_shop"

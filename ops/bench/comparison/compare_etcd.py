@@ -19,13 +19,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nokv.runtime.exit_codes import EXIT_USAGE
-from ops.bench import etcd_peer
 from ops.bench.comparison import command
 from ops.bench.comparison.options import add_options, finish
 from ops.bench.comparison.plot import plot
 from ops.bench.comparison.rounds import MissingError, Peer
-from ops.bench.etcd_load import KINDS, find_generator
-from ops.bench.nokv_peer import NokvPeer, add_versions, chosen_versions
+from ops.bench.systems import etcd_peer
+from ops.bench.systems.etcd_load import KINDS, find_generator
+from ops.bench.systems.nokv_peer import NokvPeer, add_versions, chosen_versions
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

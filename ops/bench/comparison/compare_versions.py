@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from ops.bench.comparison import command
 from ops.bench.comparison.options import add_options, argument, finish
-from ops.bench.nokv_peer import NokvPeer, parse_version
+from ops.bench.systems.nokv_peer import NokvPeer, parse_version
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from nokv.testing.lost_writes.writers import key_of
-from ops.bench import python_clients
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.cpu_time import CpuTime
 from ops.bench.comparison.rounds import Load, MissingError, Period
-from ops.bench.etcd_cluster import in_base64, post
+from ops.bench.systems import python_clients
+from ops.bench.systems.etcd_cluster import in_base64, post
 
 KINDS: Final = ("python", "generator")
 """The kinds of load: Python clients, and a load generator in a compiled language."""

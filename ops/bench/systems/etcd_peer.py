@@ -6,8 +6,8 @@ from pathlib import Path
 from ops.bench.comparison.cases import Case, Layout
 from ops.bench.comparison.cpu_time import CpuTime
 from ops.bench.comparison.rounds import Period, Sample, sample_of
-from ops.bench.etcd_cluster import EtcdCluster
-from ops.bench.etcd_load import Generator
+from ops.bench.systems.etcd_cluster import EtcdCluster
+from ops.bench.systems.etcd_load import Generator
 
 
 def version() -> str:

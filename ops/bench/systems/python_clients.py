@@ -31,7 +31,7 @@ from ops.bench.calls import AsyncCall, Calls
 from ops.bench.comparison.cases import Case
 from ops.bench.comparison.rounds import Load, Period
 
-COMMAND: Final = (sys.executable, "-m", "ops.bench.python_clients")
+COMMAND: Final = (sys.executable, "-m", "ops.bench.systems.python_clients")
 GRACE_S: Final = 60.0
 """Time in which a client must connect, and must report after the end of the measurement."""
 

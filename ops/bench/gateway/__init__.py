@@ -1,0 +1,1 @@
+"""Measures the Redis gateway: rates, large collections, busy neighbours, and a copy from Redis."""

@@ -1,0 +1,1 @@
+"""Shows where a call spends its CPU time."""

@@ -1,0 +1,1 @@
+"""Measures what more clients, regions and watches cost."""

@@ -1,0 +1,1 @@
+"""Measures what stored, deleted and overwritten keys cost."""

@@ -1,0 +1,1 @@
+profiles/codec_costs.py

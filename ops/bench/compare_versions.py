@@ -1,0 +1,1 @@
+comparison/compare_versions.py

@@ -1,0 +1,1 @@
+storage/data_costs.py

@@ -1,0 +1,1 @@
+storage/deleted_keys.py

@@ -1,0 +1,1 @@
+profiles/hot_functions.py

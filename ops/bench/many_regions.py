@@ -1,0 +1,1 @@
+scaling/many_regions.py

@@ -1,0 +1,1 @@
+profiles/path_length.py

@@ -1,0 +1,1 @@
+systems/python_clients.py

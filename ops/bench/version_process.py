@@ -1,0 +1,1 @@
+systems/version_process.py

@@ -1,0 +1,1 @@
+scaling/watch_scaling.py

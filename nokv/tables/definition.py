@@ -6,7 +6,7 @@ defaults, and whatever a client may ignore is in the annex.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple, Self
 
 import msgspec
@@ -197,6 +197,8 @@ class MigrationIdentity(Struct, frozen=True):
     code: str
     results: dict[str, str] = {}
     examples: list[tuple[bytes, str]] = []
+    logic: str = ""
+    """Like `code`, without the values of variables."""
 
 
 class History(Struct, frozen=True, omit_defaults=True):
@@ -209,12 +211,24 @@ class History(Struct, frozen=True, omit_defaults=True):
     """See `Schema.fingerprint`."""
     pinned: list[str] = []
     """The indexes whose fields every write stores, because the releases have different defaults."""
+    searched: dict[int, list[str]] = {}
+    """For each version, the indexes in which its programs may compute other entries than older writers."""
+    is_complete: bool = False
+    """Whether `types` begins with the type that has created the table."""
 
-    def removed_by(self, own: StoredType) -> set[str]:
-        """The fields that only releases before this type have."""
-        at = next((at for at, one in enumerate(self.types) if one.fields.keys() == own.fields.keys()), 0)
-        earlier, later = ({path for one in part for path in one.fields} for part in (self.types[:at], self.types[at:]))
-        return earlier - later
+    def searched_by(self, version: int, definition: Definition) -> set[str]:
+        """The indexes whose entries a program of this version cannot trust until all records are converted."""
+        return {name for to, names in self.searched.items() if definition.oldest < to <= version for name in names}
+
+    def removed_by(self, own: StoredType) -> Iterator[str]:
+        """The fields that only releases before this type have. An object that returns to an earlier form is a rollback.
+        Before an incomplete history, there may have been a form without any of the fields that have defaults."""
+        changed = [{path.rpartition(".")[0] for path in one.fields.keys() ^ own.fields} for one in self.types]
+        for path in {path for one in self.types for path in one.fields} - own.fields.keys():
+            at = next((at for at, objects in enumerate(changed) if path.rpartition(".")[0] not in objects), 0)
+            first = None if self.is_complete else self.types[0].fields.get(path)
+            if not any(path in one.fields for one in self.types[at:]) and (first is None or first.default is None):
+                yield path
 
     def encode(self) -> bytes:
         """The stored bytes."""

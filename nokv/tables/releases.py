@@ -7,6 +7,7 @@
 
 import re
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final, Generic, TypeVar
 
 from msgspec import structs
@@ -40,7 +41,8 @@ class Trial(Generic[R]):
     ) -> None:
         self.schema, self.definition, self.annex, self.history = schema, definition, annex, history
         self.added = missing_indexes(schema, definition, annex, restored)
-        self._doubtful = schema.doubtful(definition, annex)
+        self.searched = history.searched_by(schema.versions.newest, definition)
+        self._doubtful = schema.doubtful(definition, annex, history)
         after = raised(schema, definition, annex)
         self._missing = missing_indexes(schema, *after, restored)
         self._final, self._final_annex = with_indexes(schema, *after, self._missing, "building")
@@ -53,6 +55,7 @@ class Trial(Generic[R]):
         self.mismatches: list[Difference] = []
         self.duplicates: list[NokvError] = []
         self._records = self._older = self._failed = self._unstable = 0
+        self._unwritable: list[str] = []
         self._moved: list[NokvError] = []
         """The error of a record whose primary key a migration changes."""
         self._body: bytes | None = None
@@ -60,7 +63,8 @@ class Trial(Generic[R]):
         self._highest = definition.version
         self._unknown: set[str] | None = None
         """The stored fields that all converted records have, and the record type lacks."""
-        self._identities = {to: MigrationIdentity(code) for to, code in schema.versions.codes.items()}
+        logic = schema.versions.codes(with_variables=False)
+        self._identities = {to: MigrationIdentity(one, logic=logic[to]) for to, one in schema.versions.codes().items()}
         self._edited = {to for to in self._identities if self._changes_examples(to)}
 
     @property
@@ -73,6 +77,16 @@ class Trial(Generic[R]):
     def is_new(self) -> bool:
         """Whether the release starts for the first time, or adds an index."""
         return bool(self.added) or self.schema.fingerprint(self.definition) not in self.history.passed
+
+    @cached_property
+    def _changed(self) -> list[tuple[str, str, bool]]:
+        """See `Schema.changed_values`. REQUIRES: all records were added."""
+        if self.schema.versions.only_rename(self.definition.version) or not (self.is_new or self._body):
+            return []
+        fields = self.history.types[-1].fields if self.history.types else {}
+        sample = {path: {"str": "1", "int": 1, "float": 1.0}.get(one.types[-1]) for path, one in fields.items()}
+        body = self._body or FORMATS[self.schema.codec_name].encode(sample)
+        return list(self.schema.changed_values(self.definition, self.annex, body))
 
     def admit(self, *, is_strict: bool) -> None:
         """Raises the first refusal. Failed records and obstacles are logged, or with `is_strict` refused."""
@@ -101,7 +115,11 @@ class Trial(Generic[R]):
                 self._body = body if version == self.definition.version else self._body
                 if not are_same([(key := schema.key_of(record.typed),)], [(shown(primary),)]):
                     self._moved = [schema.layout.record_error(primary, f"the migration changes its key to {key!r:.80}")]
-                schema.to_store(schema.converted(primary, raw), raw, self._final)
+                schema.to_store(converted := schema.converted(primary, raw), raw, self._final)
+                try:
+                    schema.to_store(converted, raw, self.definition)
+                except RecordError as error:
+                    self._unwritable = [f"writes fail until migrate(): {error}"]
             again = schema.decoded(primary, raw)
             for indexer in self.indexers:
                 indexer.check_stable(indexer.entries(record), again)
@@ -118,10 +136,8 @@ class Trial(Generic[R]):
             found += [error for error in self.failures.values() if isinstance(error, RecordError)][:1]
         if is_newer and self._unknown:
             names = ", ".join(sorted(self._unknown))
-            text = f"has stored fields that the record type lacks after the migrations ({names})"
-            found.append(
-                TableError(f"{text}: rename or remove them in a migration, by their stored names", table=table)
-            )
+            text = f"has stored fields that the record type lacks after the migrations ({names}): rename or remove them"
+            found.append(TableError(f"{text} in a migration, by their stored names", table=table))
         for to in sorted(to for to in self._edited if to <= self._highest):
             text = f"has run a migration to version {to} with other results: restore it, and add a new version"
             found.append(TableError(text, table=table, code="version"))
@@ -133,17 +149,18 @@ class Trial(Generic[R]):
             )
             found.append(TableError(text, table=table, index=name))
         if is_newer and beside_older and self.is_new and not found:
-            document = FORMATS[self.schema.codec_name].decode(self._body) if self._body else {}
-            found += self.schema.renamed_values(self.definition, document)
+            for name, text in {name: text for name, text, is_renamed in self._changed if is_renamed}.items():
+                found.append(TableError(f"{text}: declare the index under a new name", table=table, index=name))
         return found + self.duplicates
 
     def obstacles(self) -> list[str]:
         """The reasons why the last stored release and this release cannot run side by side."""
-        versions, own = self.schema.versions, self.schema.stored_type.fields
-        found = [] if versions.is_reversible(self.definition.version) else ["a migration has no downgrade"]
-        older = {}
-        last = self.history.types[-1] if self.history.types else None
-        if last and self.definition.version <= last.version <= versions.newest and versions.only_rename(last.version):
+        versions, own, version = self.schema.versions, self.schema.stored_type.fields, self.definition.version
+        found = self._unwritable + ["a migration has no downgrade"] * (not versions.is_reversible(version))
+        for name, text in {name: text for name, text, _ in self._changed}.items():
+            found.append(f"the index {name!r} {text}, so each lookup in it reads all records until migrate()")
+        older, last = {}, self.history.types[-1] if self.history.types else None
+        if last and version <= last.version <= versions.newest and versions.only_rename(last.version):
             older = {versions.name_now(last.version, path): field for path, field in last.fields.items()}
         for path in sorted(own.keys() | older.keys()) if own and older else ():
             before, now, parent = older.get(path), own.get(path), path.rpartition(".")[0]
@@ -177,19 +194,23 @@ class Trial(Generic[R]):
         )
 
     def recorded(self, history: History, definition: Definition, now_ts: int) -> tuple[History, Definition]:
-        """The history with this release. The definition changes if running writers must read the history again."""
+        """The history with this release. The definition changes if running programs must read the history again."""
         schema, migrations = self.schema, history.migrations.copy()
         pinned = sorted({*history.pinned, *schema.changed_defaults(self.definition, self.annex)})
-        if pinned != history.pinned:
+        names = {name for name, _, _ in self._changed}.union(history.searched.get(schema.versions.newest, ()))
+        searched = history.searched | ({schema.versions.newest: sorted(names)} if names else {})
+        if (pinned, searched) != (history.pinned, history.searched):
             definition = structs.replace(definition, created_ts=now_ts)
         for to, own in self._identities.items():
-            if own.results:
+            if own.results or to in self._edited:
                 migrations[to] = structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
             elif to <= definition.oldest and to in migrations:  # no record is left for these hashes
                 migrations[to] = structs.replace(migrations[to], results={})
         types = _with(history.types, schema.stored_type)
         passed = _with([] if self._edited else history.passed, schema.fingerprint(definition))
-        return History(types, dict(sorted(migrations.items())[-RELEASES_MAX:]), passed, pinned), definition
+        is_complete = (history.is_complete or not self.definition.created_ts) and len(types) < RELEASES_MAX
+        migrations = dict(sorted(migrations.items())[-RELEASES_MAX:])
+        return History(types, migrations, passed, pinned, searched, is_complete), definition
 
     def _former(self, to: int) -> MigrationIdentity:
         """The stored identity of a migration if its code differs, and otherwise an empty identity."""
@@ -197,11 +218,10 @@ class Trial(Generic[R]):
         return stored if stored and stored.code != self._identities[to].code else MigrationIdentity("")
 
     def _changes_examples(self, to: int) -> bool:
-        """A migration that has no records left may fail, or do nothing."""
-        for body, result in self._former(to).examples:
-            if self._result(to, body) not in (result, None, self._hash(body) if to <= self.definition.oldest else None):
-                return True
-        return False
+        """A migration that has no records left may fail, do nothing, or see other values of its variables."""
+        former, is_done = self._former(to), to <= self.definition.oldest
+        examples = [] if is_done and former.logic == self._identities[to].logic else former.examples
+        return any(self._result(to, one) not in (result, None, is_done and self._hash(one)) for one, result in examples)
 
     def _add_results(self, raw: bytes) -> None:
         versions, form = self.schema.versions, FORMATS[self.schema.codec_name]

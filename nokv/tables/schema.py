@@ -25,6 +25,7 @@ from nokv.tables.definition import (
     Annex,
     CodecName,
     Definition,
+    History,
     IndexDefinition,
     Layout,
     StoredField,
@@ -248,13 +249,22 @@ class Schema(Generic[K, R]):
             raise IndexNotReadyError(text, table=self.layout.name, index=name)
         return index
 
-    def ready_order(self, raw: bytes | None, name: str | None) -> Order:
-        """The order of `ready_index` under the definition in stored bytes. Raises as `definition` does, too."""
+    def ready_order(self, raw: bytes | None, name: str | None, found: Mapping[bytes, bytes] | None) -> Order | None:
+        """The order of `ready_index` under the definition in stored bytes. Raises as `definition` does, too.
+        Returns None if it needs the annex and the history in `found`."""
         last = self._last
         ready = last[2] if last is not None and last[0] == raw else {}
         if name not in ready:
             definition = self.definition(raw)
-            ready[name] = self._stand_in(definition, name) or self.order(name, self.ready_index(definition, name))
+            order = self._stand_in(definition, name) or self.order(name, self.ready_index(definition, name))
+            if name and not order.stand_in and not self.versions.only_rename(definition.oldest):
+                if found is None:
+                    return None
+                history = self.layout.decoded_history(found.get(self.layout.history))
+                if name in history.searched_by(self.versions.newest, definition):
+                    order, annex = copy(order), self.layout.decoded_annex(found.get(self.layout.annex))
+                    order.stand_in = self.indexer(definition, annex, name)
+            ready[name] = order
         return ready[name]
 
     def _stand_in(self, definition: Definition, name: str | None) -> Order | None:
@@ -353,9 +363,8 @@ class Schema(Generic[K, R]):
         classes = dict.fromkeys(kind for _, _, kind in all_fields(self.record_type))
         functions = [(one.function, one.condition) for _, one in sorted(self.indexes.items())]
         parts = [instructions(validators(kind), kind) for kind in classes]
-        return digest(
-            self.stored_type, self.versions.codes, parts, instructions(functions, next(iter(classes), object))
-        )
+        parts.append(instructions(functions, next(iter(classes), object)))
+        return digest(self.stored_type, self.versions.codes(), parts)
 
     def fingerprint(self, definition: Definition) -> str:
         """A hash of everything that the trial of this release depends on, except the records."""
@@ -373,22 +382,27 @@ class Schema(Generic[K, R]):
                 mine = stored if is_untyped else mine.readable()
                 yield name, stored_steps(field, each, mine), mine, stored
 
-    def doubtful(self, definition: Definition, annex: Annex) -> set[str]:
+    def doubtful(self, definition: Definition, annex: Annex, history: History) -> set[str]:
         """The indexes for which the annex does not show that this program computes the stored entries."""
         if not self.versions.only_rename(definition.oldest):
-            return set(definition.indexes)
+            return definition.indexes.keys() - history.searched_by(self.versions.newest, definition)
         names = {name for name, one in definition.indexes.items() if one.needs_function and name in self.indexes}
         return names | {
             name for name, _, own, stored in self._indexed(definition, annex) if own != stored or not own.read_as
         }
 
-    def renamed_values(self, definition: Definition, document: object) -> Iterator[TableError]:
-        """The indexed values that a migration renames. An older program may write them, even if no record has them."""
+    def changed_values(self, definition: Definition, annex: Annex, body: bytes) -> Iterator[tuple[str, str, bool]]:
+        """The indexed values that a migration changes. An older program may write them, even if no record has them.
+        Returns the index, a description, and whether the migration renames the value."""
         for name, index in definition.indexes.items():
-            if index.state != "dropping" and name not in self.replaced(definition):
-                for old, new in self.versions.renamed_values(definition.version, document, index.used_fields):
-                    text = f"would have {old!r} where the migration gives {new!r}: declare the index under a new name"
-                    yield TableError(text, table=self.layout.name, index=name)
+            is_used = index.state != "dropping" and name not in self.replaced(definition)
+            own = self.index(definition, name, may_differ=True).used_fields if is_used else {}
+            for field, (now, each) in zip(index.used_fields, own.items(), strict=False):
+                stored = annex.fields.get(field, StoredField())
+                paths = stored.path or field, self.stored_field(now, each).path or now
+                for old, new, is_renamed in self.versions.changed_values(definition.version, body, *paths):
+                    if not stored.types or values.type_name(old) in stored.types:
+                        yield name, f"would have {old!r:.40} where the migration gives {new!r:.40}", is_renamed
 
     def changed_defaults(self, definition: Definition, annex: Annex) -> Iterator[str]:
         """The indexes that were built with another default of a field."""
@@ -402,12 +416,12 @@ class Schema(Generic[K, R]):
         """What a writer needs. `found` has the annex and the history. Raises TableError."""
         annex = self.layout.decoded_annex(found.get(self.layout.annex))
         history = self.layout.decoded_history(found.get(self.layout.history))
-        indexers, names = self.indexers(definition, annex), self.doubtful(definition, annex)
+        indexers, names = self.indexers(definition, annex), self.doubtful(definition, annex, history)
         shared = [(one, older) for one in indexers if (older := self._older_indexer(definition, annex, one.name))]
         fields = self._indexed(definition, annex) if history.pinned else ()
         pinned = [(steps, own.defaults) for name, steps, own, _ in fields if name in history.pinned]
         doubtful = [one for one in indexers if one.name in names]
-        return Prepared(definition, indexers, False, doubtful, shared, pinned, history.removed_by(self.stored_type))
+        return Prepared(definition, indexers, False, doubtful, shared, pinned, {*history.removed_by(self.stored_type)})
 
     def indexers(self, definition: Definition, annex: Annex) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""

@@ -1,4 +1,4 @@
-"""Answers a lookup from all records, while older writers cannot maintain its index. See `Schema.replaced`."""
+"""Answers a lookup from all records, while older writers cannot maintain its index. See `Order.stand_in`."""
 
 from bisect import insort
 from collections.abc import Callable, Sequence

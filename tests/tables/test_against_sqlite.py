@@ -377,7 +377,7 @@ def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: 
         roll_out_and_back(seed)
 
 
-@pytest.mark.parametrize("guard", [(Trial, "refusals"), (Schema, "changed_defaults"), (Schema, "renamed_values")])
+@pytest.mark.parametrize("guard", [(Trial, "refusals"), (Schema, "changed_defaults"), (Schema, "changed_values")])
 def test_the_rollouts_find_a_missing_guard(guard: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*guard, lambda *_, **__: [])
     with pytest.raises((AssertionError, nokv.NokvError)):

@@ -30,7 +30,7 @@ def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient)
     users.put(User(1, "a", "Oslo", None))
     assert re.sub(rb'"[0-9a-f]{16}"', b"HASH", db.get(b"_table/users/H", b"")) == (
         b'{"types":[{"version":1,"fields":{"id":[["int"],null],"email":[["NoneType","str"],HASH],'
-        b'"city":[["str"],HASH],"age":[["NoneType","int"],HASH]}}],"passed":[HASH]}'
+        b'"city":[["str"],HASH],"age":[["NoneType","int"],HASH]}}],"passed":[HASH],"is_complete":true}'
     )
     db.delete(b"_table/users/H")
     one = b"\x13\x80\x00\x20"

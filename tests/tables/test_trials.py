@@ -182,3 +182,79 @@ def test_a_write_may_lose_a_removed_field_of_an_element_but_no_new_field(db: Mem
         carts(db).update(1, change)
     next_release = carts(db, ("colour", str, ""))
     assert next_release.update(1, change) == next_release.get(1)
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+def test_a_rollback_to_a_type_that_was_never_stored_keeps_new_fields(db: MemoryClient, has_history: bool) -> None:
+    carts(db)
+    if not has_history:
+        db.delete(b"_table/t/H")
+    carts(db, ("size", int, 0))
+    declared(db).put(CART)
+    lines = list[make_dataclass("Line", [("item", str)])]
+    back = started(db, make_dataclass("Cart", [("id", int), ("lines", lines), ("note", str, "")]))
+    with pytest.raises(nokv.RecordError, match="would erase"):
+        back.update(1, lambda cart: setattr(cart.lines[2], "item", "c"))
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+@pytest.mark.parametrize(
+    ("index", "function", "clean", "late", "value"),
+    [
+        (nokv.Index("v", unique=True), str.lower, "a", "B", "b"),
+        (nokv.Index("v"), abs, 1, -2, 2),
+        (nokv.Index("v"), lambda v: {"gp": "doctor"}.get(v, v), "a", "gp", "doctor"),
+        (nokv.Index("v.w"), changing("w", str.strip), {"w": "a"}, {"w": " b"}, "b"),
+    ],
+)
+def test_a_new_release_finds_what_an_older_program_writes_after_the_trial(
+    db: MemoryClient, index: Any, function: Any, clean: Any, late: Any, value: Any, is_empty: bool
+) -> None:
+    old, step = started(db, v=index), changing("v", function)
+    old.put_many([] if is_empty else [{"id": 1, "v": clean}])
+    running = declared(db, dict, step, v=index)
+    assert "reads all records" in running.plan().obstacles[-1] and not running.find("v", value).all()
+    started(db, dict, step, v=index)
+    old.put({"id": 2, "v": late})
+    new = started(db, dict, step, v=index)
+    assert running.find("v", value).all() == [new.get(2)] and new.find("v", value).count() == 1
+    new.migrate()
+    assert running.find("v", value).all() == [new.get(2)]
+    assert_correct(new)
+
+
+def test_late_duplicates_refuse_migrate_while_older_programs_still_work(db: MemoryClient) -> None:
+    old, new = started(db, email=EMAIL), started(db, dict, changing("email", str.lower), email=EMAIL)
+    old.put_many([{"id": 1, "email": "a"}, {"id": 2, "email": "A"}])
+    with pytest.raises(nokv.UniqueError):
+        new.migrate()
+    assert new.delete(2) and old.find("email").all() == [{"id": 1, "email": "a"}]
+
+
+def test_a_migration_that_only_reads_or_renames_a_field_keeps_its_index_in_use(db: MemoryClient) -> None:
+    started(db, email=EMAIL).put({"id": 1, "email": "a"})
+    mail = nokv.Index("mail", unique=True)
+    new = declared(db, dict, lambda row: row.update(big=row["email"].upper(), mail=row.pop("email")), email=mail)
+    assert new.plan().obstacles == ("a migration has no downgrade",)
+
+
+def test_a_plan_tries_the_downgrade(db: MemoryClient) -> None:
+    started(db).put({"id": 1, "a": 1})
+    (obstacle,) = declared(db, dict, nokv.Migration(changing("a", str), changing("typo", int))).plan().obstacles
+    assert "the downgrade from version 2 has failed" in obstacle
+
+
+def test_the_variables_of_a_completed_migration_may_change(db: MemoryClient) -> None:
+    def release(today: str) -> nokv.Table[Any, Any]:
+        return started(db, dict, lambda row: row | {"since": today})
+
+    started(db).put({"id": 1})
+    release("Monday").migrate()
+    assert release("Tuesday").get(1)["since"] == "Monday"
+
+
+def test_an_abandoned_migration_does_not_refuse_its_successor(db: MemoryClient) -> None:
+    started(db).put({"id": 1, "a": 1})
+    started(db, dict, nokv.Rename({"a": "b"})).delete(1)
+    started(db, dict, nokv.Rename({"a": "c"})).migrate()
+    assert started(db, dict, nokv.Rename({"a": "c"})).count() == 0

@@ -112,7 +112,7 @@ class AsyncSelection(Generic[R]):
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
         found = 0
         async with one_snapshot(self._target) as view:
-            self._follow(await view.get(self._schema.layout.definition))
+            await self._follow(view, await view.get(self._schema.layout.definition))
             if (indexer := self._selected.order.stand_in) is not None:
                 found = (await self._search(view, indexer, self._selected.ranges, 0)).count
             for one in () if indexer else self._selected.ranges:
@@ -131,7 +131,7 @@ class AsyncSelection(Generic[R]):
         if not isinstance(size, int) or size < 1:
             raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
         if after is not None and self._selected.order.index is UNSEEN:
-            self._follow(await self._target.get(self._schema.layout.definition))
+            await self._follow(self._target, await self._target.get(self._schema.layout.definition))
         pairs, stored = await self._read(self._target, None if after is None else self._key_of(after), size + 1)
         return Page(
             list(self._records(pairs[:size], stored)), self._token(pairs[size - 1].key) if len(pairs) > size else None
@@ -159,7 +159,7 @@ class AsyncSelection(Generic[R]):
                 found = await target.lookup(Query((key,), one, left, self._reverse, used.order.follow, key))
                 pairs += found.pairs
                 stored |= found.values
-        self._follow(stored[key])
+        await self._follow(target, stored[key])
         if self._selected.ranges != used.ranges:
             return await self._read(target, after, limit)
         if (indexer := self._selected.order.stand_in) is not None:
@@ -187,9 +187,11 @@ class AsyncSelection(Generic[R]):
                 else:
                     yield record
 
-    def _follow(self, stored_definition: bytes | None) -> None:
+    async def _follow(self, view: Target, stored_definition: bytes | None) -> None:
         """Select the keys by the stored index. Raises an error unless the definition allows the lookup."""
-        order, bounds = self._schema.ready_order(stored_definition, self._index), self._bounds
+        schema, bounds, found = self._schema, self._bounds, None
+        while (order := schema.ready_order(stored_definition, self._index, found)) is None:
+            found = await view.get_many([schema.layout.annex, schema.layout.history])
         fields, used = order.index.fields, len(bounds.equal) + self._selected.rows[0].is_bound
         if fields and used > len(fields):
             text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"

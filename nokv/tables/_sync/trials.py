@@ -32,8 +32,8 @@ def try_release(
         with db.snapshot() as snapshot:
             trial = Trial(schema, *stored_or_new(schema, snapshot.get_many(keys)), restored)
             Check(snapshot, schema, trial.definition, trial.annex, has_type=True).run(trial)
-        for indexer in trial.indexers if in_full else ():
-            if indexer.is_building and indexer.index.unique and (error := find_duplicates(db, schema, indexer)):
+        for indexer in [one for one in trial.indexers if in_full and (one.is_building or one.name in trial.searched)]:
+            if indexer.index.unique and (error := find_duplicates(db, schema, indexer)):
                 trial.duplicates.append(error)
     return trial
 

@@ -22,7 +22,7 @@ def digest(*parts: object) -> str:
     return blake2b(ascii(parts).encode(), digest_size=8).hexdigest()
 
 
-def instructions(root: object, owner: type = object) -> list[tuple[str, str]]:
+def instructions(root: object, owner: type = object, *, with_variables: bool = True) -> list[tuple[str, str]]:
     """The operations and arguments of functions, and of the constants, helpers and methods of `owner` that they use."""
     seen: dict[int, object] = {}
 
@@ -52,6 +52,7 @@ def instructions(root: object, owner: type = object) -> list[tuple[str, str]]:
             parts = [one.__defaults__, one.__kwdefaults__, *(scope.get(name) for scope in scopes for name in names)]
             with suppress(ValueError):  # a variable of the closure has no value yet
                 parts += [cell.cell_contents for cell in one.__closure__ or ()]
+            parts = parts if with_variables else list(filter(callable, parts))
         for part in parts if depth < _DEPTH_MAX else ():
             if part is not None:
                 yield from walk(part, depth + 1)

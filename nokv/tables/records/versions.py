@@ -9,11 +9,11 @@ migration. The table has the version of its oldest writers, which only `migrate`
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import cached_property, partial
-from itertools import product
-from typing import Any, Final
+from functools import partial
+from operator import getitem
+from typing import Any, Final, cast
 
 from nokv.client.errors import CodecError, UsageError
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, Constant
@@ -24,6 +24,8 @@ Convert = Callable[[Any], Any]
 
 _MARK: Final = b"\xc1"
 _HEADER: Final = re.compile(_MARK + rb"v([0-9]{1,9}):")
+_PROBES: Final = ("", " aB  +1-(ä)@Cd.e/ ", "007", "x" * 300, 0, -7, 10_007, -1.23456789, 1e4 + 0.5, False, True)
+"""Values that the usual corrections change. The numbers are small, because a migration may use them as sizes."""
 
 
 class Migration:
@@ -101,10 +103,9 @@ class Versions:
         self._format = FORMATS.get(codec)
         self.has_functions: Final = not self.only_rename(0)
 
-    @cached_property
-    def codes(self) -> dict[int, str]:
+    def codes(self, *, with_variables: bool = True) -> dict[int, str]:
         """A hash of the code of each upgrade."""
-        return {to: digest(instructions(step.upgrade)) for to, step in self._steps.items()}
+        return {to: digest(instructions(one.upgrade, with_variables=with_variables)) for to, one in self._steps.items()}
 
     def of(self, raw: bytes) -> tuple[int, bytes]:
         """The version of a stored record, and its bytes without the header."""
@@ -145,17 +146,21 @@ class Versions:
             version, body = version - 1, older
         return body if version == 1 else _MARK + b"v%d:%s" % (version, body)
 
-    def renamed_values(self, version: int, document: Any, fields: Iterable[str]) -> Iterator[tuple[object, object]]:
-        """The constants of the next migration that it exchanges in a field of a record of `version`, and restores."""
-        step, form = self._steps.get(version + 1), self._format
-        if step is None or step.downgrade is None or form is None:
-            return
-        texts = sorted({text for kind, text in instructions(step.upgrade) if kind == "constant"})
-        for field, old in product(fields, texts):
-            with suppress(CodecError, LookupError, TypeError):
-                new = form.decode(body := self.step(version + 1, form.encode(document | {field: old})))[field]
-                if new != old and new in texts and form.decode(self._converted(body, step.downgrade, ""))[field] == old:
-                    yield old, new
+    def changed_values(self, version: int, body: bytes, field: str, now: str) -> Iterator[tuple[object, object, bool]]:
+        """Tries `_PROBES` and the constants of the migrations in a field of a record, which is called `now` afterwards.
+        Returns each changed value, its result, and whether they are two constants that a downgrade exchanges again."""
+        assert self._format is not None
+        form, steps = self._format, [step.upgrade for to, step in self._steps.items() if to > version]
+        texts = sorted({text for kind, text in instructions(steps) if kind == "constant"})
+        for old in (*_PROBES, *texts, *(int(text) for text in texts if re.fullmatch(r"-?\d{1,4}", text))):
+            with suppress(*DECODE_ERRORS, LookupError, TypeError, OverflowError):
+                owner, key = _place(document := form.decode(body), field)
+                if owner[key] is None or type(owner[key]) is type(old):
+                    owner[key] = old
+                    after = self.upgraded(_MARK + b"v%d:%s" % (version, form.encode(document)))
+                    if (new := getitem(*_place(form.decode(after), now))) != old:
+                        back = form.decode(self.of(self.stored(after, version))[1] if new in texts else after)
+                        yield old, new, new in texts and getitem(*_place(back, field)) == old
 
     def only_rename(self, version: int) -> bool:
         """Whether the migrations above a version do nothing but rename fields."""
@@ -183,6 +188,18 @@ class Versions:
             return self._format.encode(document if is_changed_in_place else result)
         except (*DECODE_ERRORS, TypeError, OverflowError) as error:
             raise CodecError(f"{subject} has failed: {error}") from error
+
+
+def _place(document: Any, field: str) -> tuple[Any, str | int]:
+    """The object that has a field, and its key. A list stands for its first element. Missing parts are added."""
+    owner, key = cast("tuple[Any, Any]", ([document], 0))
+    for name in field.split("."):
+        owner[key] = {} if owner[key] is None else owner[key]
+        owner, key = owner[key], name
+        if isinstance(dict.setdefault(owner, key, None), list):
+            owner[key] = owner[key] or [None]
+            owner, key = owner[key], 0
+    return owner, key
 
 
 def _is_within(field: str, outer: str) -> bool:

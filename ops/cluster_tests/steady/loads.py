@@ -67,7 +67,7 @@ class User(Struct, frozen=True):
 class TableLoad(Load):
     """Inserts a record, deletes the oldest record, updates a random record, and looks up by both indexes."""
 
-    name, steps_per_s, calls_per_step = "table", 7, 5
+    name, steps_per_s, calls_per_step = "table", 5, 5
 
     def __init__(self, db: nokv.Client) -> None:
         self._rng = Random(0)
@@ -102,7 +102,7 @@ class TableLoad(Load):
 class QueueLoad(Load):
     """Adds a job, takes the oldest job and finishes it."""
 
-    name, steps_per_s, calls_per_step = "queue", 6, 3
+    name, steps_per_s, calls_per_step = "queue", 5, 3
 
     def __init__(self, db: nokv.Client) -> None:
         self._queue = Queue(db, b"jobs:", nokv.Json(int))
@@ -120,7 +120,7 @@ class QueueLoad(Load):
 class CeleryLoad(Load):
     """Submits a task and waits for its result."""
 
-    name, steps_per_s, calls_per_step = "celery", 4, 1
+    name, steps_per_s, calls_per_step = "celery", 3, 1
 
     def __init__(self, url: str) -> None:
         tasks.app.conf.update(broker_url=url, result_backend=url)

@@ -8,7 +8,7 @@ import codecs
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from itertools import islice
@@ -20,8 +20,8 @@ import click
 import nokv
 from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
 from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, run, standard_input, unread
-from nokv.cli.common.options import NODES, prefix_option, table_option
-from nokv.cli.common.output import from_argument, in_json, key_from_argument, write_line, write_value
+from nokv.cli.common.options import NODES, Command, prefix_option, table_option
+from nokv.cli.common.output import emit_json, from_argument, in_json, key_from_argument, write_line, write_value
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.quantities import Duration, timeout_type
 from nokv.cli.common.questions import warn, yes_option
@@ -43,7 +43,7 @@ def data() -> None:
     """Read and write keys of a NoKV cluster."""
 
 
-def _reaching(command: Callable[..., int]) -> Callable[..., int]:
+def _reaching(command: Command) -> Command:
     """Options of every command."""
     options = (
         click.option("--url", help=f"{NODES}  [default: $NOKV_URL, else the local node]"),
@@ -55,7 +55,7 @@ def _reaching(command: Callable[..., int]) -> Callable[..., int]:
     return command
 
 
-def _common(command: Callable[..., int]) -> Callable[..., int]:
+def _common(command: Command) -> Command:
     """Options of every command that reads or writes single keys."""
     as_hex = click.option(
         "--hex", "as_hex", is_flag=True, help="Keys and values are hexadecimal, in arguments and output."
@@ -75,7 +75,7 @@ def _common(command: Callable[..., int]) -> Callable[..., int]:
 @_common
 def get(
     key: str, read_mode: "ReadModeName", url: str | None, timeout: float | None, as_json: bool, as_hex: bool
-) -> int:
+) -> None:
     """Print the value of KEY; exit code 3 if it has none."""
     wanted = key_from_argument(key, as_hex=as_hex)
     with _client(url, timeout) as db:
@@ -88,7 +88,6 @@ def get(
     if value is None:
         warn_of_key(key)
         raise CommandError("not found", EXIT_DEGRADED)
-    return EXIT_FINE
 
 
 @data.command()
@@ -98,7 +97,7 @@ def get(
 @_common
 def put(
     key: str, value: str, ttl: float | None, url: str | None, timeout: float | None, as_json: bool, as_hex: bool
-) -> int:
+) -> None:
     """Set KEY to VALUE, or to the standard input if VALUE is missing or "-"."""
     wanted = key_from_argument(key, as_hex=as_hex)
     if value == FROM_STDIN:
@@ -113,13 +112,12 @@ def put(
         db.put(wanted, content, ttl=ttl)
     if as_json:
         _emit("nokv.put.v1", key=in_json(wanted, as_hex=as_hex), value_bytes=len(content))
-    return EXIT_FINE
 
 
 @data.command("del")
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
 @_common
-def delete(keys: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool, as_hex: bool) -> int:
+def delete(keys: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool, as_hex: bool) -> None:
     """Delete keys, one after the other. A key without a value is not an error."""
     wanted = [key_from_argument(key, as_hex=as_hex) for key in keys]
     for text in keys:
@@ -129,7 +127,6 @@ def delete(keys: tuple[str, ...], url: str | None, timeout: float | None, as_jso
             db.delete(key)
             if as_json:
                 _emit("nokv.del.v1", key=in_json(key, as_hex=as_hex))
-    return EXIT_FINE
 
 
 @data.command()
@@ -151,7 +148,7 @@ def scan(
     timeout: float | None,
     as_json: bool,
     as_hex: bool,
-) -> int:
+) -> None:
     """Print keys and values from START to END (exclusive) in key order, separated by a tab."""
     low = key_from_argument(start, as_hex=as_hex)
     high = None if end is None else key_from_argument(end, as_hex=as_hex)
@@ -177,7 +174,6 @@ def scan(
                 _emit("nokv.pair.v1", key=in_json(key, as_hex=as_hex), value=shown)
             else:
                 write_line((key,) if keys_only else (key, value), as_hex=as_hex)
-    return EXIT_FINE
 
 
 def _moment(text: str) -> int | datetime:
@@ -204,7 +200,7 @@ def watch(
     timeout: float | None,
     as_json: bool,
     as_hex: bool,
-) -> int:
+) -> None:
     """Print changes of all keys with PREFIX as they happen: put, delete or expire, the key, and the new value.
 
     With --json, each change has the timestamp (commit_ts) after which --since can begin. Changes of the last 10 minutes
@@ -223,7 +219,6 @@ def watch(
                 write_line((change.key,) if change.value is None else (change.key, change.value), as_hex=as_hex)
             if unread():
                 break
-    return EXIT_FINE
 
 
 @data.command("export")
@@ -487,8 +482,6 @@ def _client(url: str | None, timeout: float | None) -> "Iterator[Client]":
 
 
 def _emit(schema: str, **fields: object) -> None:
-    from nokv.cli.common.output import emit_json
-
     emit_json(schema, fields)
 
 

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+import nokv
 from nokv.access.policy import rights_text
 from nokv.cli.common.doubts import warn_of_prefix
-from nokv.cli.common.entry import CommandError, client_failure
+from nokv.cli.common.entry import CommandError, client_failure, exit_on
 from nokv.cli.common.options import Command, json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, in_json, key_from_argument, table
 from nokv.cli.common.quantities import Size
@@ -43,8 +44,6 @@ def cluster_options(command: Command) -> Command:
 @contextmanager
 def connected(url: str, topology: str, timeout: float) -> Iterator["Access"]:
     """The users and roles of a cluster. Errors of the client end the command."""
-    import nokv
-
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout, client_name="nokv-access") as db:
             yield db.access
@@ -355,10 +354,8 @@ def set_password(name: str, remove: bool, **place: Any) -> None:
 
     The command asks for the password on a terminal. Otherwise it reads one line from its standard input.
     """
-    try:
+    with exit_on(ValueError, code=EXIT_USAGE):
         password_hash = "" if remove else hash_password(_read_password())
-    except ValueError as error:
-        raise CommandError(str(error), EXIT_USAGE) from error
     with connected(**place) as cluster:
         cluster.set_password_hash(name, password_hash)
     click.echo(f"{'removed' if remove else 'set'} the password of user {name}")

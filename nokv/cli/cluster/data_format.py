@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from nokv.cli.common.entry import CommandError
+import nokv
+from nokv.cli.common.entry import CommandError, cluster_client
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
 from nokv.proto.formats import FIRST_FORMAT
-from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
+from nokv.runtime.exit_codes import EXIT_UNREACHABLE
 
 if TYPE_CHECKING:
     from nokv.client.results import NodeView
@@ -22,30 +23,22 @@ if TYPE_CHECKING:
 @click.option("--raise", "raises", is_flag=True, help="Raise it, also if it is held. No node can go back then.")
 @timeout_option(10.0)
 @json_option
-def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: bool) -> int:
+def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: bool) -> None:
     """Show the data format of the cluster, and the formats that its nodes know."""
-    import nokv
-
-    try:
-        with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
-            raised = db.cluster.raise_data_format() if raises else FIRST_FORMAT
-            nodes = db.cluster.status().nodes
-    except nokv.UpgradeRequiredError as error:
-        raise CommandError(str(error), EXIT_DEGRADED) from error
-    except nokv.NokvError as error:
-        verb = "raise" if raises else "read"
-        raise CommandError(f"cannot {verb} the data format: {error}", EXIT_UNREACHABLE) from error
+    verb = "raise" if raises else "read"
+    with cluster_client(url, topology, timeout, f"cannot {verb} the data format", nokv.UpgradeRequiredError) as db:
+        raised = db.cluster.raise_data_format() if raises else FIRST_FORMAT
+        nodes = db.cluster.status().nodes
     reported = [node.status.formats.cluster for node in nodes if node.status is not None]
     if not reported:
         raise CommandError("cannot read the data format: no node has sent its status", EXIT_UNREACHABLE)
     cluster, rows = max(raised, *reported), [row_of(node) for node in nodes]
     if as_json:
         emit_json("nokv.data_format.v1", {"data_format": cluster, "nodes": rows})
-        return EXIT_FINE
+        return
     click.echo(f"the cluster has data format {cluster}")
     cells = [[_cell(value) for value in row.values()] for row in rows]
     click.echo(table(("NODE", "VERSION", "KNOWS", "DIRECTORY", "HOLDS"), cells))
-    return EXIT_FINE
 
 
 def row_of(node: "NodeView") -> dict[str, object]:

@@ -5,13 +5,14 @@ Exit code 3: there is no such hold, or it stays. Exit code 4: no answer.
 
 import click
 
+import nokv
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.questions import ask_to_continue, yes_option
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
-from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE
 from nokv.status.holds import owner_of
 
 
@@ -21,13 +22,11 @@ from nokv.status.holds import owner_of
 @yes_option
 @timeout_option(10.0)
 @json_option
-def holds(url: str, topology: str, released: str | None, yes: bool, timeout: float, as_json: bool) -> int:
+def holds(url: str, topology: str, released: str | None, yes: bool, timeout: float, as_json: bool) -> None:
     """List the oldest holds, with which snapshots and backups keep old versions from garbage collection.
 
     An owner that still runs renews its hold, so stop it first. After a release, a continuous backup has a gap.
     """
-    import nokv
-
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
             found, now_ms = db.cluster.holds(), physical_ms(Ts(db.now()))
@@ -49,7 +48,7 @@ def holds(url: str, topology: str, released: str | None, yes: bool, timeout: flo
             for one in found
         ]
         emit_json("nokv.holds.v1", {"holds": listed})
-        return EXIT_FINE
+        return
     rows = [
         (
             escaped(one.name.encode()),
@@ -60,4 +59,3 @@ def holds(url: str, topology: str, released: str | None, yes: bool, timeout: flo
         for one in found
     ]
     click.echo(table(("NAME", "OWNER", "AGE", "EXPIRES IN", "USER", "PURPOSE"), rows) if rows else "no holds")
-    return EXIT_FINE

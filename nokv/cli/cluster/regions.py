@@ -9,9 +9,10 @@ import click
 import msgspec
 from msgspec import Struct
 
+import nokv
 from nokv.cli.common.doubts import warn_of_ignored, warn_of_key
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.options import json_option, reach_options, timeout_option, wait_option
+from nokv.cli.common.options import json_option, reach_options, stopped_node_option, timeout_option, wait_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
 from nokv.cli.common.reach import Reach, reported_sizes
 from nokv.cli.inspect.offline import read_catalog
@@ -68,13 +69,7 @@ class RegionRow(Struct, frozen=True):
 
 @click.group("regions", invoke_without_command=True)
 @reach_options
-@click.option(
-    "--data-dir",
-    "--workdir",
-    "data_dir",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Data directory of a stopped node.",
-)
+@stopped_node_option(exists=True)
 @timeout_option(3.0)
 @json_option
 @click.pass_context
@@ -113,7 +108,7 @@ def list_all(ctx: click.Context) -> None:
             row.state,
             row.start,
             row.end,
-            f"v{row.version} c{row.conf_ver}",
+            row.epoch,
             row.leader or "-",
             row.border,
             *row.size,
@@ -136,9 +131,7 @@ def show(ctx: click.Context, region_id: int) -> None:
     if as_json:
         emit_json("nokv.region.v1", {"region": row})
         return
-    click.echo(
-        f"region {row.id}  {row.state}  [{row.start}, {row.end})  v{row.version} c{row.conf_ver}  {' '.join(row.peers)}"
-    )
+    click.echo(f"region {row.id}  {row.state}  [{row.start}, {row.end})  {row.epoch}  {' '.join(row.peers)}")
     if row.replicas:
         header = list(row.replicas[0])
         click.echo(table([name.upper() for name in header], [list(replica.values()) for replica in row.replicas]))
@@ -162,16 +155,10 @@ def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_h
     An automatic border at one of the keys becomes fixed. With REGION_ID, a key is refused unless it lies between the
     fixed borders around this region.
     """
-    _load, as_json = ctx.obj
-    assert ctx.parent is not None
-    place = ctx.parent.params
-    if place["data_dir"] is not None:
-        raise CommandError("a stopped node's regions cannot be split: give --url or --topology", EXIT_USAGE)
+    place, as_json = _running_cluster(ctx, "regions cannot be split")
     cuts = [key_from_argument(key, as_hex=as_hex) for key in keys]
     for key in keys:
         warn_of_key(key)
-    import nokv
-
     try:
         with nokv.Client(place["url"], topology=place["topology"] or None, timeout=place["timeout"]) as db:
             if region_id is not None:
@@ -189,6 +176,14 @@ def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_h
         return
     for part in parts:
         click.echo(part.describe())
+
+
+def _running_cluster(ctx: click.Context, refusal: str) -> tuple[Mapping[str, Any], bool]:
+    """The options of the group, and whether to print JSON. Raises CommandError if they name a stopped node."""
+    assert ctx.parent is not None
+    if ctx.parent.params["data_dir"] is not None:
+        raise CommandError(f"a stopped node's {refusal}: give --url or --topology", EXIT_USAGE)
+    return ctx.parent.params, ctx.parent.params["as_json"]
 
 
 def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[bytes]) -> None:
@@ -211,8 +206,6 @@ def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[by
 
 def may_still_finish(error: "NokvError") -> bool:
     """Whether a change of a region may take effect although its call has failed."""
-    import nokv
-
     return error.outcome == "unknown" or isinstance(error, nokv.TimeoutError | nokv.UnavailableError)
 
 
@@ -226,13 +219,7 @@ def merge(ctx: click.Context, source: int, target: int, wait: float) -> None:
 
     This removes the border between the two regions, also if it is fixed.
     """
-    _load, as_json = ctx.obj
-    assert ctx.parent is not None
-    place = ctx.parent.params
-    if place["data_dir"] is not None:
-        raise CommandError("a stopped node's regions cannot be merged: give --url or --topology", EXIT_USAGE)
-    import nokv
-
+    place, as_json = _running_cluster(ctx, "regions cannot be merged")
     try:
         with nokv.Client(place["url"], topology=place["topology"] or None, timeout=wait) as db:
             region = db.cluster.merge(source, target)
@@ -258,13 +245,7 @@ def merge(ctx: click.Context, source: int, target: int, wait: float) -> None:
 @click.pass_context
 def move(ctx: click.Context, region_id: int, worker: int, store: int | None, wait: float) -> None:
     """Move a replica of a region to another worker of its node. Requests to the region pause briefly."""
-    _load, as_json = ctx.obj
-    assert ctx.parent is not None
-    place = ctx.parent.params
-    if place["data_dir"] is not None:
-        raise CommandError("a stopped node's regions cannot be moved: give --url or --topology", EXIT_USAGE)
-    import nokv
-
+    place, as_json = _running_cluster(ctx, "regions cannot be moved")
     try:
         with nokv.Client(place["url"], topology=place["topology"] or None, timeout=wait) as db:
             region = next((route.region for route in db.cluster.regions() if route.region.id == region_id), None)
@@ -406,13 +387,7 @@ def _is_listed(region: Region, rows: list[RegionRow]) -> bool:
 def _carry_out(
     ctx: click.Context, region_id: int, plan: list[str], wait_s: float, act: "Callable[..., Region]"
 ) -> None:
-    _load, as_json = ctx.obj
-    assert ctx.parent is not None
-    place = ctx.parent.params
-    if place["data_dir"] is not None:
-        raise CommandError("a stopped node's replicas cannot be changed: give --url or --topology", EXIT_USAGE)
-    import nokv
-
+    place, as_json = _running_cluster(ctx, "replicas cannot be changed")
     said = ""
 
     def tell(text: str) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 import click
 from msgspec import Struct
 
+import nokv
 from nokv.cli.cluster.ctl import OPERATION_HEADER, cells_of, row_of
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
@@ -92,8 +93,6 @@ def scheduler(url: str, topology: str, timeout: float, as_json: bool) -> int:
 
 def ask(url: str, topology: str, timeout: float) -> Plans:
     """Ask the leader of the control plane."""
-    import nokv
-
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
             stores, schedulers = db.cluster.stores(), db.cluster.schedulers()

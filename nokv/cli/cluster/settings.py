@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+import nokv
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.questions import warn
@@ -34,8 +35,6 @@ Answers = dict[StoreId, SettingsReply | AdminError]
 
 def change(path: str, value: str | None, url: str, topology: str, timeout_s: float) -> int:
     """Set a setting of the cluster, or remove it with None, and print what each node uses then."""
-    import nokv
-
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout_s) as db:
             stores, revision = db.cluster.nodes(), db.cluster.change_settings({path: value})

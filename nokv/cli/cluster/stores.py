@@ -9,15 +9,16 @@ from typing import TYPE_CHECKING
 
 import click
 
+import nokv
 from nokv.cli.common.doubts import warn_of_ignored
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import CommandError, cluster_client
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.questions import warn
 from nokv.proto.labels import label_doubts, labels_text
 from nokv.proto.stats import RECOVER_REMEDY
 from nokv.proto.stores import StoreState, StoreView
-from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNREACHABLE
 
 if TYPE_CHECKING:
     from nokv import Client
@@ -33,21 +34,16 @@ NEEDS_MAJORITY = f"this needs a majority of the nodes, also with --force; if it 
 @click.option("--gone", is_flag=True, help="Also list nodes that have left.")
 @timeout_option(5.0)
 @json_option
-def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -> int:
+def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -> None:
     """List the nodes: state, replicas, disk, and the progress of leaving nodes."""
-    import nokv
-
-    try:
-        with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
-            found = db.cluster.stores(gone=gone)
-    except nokv.NokvError as error:
-        raise CommandError(f"cannot list the stores: {error}", EXIT_UNREACHABLE) from error
+    with cluster_client(url, topology, timeout, "cannot list the stores") as db:
+        found = db.cluster.stores(gone=gone)
     members = {view.info.id: view.labels for view in found if view.state is not StoreState.TOMBSTONE}
     for text in label_doubts(members):
         warn(text)
     if as_json:
         emit_json("nokv.stores.v1", {"stores": [row_of(view) for view in found]})
-        return EXIT_FINE
+        return
     has_labels = any(view.labels for view in found)
     cells = [
         (
@@ -67,7 +63,6 @@ def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -
     ]
     header = ("ID", "STATE", "HEARD", "REPLICAS", "LEADERS", "CONTROL", "USED", "FREE", "CLIENT")
     click.echo(table((*header, *(["LABELS"] if has_labels else []), "WAITS FOR"), cells))
-    return EXIT_FINE
 
 
 @click.command("decommission")
@@ -80,10 +75,8 @@ def stores(url: str, topology: str, gone: bool, timeout: float, as_json: bool) -
 @json_option
 def decommission(
     store_id: int, url: str, topology: str, cancel: bool, force: bool, wait: bool, timeout: float, as_json: bool
-) -> int:
+) -> None:
     """Remove a node permanently: its replicas move to other nodes, then the node stops."""
-    import nokv
-
     if cancel:
         warn_of_ignored("with --cancel", "--force", "--wait")
     began = time.monotonic()
@@ -107,7 +100,6 @@ def decommission(
         emit_json("nokv.decommission.v1", {"store_id": store_id, "state": state.name, "seconds": seconds})
     else:
         click.echo(f"store {store_id} is {state.name}")
-    return EXIT_FINE
 
 
 def warn_of_lost_majority(db: "Client", store_id: int) -> None:

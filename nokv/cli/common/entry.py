@@ -21,13 +21,16 @@ import io
 import os
 import select
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TextIO
 
 import click
 
+import nokv
 from nokv.cli.common.arguments import arranged, doubts
 from nokv.runtime.exit_codes import (
+    EXIT_DEGRADED,
     EXIT_DENIED,
     EXIT_FINE,
     EXIT_INTERRUPTED,
@@ -40,8 +43,6 @@ from nokv.runtime.text_files import bare, is_utf8
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
-
-    from nokv import NokvError
 
 
 class Outlet(io.FileIO):
@@ -165,10 +166,17 @@ class CommandError(click.ClickException):
         self.ending = exit_code
 
 
-def client_failure(error: "NokvError") -> CommandError:
-    """The message and exit code of an error of the client."""
-    import nokv  # here, so that --help stays quick
+@contextmanager
+def exit_on(*kinds: type[Exception], code: int, subject: str = "") -> Iterator[None]:
+    """End the command with this exit code if the block raises such an error. `subject` precedes the error's text."""
+    try:
+        yield
+    except kinds as error:
+        raise CommandError(f"{subject}: {error}" if subject else str(error), code) from error
 
+
+def client_failure(error: "nokv.NokvError") -> CommandError:
+    """The message and exit code of an error of the client."""
     unknown = " (outcome unknown: the request may have been applied)" if error.outcome == "unknown" else ""
     code = EXIT_UNEXPECTED
     if isinstance(error, nokv.ConnectError | nokv.TimeoutError | nokv.UnavailableError):
@@ -176,6 +184,19 @@ def client_failure(error: "NokvError") -> CommandError:
     elif isinstance(error, nokv.UsageError | nokv.LimitError | nokv.QuotaExceededError):
         code = EXIT_USAGE
     return CommandError(f"{error}{unknown}", code)
+
+
+@contextmanager
+def cluster_client(
+    url: str, topology: str, timeout_s: float, failure: str, *refusals: type[Exception]
+) -> "Iterator[nokv.Client]":
+    """A client for a command. `refusals` end it with exit code 3, and other errors with `failure` and exit code 4."""
+    with (
+        exit_on(nokv.NokvError, code=EXIT_UNREACHABLE, subject=failure),
+        exit_on(*refusals, code=EXIT_DEGRADED),
+        nokv.Client(url, topology=topology or None, timeout=timeout_s) as db,
+    ):
+        yield db
 
 
 class LazyGroup(click.Group):

@@ -1,6 +1,7 @@
 """Options that several commands share, with one meaning and one help text each."""
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
@@ -71,3 +72,21 @@ def reach_options(command: Command) -> Command:
         help="Topology file that lists the nodes, instead of --url.",
     )
     return url(topology(command))
+
+
+def config_options(command: Command) -> Command:
+    """--config and --set: the settings of a node."""
+    text = "Configuration file (TOML).  [default: $NOKV_CONFIG, else ./nokv.toml]"
+    file = click.option("--config", "config_path", metavar="FILE", help=text)
+    sets = click.option(
+        "--set", "sets", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a setting; may be repeated."
+    )
+    return file(sets(command))
+
+
+def stopped_node_option(*, exists: bool = False, required: bool = False) -> Callable[[Command], Command]:
+    """--data-dir of a command that reads one stopped node."""
+    path = click.Path(exists=exists, file_okay=False, path_type=Path)
+    return click.option(
+        "--data-dir", "--workdir", required=required, type=path, help="Data directory of a stopped node."
+    )

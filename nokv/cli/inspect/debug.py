@@ -19,7 +19,7 @@ import psutil
 
 from nokv import __version__
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.options import json_option, reach_options, timeout_option
+from nokv.cli.common.options import json_option, reach_options, stopped_node_option, timeout_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.reach import Reach, why_unasked
@@ -28,23 +28,10 @@ from nokv.cli.doctor.cluster_facts import cluster_facts
 from nokv.cli.doctor.dump import DUMP_ERRORS, DumpError, key_dump, log_dump, region_dump
 from nokv.node.local_nodes import LocalNodeProcess, find_local
 from nokv.proto.region import printable
-from nokv.runtime.exit_codes import (
-    EXIT_DATA_DIR,
-    EXIT_DEGRADED,
-    EXIT_FINE,
-    EXIT_UNEXPECTED,
-    EXIT_UNREACHABLE,
-)
+from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
 
 STACKS_WAIT_S = 2.0
-data_dir_option = click.option(
-    "--data-dir",
-    "--workdir",
-    "data_dir",
-    required=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Data directory of a stopped node.",
-)
+data_dir_option = stopped_node_option(exists=True, required=True)
 
 
 @click.group("debug")
@@ -55,7 +42,7 @@ def debug() -> None:
 @debug.command("stacks")
 @reach_options
 @timeout_option(1.0)
-def stacks(url: str, topology: str, timeout: float) -> int:
+def stacks(url: str, topology: str, timeout: float) -> None:
     """Print the stacks of all processes of the nodes on this machine, even if they hang."""
     found = locals_of(url, topology, timeout_ms=int(timeout * 1000))
     for node in found:
@@ -69,7 +56,6 @@ def stacks(url: str, topology: str, timeout: float) -> int:
         with log.open("rb") as file:
             file.seek(before)
             click.echo(file.read().decode(errors="replace"), nl=False)
-    return EXIT_FINE
 
 
 def send_signal(node: LocalNodeProcess, signum: int) -> None:
@@ -116,7 +102,7 @@ def log_of(node: LocalNodeProcess) -> Path | None:
 @click.argument("region_id", type=int)
 @data_dir_option
 @json_option
-def dump(region_id: int, data_dir: Path, as_json: bool) -> int:
+def dump(region_id: int, data_dir: Path, as_json: bool) -> None:
     """Print what a stopped node has of a region: description, indexes, members, number of records."""
     try:
         found = region_dump(data_dir, region_id)
@@ -124,10 +110,9 @@ def dump(region_id: int, data_dir: Path, as_json: bool) -> int:
         raise refused(error) from error
     if as_json:
         emit_json("nokv.debug-region.v1", {"region": msgspec.to_builtins(found)})
-        return EXIT_FINE
+        return
     for name in found.__struct_fields__:
         click.echo(f"{name:14}{getattr(found, name)}")
-    return EXIT_FINE
 
 
 @debug.command("log")
@@ -136,7 +121,7 @@ def dump(region_id: int, data_dir: Path, as_json: bool) -> int:
 @click.option("--from", "first", type=click.IntRange(min=1), help="First index.  [default: the newest entries]")
 @click.option("--count", type=click.IntRange(1, 10_000), default=100, show_default=True)
 @json_option
-def log(region_id: int, data_dir: Path, first: int | None, count: int, as_json: bool) -> int:
+def log(region_id: int, data_dir: Path, first: int | None, count: int, as_json: bool) -> None:
     """Print entries of a region's log with the commands in them."""
     try:
         entries = log_dump(data_dir, region_id, first=first or 0, count=count)
@@ -144,12 +129,11 @@ def log(region_id: int, data_dir: Path, first: int | None, count: int, as_json: 
         raise refused(error) from error
     if as_json:
         emit_json("nokv.debug-log.v1", {"region": region_id, "entries": msgspec.to_builtins(entries)})
-        return EXIT_FINE
+        return
     for entry in entries:
         click.echo(f"{entry.index:>8} term {entry.term:<4} {entry.data_bytes:>7} B  {entry.what}")
         for command in entry.commands:
             click.echo(f"{'':16}{command}")
-    return EXIT_FINE
 
 
 @debug.command("key")
@@ -195,7 +179,7 @@ def refused(error: Exception) -> CommandError:
 @click.argument("file", type=LocalPath(dir_okay=False, path_type=Path))
 @reach_options
 @timeout_option(1.0)
-def bundle(file: Path, url: str, topology: str, timeout: float) -> int:
+def bundle(file: Path, url: str, topology: str, timeout: float) -> None:
     """Write status, directory, findings and ends of logs into a .tar.gz for a bug report; it can name keys."""
     with Reach(url, topology) as reach:
         facts = cluster_facts(
@@ -222,7 +206,6 @@ def bundle(file: Path, url: str, topology: str, timeout: float) -> int:
             entry.size, entry.mtime = len(data), int(time.time())
             archive.addfile(entry, io.BytesIO(data))
     click.echo(f"{file}: {', '.join(sorted(content))}", err=True)
-    return EXIT_FINE
 
 
 def tail(path: Path, size: int = 1 << 20) -> bytes:

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 import nokv
 from nokv.cli.common.doubts import warn_of_ignored
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import exit_on
 from nokv.cli.common.hints import complete, given_place
-from nokv.cli.common.options import NODES, json_option, timeout_option
+from nokv.cli.common.options import NODES, config_options, json_option, timeout_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.reach import Reach
 from nokv.cli.doctor.cluster_checks import check_cluster
@@ -52,13 +52,7 @@ READ_TIMEOUT_S = 10.0
     type=click.Path(file_okay=False, path_type=Path),
     help="Check the data of a stopped node; may be repeated. Running nodes are then only asked with --url.",
 )
-@click.option(
-    "--config",
-    "config_path",
-    metavar="FILE",
-    help="Configuration file (TOML).  [default: $NOKV_CONFIG, else ./nokv.toml]",
-)
-@click.option("--set", "sets", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a setting; may be repeated.")
+@config_options
 @click.option("--replicas", is_flag=True, help="Compare the data of all replicas; reads all data.")
 @click.option("--collections", is_flag=True, help="Find Redis collections that lack elements; reads all keys.")
 @click.option("--deep", is_flag=True, help="Read every record below --data-dir.")
@@ -83,10 +77,8 @@ def doctor(
     as_json: bool,
 ) -> int:
     """Find what is wrong with a node or a cluster, and name the command that helps. Changes nothing."""
-    try:
+    with exit_on(ConfigError, code=EXIT_CONFIG):
         own = load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd())
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     config = own.config
     if not data_dirs:
         warn_of_ignored("without --data-dir", "--deep")

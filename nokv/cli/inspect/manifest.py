@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.options import json_option, reach_options, timeout_option
+from nokv.cli.common.options import json_option, reach_options, stopped_node_option, timeout_option
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.reach import Cluster, Reach
 from nokv.cli.doctor.data_facts import data_facts
@@ -20,7 +20,7 @@ from nokv.cli.doctor.facts import DataFacts
 from nokv.proto.control import StatusReply, StoreInfo
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.region import RegionState
-from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_FINE, EXIT_UNREACHABLE
+from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_UNREACHABLE
 
 
 class PartRow(Struct, frozen=True):
@@ -52,22 +52,17 @@ class ManifestRow(Struct, frozen=True):
 
 @click.command("manifest")
 @reach_options
-@click.option(
-    "--data-dir",
-    "--workdir",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Data directory of a stopped node.",
-)
+@stopped_node_option()
 @timeout_option(3.0)
 @json_option
-def manifest(url: str, topology: str, data_dir: Path | None, timeout: float, as_json: bool) -> int:
+def manifest(url: str, topology: str, data_dir: Path | None, timeout: float, as_json: bool) -> None:
     """Show what the nodes store about themselves: identity, regions, sizes of databases and logs."""
     if data_dir is not None:
         warn_of_ignored("with --data-dir", "--url", "--topology")
     rows = [stopped(data_dir)] if data_dir is not None else running(url, topology, int(timeout * 1000))
     if as_json:
         emit_json("nokv.manifest.v1", {"nodes": msgspec.to_builtins(rows)})
-        return EXIT_FINE
+        return
     for row in rows:
         stores = ", ".join(f"{store.id} at {store.client_addr}" for store in row.stores)
         click.echo(f"store {row.store_id} of cluster {row.cluster_id}, {row.workers} workers ({row.source})")
@@ -79,7 +74,6 @@ def manifest(url: str, topology: str, data_dir: Path | None, timeout: float, as_
             for p in row.parts
         ]
         click.echo(table(["PART", "REGIONS", "USED KiB", "MAP KiB", "LOG KiB", "LOG AT"], cells))
-    return EXIT_FINE
 
 
 def running(url: str, topology: str, timeout_ms: int) -> list[ManifestRow]:

@@ -16,7 +16,7 @@ import msgspec
 
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
-from nokv.cli.common.options import json_option, reach_options, timeout_option
+from nokv.cli.common.options import json_option, reach_options, stopped_node_option, timeout_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.reach import Reach, why_unasked
 from nokv.cli.inspect.manifest import stopped
@@ -25,7 +25,7 @@ from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of
 from nokv.proto.control import StatusReply
 from nokv.proto.stats import Histogram
 from nokv.runtime import clocks
-from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.buckets import mean_us, percentile_us
 from nokv.status.server.tokens import TokenFileError
 from nokv.status.status_file import StatusFileReader, names
@@ -43,12 +43,7 @@ OF_REGIONS = re.compile(r"(^|\.)(region|traffic|hot|skewed)\.")
     type=click.Path(file_okay=False, path_type=Path),
     help="Run directory of a node: read the metrics from its files instead of asking the node.",
 )
-@click.option(
-    "--data-dir",
-    "--workdir",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Data directory of a stopped node.",
-)
+@stopped_node_option()
 @click.option(
     "--redis", "gateway", default="", help="Also show the counters of nokv-node redis at this --metrics-addr."
 )
@@ -64,7 +59,7 @@ def stats(
     no_regions: bool,
     timeout: float,
     as_json: bool,
-) -> int:
+) -> None:
     """Print every counter and gauge of each node, one per line."""
     if run_dir is not None:
         warn_of_ignored("with --run-dir", "--url", "--topology", "--data-dir")
@@ -82,11 +77,10 @@ def stats(
     served = gateway_figures(gateway, timeout) if gateway else {}
     if as_json:
         emit_json("nokv.stats.v1", {"nodes": found, **({"redis": served} if gateway else {})})
-        return EXIT_FINE
+        return
     for node, metrics in (*found.items(), ("redis", served)):
         for name, value in metrics.items():
             click.echo(f"{node}.{name} {value}")
-    return EXIT_FINE
 
 
 def gateway_figures(place: str, timeout: float) -> dict[str, object]:

@@ -3,14 +3,13 @@
 import click
 
 from nokv.cli.data import data
-from nokv.runtime.exit_codes import EXIT_FINE
 
 SHELLS = ("bash", "zsh", "fish")
 
 
 @click.command("completion")
 @click.argument("shell", type=click.Choice(SHELLS))
-def completion(shell: str) -> int:
+def completion(shell: str) -> None:
     """Print completions for bash, zsh or fish: source <(nokv-node completion bash)."""
     from click.shell_completion import get_completion_class
 
@@ -20,4 +19,3 @@ def completion(shell: str) -> int:
     assert kind is not None
     for group, name in ((node, "nokv-node"), (data, "nokv")):
         click.echo(kind(group, {}, name, f"_{name.replace('-', '_').upper()}_COMPLETE").source())
-    return EXIT_FINE

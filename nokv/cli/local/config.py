@@ -11,8 +11,8 @@ from pathlib import Path
 import click
 import msgspec
 
-from nokv.cli.common.entry import CommandError
-from nokv.cli.common.options import json_option, reach_options, timeout_option
+from nokv.cli.common.entry import CommandError, exit_on
+from nokv.cli.common.options import config_options, json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
@@ -43,13 +43,7 @@ def config() -> None:
 
 
 @config.command("show")
-@click.option(
-    "--config",
-    "config_path",
-    metavar="FILE",
-    help="Configuration file (TOML).  [default: $NOKV_CONFIG, else ./nokv.toml]",
-)
-@click.option("--set", "sets", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a setting; may be repeated.")
+@config_options
 @click.option("--origin", is_flag=True, help="Show where each value comes from.")
 @click.option("--cluster", is_flag=True, help="Print the settings of all running nodes instead, with their origins.")
 @reach_options
@@ -96,7 +90,7 @@ def show(
 @click.argument("file", type=LocalPath(dir_okay=False, path_type=Path))
 def check_file(file: Path) -> None:
     """Check a configuration file (TOML) or a topology file (JSON); exit code 5 if it has an error."""
-    try:
+    with exit_on(ConfigError, code=EXIT_CONFIG), exit_on(OSError, NotTextError, code=EXIT_CONFIG, subject=str(file)):
         if file.suffix == ".json":
             topology = read_topology(file)
             for text in label_doubts(topology.labels):
@@ -106,10 +100,6 @@ def check_file(file: Path) -> None:
         layers = [file_layer(decode_text(file.read_bytes()), str(file))]
         merged, origins = merge(layers)
         check(merged)
-    except (OSError, NotTextError) as error:
-        raise CommandError(f"{file}: {error}", EXIT_CONFIG) from error
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     for text in (*doubts_of(layers), *switch_doubts(flatten(merged), origins)):
         warn(text)
     click.echo(f"{file}: sound", err=True)
@@ -156,10 +146,8 @@ def _word(key: bytes) -> str:
 
 
 def _topology(file: Path) -> Topology:
-    try:
+    with exit_on(ConfigError, code=EXIT_CONFIG):
         return read_topology(file)
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
 
 
 def struct_fields(value: msgspec.Struct) -> dict[str, object]:
@@ -203,10 +191,8 @@ def _confirmed_value(path: str, value: str, origin: str, *, yes: bool) -> str:
     Raises:
         CommandError: the value does not have the type of the setting, or the operator has not confirmed it.
     """
-    try:
+    with exit_on(ConfigError, code=EXIT_CONFIG):
         converted = convert(path, value, setting_types()[path], origin)
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     if text := doubt(path, value):
         warn(text)
         ask_to_continue("Set it anyway?", yes=yes)
@@ -229,7 +215,7 @@ def _change_all(path: str, value: str | None, url: str, topology: str, timeout_s
 
     if cluster:
         return of_cluster.change(path, value, url, topology, timeout_s)
-    try:
+    with exit_on(ConfigError, code=EXIT_CONFIG):
         runtime_settings.refuse_fixed([path])
         for node in locals_of(url, topology, timeout_ms=1000):
             if value is None:
@@ -237,8 +223,6 @@ def _change_all(path: str, value: str | None, url: str, topology: str, timeout_s
                 click.echo(f"node {node.store_id}: {path} is no longer changed by `config set`")
             else:
                 click.echo(f"node {node.store_id}: {path} is {change(node, path, value, timeout_s=timeout_s)}")
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     return EXIT_FINE
 
 
@@ -339,7 +323,5 @@ def _toml(value: object) -> str:
 
 
 def _load(config_path: str | None, sets: tuple[str, ...]) -> Settings:
-    try:
+    with exit_on(ConfigError, code=EXIT_CONFIG):
         return load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd())
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error

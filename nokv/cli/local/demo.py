@@ -19,7 +19,7 @@ from msgspec import Struct, structs
 
 import nokv
 from nokv.cli.common.doubts import warn_of_ignored
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.paths import LocalPath
@@ -110,7 +110,7 @@ def demo(
     if chaos and nodes <= 2:
         warn_of_ignored("with fewer than 3 nodes", "--chaos")
     began = time.monotonic()
-    try:
+    with exit_on(ClusterError, code=EXIT_UNEXPECTED):
         pairs = choose_ports(nodes, ports)
         made = LocalCluster(
             nodes, workers, regions=regions, ports=pairs, http=True, data_dir=data_dir, fixed_layout=False
@@ -126,8 +126,6 @@ def demo(
                 wait_for_interrupt(cluster, say)
         if not keep:
             say(f"next        {program('nokv-node')} demo --keep{'' if ports == 'fixed' else f' --ports {ports}'}")
-    except ClusterError as error:
-        raise CommandError(str(error), EXIT_UNEXPECTED) from error
     if as_json:
         emit_json("nokv.demo.v1", structs.asdict(report))
     return EXIT_FINE if report.passed else EXIT_DEGRADED

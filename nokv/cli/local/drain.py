@@ -16,7 +16,7 @@ from nokv.cli.common.reach import Reach
 from nokv.cli.inspect.debug import locals_of, send_signal
 from nokv.node.local_nodes import LocalNodeProcess
 from nokv.proto.control import StatusReply
-from nokv.runtime.exit_codes import EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_UNREACHABLE, EXIT_USAGE
 
 POLL_S = 0.2
 
@@ -26,7 +26,7 @@ POLL_S = 0.2
 @click.option("--store-id", type=int, help="Id of the node, if several run on this machine.")
 @timeout_option(40.0)
 @json_option
-def drain(url: str, topology: str, store_id: int | None, timeout: float, as_json: bool) -> int:
+def drain(url: str, topology: str, store_id: int | None, timeout: float, as_json: bool) -> None:
     """Stop the node on this machine after its leaders have moved; exit code 4 if it takes too long."""
     node = chosen(locals_of(url, topology, timeout_ms=1000), store_id)
     began = time.monotonic()
@@ -47,7 +47,6 @@ def drain(url: str, topology: str, store_id: int | None, timeout: float, as_json
         emit_json("nokv.drain.v1", {"store_id": node.store_id, "seconds": round(took, 2)})
     else:
         click.echo(f"node {node.store_id} drained and stopped in {took:.1f} s")
-    return EXIT_FINE
 
 
 def chosen(nodes: list[LocalNodeProcess], store_id: int | None) -> LocalNodeProcess:

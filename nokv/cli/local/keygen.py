@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.paths import LocalPath
@@ -34,10 +34,8 @@ def keygen() -> None:
 @json_option
 def node(directory: Path, as_json: bool) -> None:
     """Create DIRECTORY with a node's keys and two empty allow lists, for --curve-dir."""
-    try:
+    with exit_on(KeyFileError, OSError, code=EXIT_CONFIG):
         pair = make_node_dir(directory)
-    except (KeyFileError, OSError) as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     _tell(pair, str(directory), as_json=as_json)
 
 
@@ -46,10 +44,8 @@ def node(directory: Path, as_json: bool) -> None:
 @json_option
 def client(file: Path, as_json: bool) -> None:
     """Create FILE with a client's keys, for nokv+curve://host?server_key=...&key=FILE."""
-    try:
+    with exit_on(KeyFileError, OSError, code=EXIT_CONFIG):
         pair = make_key_file(file)
-    except (KeyFileError, OSError) as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     _tell(pair, str(file), as_json=as_json)
 
 
@@ -76,10 +72,8 @@ def allow_key(directory: Path, public_key: str, plane: str, until: datetime | No
         warn(f"{directory} has no {NODE_KEY} and no allow list: a node reads only the lists in its --curve-dir")
     if until is not None and until.date() < datetime.now(UTC).date():
         warn(f"--until {until.date()} is in the past, so the key is not allowed, even if an earlier line lists it")
-    try:
+    with exit_on(KeyFileError, OSError, code=EXIT_CONFIG):
         allow(directory / name, public_key, until=until.date() if until else None, note=note)
-    except (KeyFileError, OSError) as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
 
 
 def _tell(pair: KeyPair, path: str, *, as_json: bool) -> None:

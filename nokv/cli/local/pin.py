@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.cli.common.doubts import warn_of_ignored
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.doctor.host_facts import effective_config
@@ -70,7 +70,7 @@ def pin() -> None:
     help="Print a shell script that sets interrupts and CPU governor, to review. Nothing is run.",
 )
 @json_option
-def plan(workers: int | None, wish: str, script: bool, as_json: bool) -> int:
+def plan(workers: int | None, wish: str, script: bool, as_json: bool) -> None:
     """Show the CPUs that a node started here would use."""
     cpus = pinning.read_cpus()
     count = workers or cpus.usable
@@ -97,7 +97,6 @@ def plan(workers: int | None, wish: str, script: bool, as_json: bool) -> int:
         click.echo(table(("CPU", "CORE", "NUMA", "GOVERNOR", "WORKER"), rows))
         if len({place.numa for place in places}) > 1:
             click.echo(f"on one NUMA node: --pin {','.join(map(str, advised))}")
-    return EXIT_FINE
 
 
 def machine_script(places: tuple[CpuInfo, ...], workers_cpus: tuple[int, ...]) -> str:
@@ -161,18 +160,15 @@ def apply(url: str, topology: str, timeout: float, as_json: bool) -> int:
 
 @pin.command("systemd")
 @click.option("--cpus", metavar="LIST", help="CPUs of the service.  [default: all usable CPUs]")
-def systemd(cpus: str | None) -> int:
+def systemd(cpus: str | None) -> None:
     """Print a drop-in that keeps the service on its CPUs; save it as nokv.service.d/cpus.conf."""
     usable = pinning.read_cpus().numbers
     spelled = cpus or ",".join(map(str, usable))
-    try:
+    with exit_on(ConfigError, code=EXIT_CONFIG):
         if spelled in ("auto", "none"):
             raise ConfigError("--cpus", f"systemd needs a list such as 0-3,6, not {spelled}")
         pinning.plan(spelled, 1, pinning.read_cpus())
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     click.echo(f"# /etc/systemd/system/nokv.service.d/cpus.conf\n[Service]\nAllowedCPUs={spelled}")
-    return EXIT_FINE
 
 
 def _pinned(url: str, topology: str, timeout: float) -> list[Pinned]:

@@ -12,7 +12,6 @@ from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import reach_options
 from nokv.config import LogSection, RedisSection
 from nokv.node.gateway.service import GatewayService
-from nokv.runtime.exit_codes import EXIT_FINE
 from nokv.runtime.process import ProcessRefused, log_to_stderr
 
 
@@ -40,7 +39,7 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
     "--advertise", metavar="HOST:PORT", default="", help="Address that Sentinel clients get for this gateway."
 )
 @click.option("--insecure-bind", is_flag=True, help="Allow addresses outside loopback without TLS or a token.")
-def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: Any) -> int:
+def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: Any) -> None:
     """Serve the Redis protocol in front of a cluster."""
     settings = RedisSection(**options)
     metrics_addr = settings.metrics_addr
@@ -58,4 +57,3 @@ def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: An
         service.run(url, topology, announce)
     except ProcessRefused as refused:
         raise CommandError(str(refused), refused.exit_code) from refused
-    return EXIT_FINE

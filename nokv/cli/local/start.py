@@ -5,6 +5,7 @@ from pathlib import Path
 
 import click
 
+from nokv.cli.common.options import config_options
 from nokv.node.settings import Settings, load
 from nokv.node.start import start as start_node
 from nokv.node.supervision.children import die_with_parent
@@ -85,13 +86,7 @@ FLAGS = {
 @click.option("--chaos", is_flag=True, help="Allow fault injection; for tests only.")
 @click.option("--log-format", metavar="auto|text|json", help="Format of log lines.")
 @click.option("--log-level", metavar="LEVEL", help="debug, info, warning or error.")
-@click.option(
-    "--config",
-    "config_path",
-    metavar="FILE",
-    help="Configuration file (TOML).  [default: $NOKV_CONFIG, else ./nokv.toml]",
-)
-@click.option("--set", "sets", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a setting; may be repeated.")
+@config_options
 @click.option("--die-with", type=int, hidden=True, help="Stop when the process with this id ends; for test harnesses.")
 @click.option("--check", "check_only", is_flag=True, help="Only check settings and ports.")
 def start(

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import click
 import msgspec
 
-from nokv.cli.common.entry import CommandError, unread
+from nokv.cli.common.entry import exit_on, unread
 from nokv.cli.common.hints import complete
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
@@ -88,13 +88,11 @@ def checked(view: View, *, fields: str, sort: str, wanted: str) -> tuple[tuple[C
     Raises:
         CommandError: a name is not that of a column (exit code 2).
     """
-    try:
+    with exit_on(FilterError, code=EXIT_USAGE):
         if sort:
             view.column(sort.removeprefix("-"))
         parse_filter(view, wanted)
         return view.fields(fields), sort or view.sort
-    except FilterError as error:
-        raise CommandError(str(error), EXIT_USAGE) from error
 
 
 def run_batch(reach: Reach, output: "Output", *, delay_s: float, updates: int, timeout_ms: int) -> int:

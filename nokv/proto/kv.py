@@ -709,25 +709,6 @@ class GcReply(Struct, array_like=True, frozen=True, gc=False):
 
 # ---- tables ---------------------------------------------------------------------------------------------------------
 
-KvRequest = (
-    GetRequest
-    | BatchGetRequest
-    | ScanRequest
-    | LookupRequest
-    | SequenceRequest
-    | ChangesRequest
-    | RefreshRequest
-    | OnePhaseRequest
-    | PrewriteRequest
-    | CommitRequest
-    | BatchRollbackRequest
-    | ResolveLockRequest
-    | CheckTxnStatusRequest
-    | TxnHeartbeatRequest
-    | AtomicRequest
-    | DeleteRangeRequest
-    | GcRequest
-)
 ReadRequest = GetRequest | BatchGetRequest | ScanRequest | LookupRequest | ChangesRequest | RefreshRequest
 WriteRequest = (
     OnePhaseRequest
@@ -742,6 +723,7 @@ WriteRequest = (
     | DeleteRangeRequest
     | GcRequest
 )
+KvRequest = ReadRequest | WriteRequest
 KvReply = (
     GetReply
     | BatchGetReply

@@ -18,10 +18,7 @@ import msgspec
 
 from nokv.proto.ids import LogIndex, PeerId, RegionId, Term
 from nokv.proto.region import Peer, Region, RegionEpoch, RegionState, printable
-
-SPLIT_KEYS_MAX: Final = 64
-"""Maximum number of split keys in one command. Each split key creates a Raft group on every member, while other
-regions wait."""
+from nokv.proto.replication.region_changes import SPLIT_KEYS_MAX
 
 FIRST_INDEX: Final = LogIndex(5)
 """The log of a new part begins after this index on every replica. No replica has the entry at this index. So a replica

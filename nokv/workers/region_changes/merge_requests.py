@@ -20,6 +20,7 @@ from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, RegionId, StoreId, Term
 from nokv.proto.region import Region
 from nokv.proto.replication.region_changes import (
+    DIFFERENT_WORKERS,
     MergeCheckReply,
     MergeCheckRequest,
     MergeReply,
@@ -44,9 +45,6 @@ LAG_BYTES_MAX: Final = 1 * MIB
 """A source is frozen when its slowest replica lacks at most this much of the log. CommitMerge contains the entries
 that the slowest replica may lack."""
 
-DIFFERENT_WORKERS: Final = "workers"
-"""The `field` of the refusal if the two regions are in different workers of a store. Schedulers that get this refusal
-move one of the regions. All other refusals have the field "target"."""
 
 RETRY_TICKS: Final = 3
 """Ticks after which a store that has not replied is asked again."""

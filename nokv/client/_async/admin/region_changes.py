@@ -27,6 +27,8 @@ from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply, MoveWorkerRequest
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.region_changes import (
+    DIFFERENT_WORKERS,
+    SPLIT_KEYS_MAX,
     ChangePeersReply,
     ChangePeersRequest,
     MergeReply,
@@ -42,8 +44,6 @@ T = TypeVar("T")
 Tell = Callable[[str], None]
 """Receives a line of text for each step."""
 
-SPLIT_KEYS_MAX: Final = 64
-"""Split keys in one request. A region accepts no more."""
 MEMBERSHIP_RETRY_S: Final = 0.2
 """Pause before a refused replica change is requested again. The leader already waits briefly before it refuses."""
 JOINT_S: Final = 0.02
@@ -55,8 +55,6 @@ LEADER_POLLS: Final = 20
 timeout."""
 MOVE_POLL_S: Final = 0.05
 """Interval for polling the progress of a move."""
-DIFFERENT_WORKERS: Final = "workers"
-"""`InvalidArgument.field` of a refused merge if a store serves the two regions by different workers."""
 
 _ADD, _PROMOTE, _REMOVE = PeerChangeKind.ADD_LEARNER, PeerChangeKind.PROMOTE, PeerChangeKind.REMOVE
 _STEPS: Final[dict[tuple[PeerChangeKind, ...], str]] = {

@@ -10,9 +10,10 @@ key was written since. So each token is higher than all earlier ones. Further ke
 """
 
 import hashlib
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv.client.routing.key_range import prefix_end
+from nokv.client.transactions.write import Write
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.recipes.lease_terms import Terms, new_token
@@ -49,3 +50,10 @@ class LockKeys:
 def owner_of(value: bytes | None) -> str | None:
     """The name of the owner in the value of a lock."""
     return None if value is None else value.partition(b" ")[2].decode(errors="replace")
+
+
+class TriedLease(NamedTuple):
+    """A lease that may be stored."""
+
+    terms: Terms
+    blind_write: Write | None = None

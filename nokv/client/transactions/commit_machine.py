@@ -40,6 +40,7 @@ from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import CommitRequest, ResolveLockRequest, TxnOutcome
 from nokv.proto.region import Region
 from nokv.proto.waiting.reservations import reserved_key
 
@@ -390,3 +391,18 @@ class CommitMachine:
                 self._move(Event.FINISHED)
         elif self.phase in _MAY_BE_EMPTY and not self.keys() and not self._next_window():
             self._move(Event.FAILED if self.is_open and self.failure is not None else Event.FINISHED)
+
+
+CleanupBatch = list[tuple[CommitMachine, RegionRequest]]
+"""Requests that are sent as one: a single request of any kind, or the secondaries of several commits in one region."""
+
+
+def shared_request(batch: CleanupBatch) -> RegionRequest:
+    """All transactions of a shared request are committed, so resolving their locks commits the secondaries."""
+    first = batch[0][1]
+    if len(batch) == 1:
+        return first
+    bodies = [request.body for _, request in batch if isinstance(request.body, CommitRequest)]
+    one, *others = [TxnOutcome(body.start_ts, body.commit_ts, body.keys) for body in bodies]
+    body = ResolveLockRequest(first.route.region.epoch, one.start_ts, one.commit_ts, one.keys, others=tuple(others))
+    return RegionRequest(Kind.KV_RESOLVE_LOCK, first.route, body)

@@ -32,7 +32,7 @@ from nokv.control.steps import AddLearner, MoveToWorker, Replace, SplitAt, Step,
 from nokv.control.work import Work
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind
-from nokv.region.split import SPLIT_KEYS_MAX
+from nokv.proto.replication.region_changes import SPLIT_KEYS_MAX
 
 FILLED_SHARE: Final = 0.75
 """A load fills a region up to this share of the limits for a split, which leaves space for later writes."""

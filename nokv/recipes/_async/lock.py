@@ -28,17 +28,10 @@ from nokv.recipes.arguments import checked_kind
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
 from nokv.recipes.local_line import LocalLine, Place
-from nokv.recipes.lock_layout import LockKeys, owner_of
+from nokv.recipes.lock_layout import LockKeys, TriedLease, owner_of
 
 LOSS_POLL_S: Final = 0.5
 """How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
-
-
-class _Try(NamedTuple):
-    """A lease that may be stored."""
-
-    terms: Terms
-    blind_write: Write | None = None
 
 
 class _Holding(NamedTuple):
@@ -94,7 +87,7 @@ class AsyncLock:
         self._holding: _Holding | None = None
         self._replaced: WeakKeyDictionary[object, _Holding] = WeakKeyDictionary()
         """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
-        self._leftover: tuple[int, _Try | None] = 0, None
+        self._leftover: tuple[int, TriedLease | None] = 0, None
         """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
 
     # ---- taking and releasing ---------------------------------------------------------------------------------------
@@ -303,21 +296,21 @@ class _FreeLock:
         self._predecessors = Predecessors(db.expiry_clock())
         self._has_markers = False
         self._is_first_try = True
-        self.tried: _Try | None = None
+        self.tried: TriedLease | None = None
 
-    async def take_at_once(self) -> tuple[_Try, Written] | None:
+    async def take_at_once(self) -> tuple[TriedLease, Written] | None:
         """The deleted markers of a short lease would soon be too many for the condition, so it is taken by `take`."""
         db, keys, terms = self._db, self._keys, self._new_terms()
         if terms.marker or not self._is_first_try:
             return None
         write = Write(keys.acquisition(terms), (Condition(keys.lock), Condition(keys.markers, None, keys.end)))
-        self._is_first_try, self.tried, since = False, _Try(terms, write), db.expiry_clock().now()
+        self._is_first_try, self.tried, since = False, TriedLease(terms, write), db.expiry_clock().now()
         if await commit_if(db, write):
             return self.tried, Written(since, write.progress.commit_ts)
         self.tried = None
         return None
 
-    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> _Try | Blocked:
+    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> TriedLease | Blocked:
         keys = self._keys
         further = KeyRange(keys.markers, keys.tickets if has_turn else keys.end)
         ts, pairs, values, _ = await tx.lookup(Query((keys.lock,), further, 1))
@@ -339,12 +332,12 @@ class _FreeLock:
         if wait_s:
             return Blocked(ts, wait_s, is_soon=True)
         await add_to(tx, keys.acquisition(terms := self._new_terms()))
-        return _Try(terms)
+        return TriedLease(terms)
 
     def _new_terms(self) -> Terms:
         return self._keys.new_terms(self._owner, self._ttl, self._db.expiry_clock().jump_s)
 
-    async def give_back(self, tx: AsyncTxn, tried: _Try) -> None:
+    async def give_back(self, tx: AsyncTxn, tried: TriedLease) -> None:
         if tried.blind_write is not None:  # it would not conflict with this transaction
             await self._db.settle(tried.blind_write)
         await remove_lease(tx, tried.terms)

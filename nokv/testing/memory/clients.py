@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from random import Random
 
 from nokv.client._async.client import AsyncClient
@@ -47,7 +48,7 @@ class MemoryClient(Client):
             UsageError, ValueError: an argument is wrong.
         """
         self.store = _store(store, regions, splits, clock)
-        dial = _BlockingDial(self.store)
+        dial = partial(_BlockingConnection, self.store)
         super().__init__(
             URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial, isolation=isolation
         )
@@ -76,7 +77,7 @@ class AsyncMemoryClient(AsyncClient):
     ) -> None:
         """See MemoryClient."""
         self.store = _store(store, regions, splits, clock)
-        dial = _AsyncDial(self.store)
+        dial = partial(_AsyncConnection, self.store)
         super().__init__(
             URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial, isolation=isolation
         )
@@ -118,36 +119,20 @@ def _store(store: MemoryStore | None, regions: int, splits: Sequence[bytes], clo
     return store
 
 
-class _BlockingDial:
-    def __init__(self, store: MemoryStore) -> None:
-        self._store = store
-
-    def __call__(self, endpoint: Endpoint) -> "_BlockingConnection":
-        return _BlockingConnection(self._store)
-
-
 class _BlockingConnection:
     __slots__ = ("exchange",)
 
-    def __init__(self, store: MemoryStore) -> None:
+    def __init__(self, store: MemoryStore, endpoint: Endpoint) -> None:
         self.exchange = store.receive
 
     def close(self) -> None:
         """Nothing has to be released."""
 
 
-class _AsyncDial:
-    def __init__(self, store: MemoryStore) -> None:
-        self._store = store
-
-    def __call__(self, endpoint: Endpoint, listener: Listener) -> "_AsyncConnection":
-        return _AsyncConnection(self._store, listener)
-
-
 class _AsyncConnection:
     """Answer in the next iteration of the loop, so that concurrent calls are batched as on a network."""
 
-    def __init__(self, store: MemoryStore, listener: Listener) -> None:
+    def __init__(self, store: MemoryStore, endpoint: Endpoint, listener: Listener) -> None:
         self._store = store
         self._listener = listener
         self._loop = asyncio.get_running_loop()

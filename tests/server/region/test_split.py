@@ -6,8 +6,9 @@ from hypothesis import strategies as st
 
 from nokv.proto.ids import PeerId, RegionId, StoreId
 from nokv.proto.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.proto.replication.region_changes import SPLIT_KEYS_MAX
 from nokv.region.route_table import tiling_fault
-from nokv.region.split import SPLIT_KEYS_MAX, ids_needed, split, split_fault
+from nokv.region.split import ids_needed, split, split_fault
 
 PEERS = (Peer(PeerId(11), StoreId(1)), Peer(PeerId(12), StoreId(2), PeerRole.LEARNER))
 WHOLE = Region(RegionId(1), b"", b"", RegionEpoch(3, 7), PEERS)

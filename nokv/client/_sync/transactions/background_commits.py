@@ -21,11 +21,11 @@ from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import NokvError
 from nokv.client.routing.backoff import BACKOFF_S_MIN
 from nokv.client.routing.retry import Exchange, RegionRequest, is_temporary, txn_log
-from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine
+from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CleanupBatch, CommitMachine, shared_request
 from nokv.client.transactions.write import BATCH_KEYS_MAX
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import TRACE_MASK, Kind
-from nokv.proto.kv import CommitRequest, ResolveLockRequest, TxnHeartbeatRequest, TxnOutcome
+from nokv.proto.kv import CommitRequest, TxnHeartbeatRequest
 
 QUEUE_MAX: Final = 4096
 """Commits that wait for cleanup. Each one keeps its writes in memory."""
@@ -34,9 +34,6 @@ ROUND_MAX: Final = 256
 CLEANUP_S: Final = 5.0
 """How long cleanup is retried. After that the locks have expired, or readers have resolved them."""
 HEARTBEAT_S: Final = HEARTBEAT_MS / 1000
-
-_Batch = list[tuple[CommitMachine, RegionRequest]]
-"""Requests that are sent as one: a single request of any kind, or the secondaries of several commits in one region."""
 
 
 class BackgroundCommits(Forkable):
@@ -101,10 +98,10 @@ class BackgroundCommits(Forkable):
                 else:
                     self._finishing.discard(machine.write.snapshot_ts)
 
-    def _batches_of(self, ctx: CallContext, machines: list[CommitMachine]) -> list[_Batch]:
+    def _batches_of(self, ctx: CallContext, machines: list[CommitMachine]) -> list[CleanupBatch]:
         """The next requests of commits."""
-        batches: list[_Batch] = []
-        shared: dict[object, tuple[_Batch, int]] = {}
+        batches: list[CleanupBatch] = []
+        shared: dict[object, tuple[CleanupBatch, int]] = {}
         keys_max = min(BATCH_KEYS_MAX, self._sender.session.limits.txn_keys_max)
         for machine in machines:
             for request in machine.requests(self._sender.group_by_region(ctx, machine.keys()), self._now()):
@@ -118,9 +115,9 @@ class BackgroundCommits(Forkable):
                 shared[target] = batch, space - size
         return batches
 
-    def _send(self, ctx: CallContext, batches: list[_Batch]) -> list[Exchange]:
+    def _send(self, ctx: CallContext, batches: list[CleanupBatch]) -> list[Exchange]:
         """Send one round and report its answers. Returns those after which a request has to be repeated."""
-        exchanges, separate = self._sender.send_all(ctx, list(map(_request_of, batches))), list[_Batch]()
+        exchanges, separate = self._sender.send_all(ctx, list(map(shared_request, batches))), list[CleanupBatch]()
         for batch, (_request, result, _store_id, _answer) in zip(batches, exchanges, strict=True):
             if len(batch) > 1 and isinstance(result, ErrorDetail) and not is_temporary(result):
                 separate += ([one] for one in batch)  # the refusal may concern only one of the commits
@@ -164,14 +161,3 @@ class BackgroundCommits(Forkable):
                 if not machine.is_open:
                     self._heartbeats.pop(machine, None)
             sender.recover(ctx, [one for one in exchanges if is_temporary(one.result)])
-
-
-def _request_of(batch: _Batch) -> RegionRequest:
-    """All transactions of a shared request are committed, so resolving their locks commits the secondaries."""
-    first = batch[0][1]
-    if len(batch) == 1:
-        return first
-    bodies = [request.body for _, request in batch if isinstance(request.body, CommitRequest)]
-    one, *others = [TxnOutcome(body.start_ts, body.commit_ts, body.keys) for body in bodies]
-    body = ResolveLockRequest(first.route.region.epoch, one.start_ts, one.commit_ts, one.keys, others=tuple(others))
-    return RegionRequest(Kind.KV_RESOLVE_LOCK, first.route, body)

@@ -15,35 +15,24 @@
 - The snapshot is taken when the block is entered. A *lazy* attempt takes it with its first read or write.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 from types import TracebackType
-from typing import Literal, TypeVar, overload
+from typing import TypeVar, overload
 
 from nokv.client._sync.scan import TxnScan
 from nokv.client._sync.transactions.txn_view import TxnParts, TxnView
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
-from nokv.client.errors import (
-    ConflictError,
-    LimitError,
-    TxnClosedError,
-    UsageError,
-    WrongThreadError,
-)
+from nokv.client.errors import ConflictError, LimitError, TxnClosedError, UsageError, WrongThreadError
 from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import lock_ttl_ms
-from nokv.client.transactions.read_set import (
-    Isolation,
-    ReadSet,
-    checked_isolation,
-    range_with,
-    read_spans,
-)
+from nokv.client.transactions.read_set import Isolation, ReadSet, range_with
+from nokv.client.transactions.txn_content import TxnContent
 from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, Progress, Write
-from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
+from nokv.client.transactions.write_buffer import mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import physical_ms
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
@@ -51,10 +40,8 @@ from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bo
 
 D = TypeVar("D")
 
-TxnState = Literal["open", "committed", "rolled_back", "unknown"]
 
-
-class Txn:
+class Txn(TxnContent):
     """A transaction for a `with` block. It commits at the end of the block, and rolls back if the block raises.
 
     It belongs to the thread or task that enters the block. Some frameworks run the parts of one request in several
@@ -76,6 +63,8 @@ class Txn:
         managed: bool = False,
     ) -> None:
         """The whole transaction must end by `deadline`. A `managed` transaction is committed only by its block."""
+        super().__init__(isolation)
+
         # Constant
         self._parts, self._hooks = parts, parts.hooks
         self._net = parts.sender.net
@@ -90,19 +79,6 @@ class Txn:
         self._owner: object = None
 
         # Volatile
-        self._isolation = isolation
-        self._buffer = WriteBuffer()
-        self._reads = ReadSet()
-        """The reads that have the level of the transaction."""
-        self._serializable_reads = ReadSet()
-        """The reads that are serializable at every level."""
-        self._locked: set[bytes] = set()
-        self._checked_keys: list[bytes] = []
-        self._conditions: list[Condition] = []
-        self._write: Write | None = None
-        """What the commit has sent."""
-        self._commit_ts = 0
-        self._outcome: TxnState = "open"
         self._is_committing = False
         self._before_commit: list[Callable[[], None]] = []
 
@@ -126,36 +102,6 @@ class Txn:
                 raise UsageError("the lazy transaction has no snapshot yet: call start() first")
             raise UsageError("the transaction is not open: enter its with block first")
         return self._view.ts
-
-    @property
-    def commit_ts(self) -> int | None:
-        """The timestamp at which its writes become visible. None before the commit, or if it has written nothing."""
-        return self._commit_ts or None
-
-    @property
-    def outcome(self) -> TxnState:
-        """ "open", "committed", "rolled_back", or "unknown" if the commit was sent but not answered."""
-        return self._outcome
-
-    @property
-    def isolation(self) -> Isolation:
-        """ "snapshot" or "serializable"."""
-        return self._isolation
-
-    @property
-    def size_bytes(self) -> int:
-        """Bytes of all keys and values written so far. The limit is `commit_bytes_max`."""
-        return self._buffer.size_bytes
-
-    @property
-    def expiry_delay_ms(self) -> int | None:
-        """How much later than requested the values of `put_until` expire. None unless it has committed such values."""
-        return self._write.expiry_delay_ms if self._write and self._commit_ts else None
-
-    @property
-    def mutations(self) -> Sequence[Mutation]:
-        """What its commit has sent."""
-        return self._write.mutations if self._write else ()
 
     @property
     def was_entered(self) -> bool:
@@ -545,12 +491,6 @@ class Txn:
         """Whether the commit yields to the locks and reservations of other calls."""
         return False
 
-    def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
-        """The set for a read with this level. None: the commit does not depend on the read."""
-        if isolation is None:
-            return self._reads
-        return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
-
     def _lookup(self, name: str, query: Query, reads: ReadSet | None) -> Found:
         """REQUIRES: the transaction has not written to the range."""
         if not len(self._buffer):
@@ -604,14 +544,6 @@ class Txn:
         key = checked_key(key, limits.key_bytes_max)
         self._buffer.update(key, step, limits)
 
-    def _evaluate_read_updates(self) -> None:
-        """Turn the updates of keys that were read or locked into puts."""
-        updates = {update.key: update for update in self._buffer.updates()}
-        read = {*self._reads.covered(updates), *self._serializable_reads.covered(updates), *self._locked}
-        for key, update in updates.items():
-            if key in read:
-                self._own_value(update, self._reads)
-
     def _check_usable(self) -> None:
         """Raises an error unless the transaction is open and belongs to the current task or thread."""
         if self._outcome != "open" or self._is_committing:
@@ -651,24 +583,14 @@ class Txn:
         while self._before_commit:
             self._before_commit.pop(0)()
         if self._buffer.has_updates:
-            self._evaluate_read_updates()
+            for update in self._read_updates():
+                self._own_value(update, self._reads)
         if not len(buffer):
             if self._conditions:
                 with view.begin_call("get_many") as ctx:
                     view.adopt(self._parts.commits.check(ctx, self._conditions, view.ts))
             return None
-        sets = (
-            (self._serializable_reads, self._reads)
-            if self._isolation == "serializable"
-            else (self._serializable_reads,)
-        )
-        stable = {key: Condition(key, value) for (key, reads), value in view.stable_reads.items() if reads in sets}
-        reads = read_spans(sets, buffer.keys())
-        depends = (
-            self._conditions,
-            reads.with_keys(self._checked_keys) if self._checked_keys else reads,
-            list(stable.values()),
-        )
+        depends = self._dependencies(view.stable_reads)
         mutations = list(islice(ordered := buffer.mutations(), WINDOW_KEYS_MAX))
         while part := list(islice(ordered, WINDOW_KEYS_MAX)):
             mutations += part

@@ -1,0 +1,84 @@
+"""What one transaction has read and written, and how it has ended. `_async/transactions/txn.py` sends its requests."""
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+from nokv.client.transactions.read_set import Isolation, ReadSet, ReadSpans, checked_isolation, read_spans
+from nokv.client.transactions.write import Write
+from nokv.client.transactions.write_buffer import WriteBuffer
+from nokv.proto.kv import Condition, Mutation
+
+TxnState = Literal["open", "committed", "rolled_back", "unknown"]
+
+
+class TxnContent:
+    """The reads, the writes and the outcome of a transaction."""
+
+    def __init__(self, isolation: Isolation) -> None:
+        self._isolation = isolation
+        self._buffer = WriteBuffer()
+        self._reads = ReadSet()
+        """The reads that have the level of the transaction."""
+        self._serializable_reads = ReadSet()
+        """The reads that are serializable at every level."""
+        self._locked: set[bytes] = set()
+        self._checked_keys: list[bytes] = []
+        self._conditions: list[Condition] = []
+        self._write: Write | None = None
+        """What the commit has sent."""
+        self._commit_ts = 0
+        self._outcome: TxnState = "open"
+
+    @property
+    def commit_ts(self) -> int | None:
+        """The timestamp at which its writes become visible. None before the commit, or if it has written nothing."""
+        return self._commit_ts or None
+
+    @property
+    def outcome(self) -> TxnState:
+        """ "open", "committed", "rolled_back", or "unknown" if the commit was sent but not answered."""
+        return self._outcome
+
+    @property
+    def isolation(self) -> Isolation:
+        """ "snapshot" or "serializable"."""
+        return self._isolation
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes of all keys and values written so far. The limit is `commit_bytes_max`."""
+        return self._buffer.size_bytes
+
+    @property
+    def expiry_delay_ms(self) -> int | None:
+        """How much later than requested the values of `put_until` expire. None unless it has committed such values."""
+        return self._write.expiry_delay_ms if self._write and self._commit_ts else None
+
+    @property
+    def mutations(self) -> Sequence[Mutation]:
+        """What its commit has sent."""
+        return self._write.mutations if self._write else ()
+
+    def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
+        """The set for a read with this level. None: the commit does not depend on the read."""
+        if isolation is None:
+            return self._reads
+        return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
+
+    def _read_updates(self) -> list[Mutation]:
+        """The updates of keys that were read or locked. They must become puts before the commit."""
+        updates = {update.key: update for update in self._buffer.updates()}
+        read = {*self._reads.covered(updates), *self._serializable_reads.covered(updates), *self._locked}
+        return [update for key, update in updates.items() if key in read]
+
+    def _dependencies(
+        self, stable_reads: Mapping[tuple[bytes, ReadSet], bytes | None]
+    ) -> tuple[list[Condition], ReadSpans, list[Condition]]:
+        """The `conditions`, `reads` and `stable` keys of the commit's `Write`."""
+        always = self._serializable_reads
+        sets = (always, self._reads) if self._isolation == "serializable" else (always,)
+        stable = {key: Condition(key, value) for (key, reads), value in stable_reads.items() if reads in sets}
+        reads = read_spans(sets, self._buffer.keys())
+        if self._checked_keys:
+            reads = reads.with_keys(self._checked_keys)
+        return self._conditions, reads, list(stable.values())

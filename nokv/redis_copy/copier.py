@@ -49,6 +49,8 @@ class Copier:
         if writes and not replaces:
             self._scan(self._target, self._refuse_keys, "listed")
         self._name_omissions()
+        if deletes:  # a full target needs this space for the writes
+            self._scan(self._target, partial(self._find_extra, deletes=True), "listed")
         if writes:
             self._scan(self._source, partial(self._visit, writes=True), "read")
         self._scan(self._source, partial(self._visit, writes=False), "compared")

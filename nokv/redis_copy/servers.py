@@ -1,5 +1,6 @@
 """The connections of a copy. Each key has a coroutine, and `together` sends the commands of many in one pipeline."""
 
+import os
 import re
 import types
 from collections.abc import Coroutine, Generator, Iterable, Sequence
@@ -48,6 +49,9 @@ class Server:
         except (ValueError, TypeError, exceptions.RedisError):
             form = "redis://[USER:PASSWORD@]HOST:PORT[/DB], rediss://... or unix:///PATH"
             raise CopyError(f"the URL of the {role} is invalid: use {form}, and percent-encode the password") from None
+        for name in "ssl_ca_certs", "ssl_certfile", "ssl_keyfile":  # redis-py would report a failed connection
+            if name in given and not os.access(given[name], os.R_OK):
+                raise CopyError(f"{name} in the URL of the {role} names a file that cannot be read")
 
     def send(self, commands: Sequence[Command]) -> list[Any]:
         """The replies to a pipeline, with a RefusedError for each refused command. Raises CopyError."""

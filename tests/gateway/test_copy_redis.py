@@ -19,7 +19,8 @@ from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.server import Server as Gateway
 from nokv.redis_copy import values
 from nokv.redis_copy.servers import BusyError, Server
-from nokv.testing import AsyncMemoryClient, MemoryStore
+from nokv.testing import AsyncMemoryClient
+from tests.client.fakes.full_store import FULL_QUOTA, FullStore
 from tests.gateway.memory_gateway import words_of
 from tests.gateway.reference.servers import running_redis
 
@@ -62,7 +63,7 @@ def target() -> Iterator[str]:
     port, stop = Future[int](), Future[None]()
 
     async def serve() -> None:
-        async with AsyncMemoryClient(MemoryStore()) as db:
+        async with AsyncMemoryClient(FullStore()) as db:
             metrics = GatewayMetrics()
             gateway = Gateway("127.0.0.1", 0, Commands(db, metrics, lambda: int(time.time() * 1000)), metrics)
             port.set_result(await gateway.start())
@@ -131,6 +132,19 @@ def test_keys_of_the_target_change_only_on_request(source, target, capsys) -> No
     assert copy(source, target, "--replace", "--json") == 3
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["problems"] == {'db 15 "own"': "only in the target"}
     assert ask(f"{target}/15", "MGET text own") == [[b"other", b"1"]]
+
+
+def test_a_full_target_loses_the_keys_that_the_source_lacks(source, target, monkeypatch, capsys) -> None:
+    ask(target, "SELECT 15; RPUSH old a")
+    monkeypatch.setattr(FullStore, "refusal", FULL_QUOTA)
+    assert copy(source, target, "--replace", "--delete") == 3
+    assert "quota exceeded" in capsys.readouterr().err
+    assert ask(f"{target}/15", "EXISTS old") == [0]
+
+
+def test_a_missing_certificate_is_a_wrong_argument(source, target, tmp_path, capsys) -> None:
+    assert copy(source, f"{target.replace('redis:', 'rediss:')}?ssl_ca_certs={tmp_path}/absent") == 2
+    assert "ssl_ca_certs in the URL of the target" in capsys.readouterr().err
 
 
 def test_urls_select_and_renumber_a_database(source, target, capsys) -> None:

@@ -18,8 +18,9 @@ from nokv.proto.gateway_keys import COUNTS, GENERATION_BYTES, MARK, NODE_NUMBER_
 from nokv.proto.region import KEY_BYTES_MAX
 
 GATEWAY_RECORD_BYTES_MAX: Final = 1800
-"""The largest record of a collection that counts as part of a deletion. A sweep has up to 540 bytes, the counts of a
-node 1,300, and the metadata of a sorted set with long members 1,700."""
+METADATA_BYTES_MAX: Final = 24 << 10
+"""The largest records of a collection that count as part of a deletion. A sweep has up to 540 bytes, and the counts of
+a node 1,300. Metadata has up to 8 KiB for a long name, and 14 KiB for the runs of a list."""
 
 _TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
 _LOCK_SUFFIX: Final = b"\0nokv:"
@@ -62,9 +63,10 @@ def tracks_collection(key: bytes, value: bytes) -> bool:
     """Whether a pair is the metadata, a sweep or the counts of a collection, which a gateway writes when it removes
     elements. The deletes may be in another region, and so in another request."""
     _name, mark, rest = key.partition(MARK)  # the first MARK, because the key of an element may end with any bytes
-    is_metadata = bool(mark) and not rest
+    if mark and not rest:
+        return len(value) <= METADATA_BYTES_MAX
     is_counts = rest[GENERATION_BYTES:-NODE_NUMBER_BYTES] == COUNTS
-    return len(value) <= GATEWAY_RECORD_BYTES_MAX and (is_metadata or is_counts or key.startswith(SWEEPS))
+    return len(value) <= GATEWAY_RECORD_BYTES_MAX and (is_counts or key.startswith(SWEEPS))
 
 
 def most_even(shares: Mapping[bytes, float], share_min: float) -> bytes:

@@ -7,6 +7,7 @@ import pytest
 from nokv.access.draining import Purpose
 from nokv.gateway.batching import queues, transactions
 from nokv.gateway.resp import ErrorReply
+from nokv.gateway.types import lists
 from tests.client.fakes.full_store import FULL_DISK, FULL_QUOTA
 from tests.gateway.memory_gateway import MemoryGateway, answers
 from tests.gateway.security.policies import codes
@@ -65,6 +66,25 @@ async def test_a_script_may_add_data_after_it_has_taken_elements(full):
 async def test_pops_continue_beyond_the_reserve(full):
     full.store.accepted = Purpose.REMOVES
     assert codes(await full("LMOVE l other-region LEFT LEFT", "LPOP l")) == ["OOM", b"a"]
+
+
+async def fill_reserve_after(full, *lines):
+    refusal, full.store.refusal = full.store.refusal, None
+    await full(*lines)
+    full.store.refusal, full.store.accepted = refusal, Purpose.REMOVES
+
+
+@pytest.mark.parametrize("line", ["ZREMRANGEBYSCORE z 0 297", "ZPOPMIN z 298"])
+async def test_most_of_a_sorted_set_is_removed_beyond_the_reserve(full, line):
+    await fill_reserve_after(full, "ZADD z " + " ".join(f"{at} {at}" for at in range(300)))
+    await full(line)
+    assert await full("ZRANGE z 0 -1", "ZRANK z 299") == [[b"298", b"299"], 1]
+
+
+async def test_a_list_with_the_largest_metadata_is_popped_beyond_the_reserve(full):
+    name = "n" * 8192
+    await fill_reserve_after(full, f"RPUSH {name}" + " a b" * lists.RUNS_MAX, f"LREM {name} 0 b")
+    assert await full(f"LPOP {name}", f"LTRIM {name} 1 -1", f"LLEN {name}") == [b"a", "OK", lists.RUNS_MAX - 2]
 
 
 async def test_a_push_waits_for_a_node_with_space_and_delays_no_pop():

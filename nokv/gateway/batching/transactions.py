@@ -137,7 +137,7 @@ class Transactions:
         left_s = min([job.session.timer.left_s() for job in jobs])
         try:
             with nokv.deadline(left_s), Flagged(NO_DISK_WAIT_TRACE | DRAINS_TRACE * drains):
-                transact = partial(self._transact, jobs, keys, are_unrelated=are_unrelated)
+                transact = partial(self._transact, jobs, keys, are_unrelated=are_unrelated, drains=drains)
                 results = await share.resources.run(share.user, demand, left_s, transact)
         except nokv.NokvError as error:
             if error.outcome != "unknown":
@@ -152,7 +152,7 @@ class Transactions:
                 job.result.set_result(replies)
 
     async def _transact(
-        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, locks_reads: bool = False
+        self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, drains: bool, locks_reads: bool = False
     ) -> list[tuple[Job, list[Reply]]]:
         session, db = jobs[0].session, self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         results: list[tuple[Job, list[Reply]]] = []
@@ -184,7 +184,7 @@ class Transactions:
             results.clear()
             assumes = tx.attempt == 1 and not are_unrelated
             guesses = self._guesses if assumes and may_guess else None
-            store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses, progress)
+            store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses, progress, lacks_space=drains)
             if are_unrelated and tx.attempt > 1:
                 raise _SeparateError
             with nokv.deadline(SHARED_READ_S) if are_unrelated else nullcontext():
@@ -214,7 +214,7 @@ class Transactions:
         except nokv.UpgradeRequiredError:
             if locks_reads:
                 raise
-            return await self._transact(jobs, keys, are_unrelated=are_unrelated, locks_reads=True)
+            return await self._transact(jobs, keys, are_unrelated=are_unrelated, drains=drains, locks_reads=True)
         finally:
             for task in renewals:
                 task.cancel()

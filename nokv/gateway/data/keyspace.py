@@ -103,6 +103,7 @@ class Keyspace:
         share: holds the memory for all that is read and changed.
         guesses: answer reads until they lack a key. The commands must then not depend on `now_ms`.
         progress: is called while a large transaction advances, with the further time that its next step needs.
+        lacks_space: a full quota or disk has refused an earlier attempt.
     """
 
     def __init__(
@@ -113,7 +114,10 @@ class Keyspace:
         share: Share,
         guesses: Guesses | None,
         progress: Callable[[float], None],
+        *,
+        lacks_space: bool = False,
     ) -> None:
+        self.lacks_space: Final = lacks_space
         self._progress: Final = progress
         self.tx: Final = tx
         self.limits: Final = limits

@@ -221,7 +221,10 @@ class SortedSet:
 
     async def _delete(self, call: Call, items: Sequence[Item]) -> bool:
         """Returns whether this collection has changed and is still in use."""
-        if len(items) > max(PAGE_PAIRS_MAX, self.length // 2):  # a new set of the other items takes fewer writes
+        # A new set of the other items takes fewer writes, but needs space. Without space, deletes (two for each item)
+        # may take half of a commit.
+        deleted_max = min(self.length - 1, call.store.limits.commit_keys_max // 4) if call.store.lacks_space else 0
+        if len(items) > max(PAGE_PAIRS_MAX, self.length // 2, deleted_max):
             removed, name, expire_ms = set(items), self.collection.name, self.collection.expire_ms
             if await store(call, name, [item async for page in self.pages() for item in page if item not in removed]):
                 call.store.open(name, Kind.ZSET).expire_ms = expire_ms

@@ -6,7 +6,7 @@ Exit code 3: there is no such hold, or it stays. Exit code 4: no answer.
 import click
 
 import nokv
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import CommandError, client_failure
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.questions import ask_to_continue, yes_option
@@ -42,6 +42,8 @@ def holds(url: str, topology: str, released: str | None, yes: bool, timeout: flo
                 click.echo(f"released {released!r}", err=True)
     except nokv.UnreachableError as error:
         raise CommandError(f"cannot reach the holds: {error}", EXIT_UNREACHABLE) from error
+    except nokv.NokvError as error:
+        raise client_failure(error) from error
     if as_json:
         listed = [
             {"name": one.name, "held_ts": one.ts, "until_ms": one.until_ms, "user": one.user, "purpose": one.purpose}

@@ -1,9 +1,11 @@
 """An administrator lists and releases the holds of the safe point."""
 
 import json
+from unittest.mock import patch
 
 import pytest
 
+from nokv import PermissionDeniedError
 from nokv.cli.cluster.holds import holds
 from nokv.cli.common import entry
 from nokv.node.admin import AdminRequest
@@ -27,3 +29,9 @@ def test_a_hold_is_listed_and_released(nokv_cluster: Harness, capsys: pytest.Cap
     assert [(hold["name"], hold["held_ts"]) for hold in json.loads(run("--json")[1])["holds"]] == [("backup-1", ts)]
     assert run("--release", "backup-2")[0] == 3
     assert run("--release", "backup-1") == (0, "no holds\n")
+
+
+def test_a_missing_right_ends_with_its_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+    with patch("nokv.Client", side_effect=PermissionDeniedError("needs the right monitor")):
+        assert entry.run(holds, "holds", ["--yes"]) == 10
+    assert "needs the right monitor" in capsys.readouterr().err

@@ -16,7 +16,7 @@ The oracle is moved above the backup before the first write, because a later jum
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Final
 
@@ -163,7 +163,7 @@ async def carry_out(
         await write(_data_batches(live, borders, limits, jobs))
     expired = live.expired + expired_meanwhile
     with nokv.low_priority():
-        deleted = await _delete_lacking(db, cluster_keys(db, live)) if plan.expected.deleted else 0
+        deleted = await _delete_lacking(db, live, set(plan.stale)) if plan.expected.deleted else 0
     await write(batches(live.between(SWEEPS, prefix_end(SWEEPS)), borders, limits))
     await change_policy(db, plan.setup.after)
     return structs.replace(
@@ -225,12 +225,12 @@ async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
         raise BackupRefusedError(f"{error}; or give --reset-clock (fencing tokens then decrease)") from error
 
 
-async def _delete_lacking(db: "nokv.AsyncClient", keys: AsyncIterator[tuple["nokv.KV", Pair | None]]) -> int:
-    """Delete those of `cluster_keys` that the backup lacks, in batches. Returns their number."""
+async def _delete_lacking(db: "nokv.AsyncClient", live: LivePairs, only: set[bytes]) -> int:
+    """Delete the keys that the backup lacks, or `only` these if there are any. Returns their number."""
     batch: list[bytes] = []
     deleted, keys_max = 0, min(BATCH_KEYS, db.limits.txn_bytes_max // KEY_BYTES_MAX)
-    async for found, pair in keys:
-        if pair is None:
+    async for found, pair in cluster_keys(db, live):
+        if pair is None and (not only or found.key in only):
             batch.append(found.key)
             deleted += 1
         if len(batch) == keys_max:

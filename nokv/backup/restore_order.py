@@ -23,6 +23,11 @@ def fence_of(key: bytes) -> bytes:
     return name + FENCE if mark and (not rest or rest.startswith(GROUPS, GENERATION_BYTES)) else b""
 
 
+def is_definition(key: bytes) -> bool:
+    """Whether the key is that of a table's definition."""
+    return key.startswith(TABLES) and key.find(b"/", len(TABLES)) == len(key) - 1
+
+
 def early_heads(batches: Iterable[Sequence[Pair]]) -> tuple[list[Pair], list[Pair]]:
     """The heads to write before all batches, in two steps: definitions and metadata, then groups. A collection in the
     middle of a batch needs no step, because one commit writes all its keys."""
@@ -34,6 +39,6 @@ def early_heads(batches: Iterable[Sequence[Pair]]) -> tuple[list[Pair], list[Pai
             key = pair[0]
             if key.startswith(at_ends) and fence_of(key):
                 (first if key in at_ends else groups).append(pair)
-            elif key.startswith(TABLES) and key.find(b"/", len(TABLES)) == len(key) - 1:
+            elif is_definition(key):
                 first.append(pair)
     return sorted(first), sorted(groups)

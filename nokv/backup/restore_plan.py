@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 import nokv
 from nokv.access.rights import KeySet
@@ -23,6 +23,7 @@ from nokv.backup.files import Chain, Directory, state_in
 from nokv.backup.index import outside, ranges_in
 from nokv.backup.locations.threads import in_thread
 from nokv.backup.renaming import UNCHANGED, Renaming
+from nokv.backup.restore_order import is_definition
 from nokv.backup.restore_space import NeededSpace
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, own_rights, read_setup, restore_warnings, setup_of
@@ -36,6 +37,7 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.settings.units import duration_text
+from nokv.tables.definition import Layout
 
 JUMP_MS_MAX: Final = 3_000
 """Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
@@ -81,6 +83,7 @@ class RestorePlan(NamedTuple):
     setup: SetupPlan
     unchanged: int = 0
     """The number of overwritten keys that have the value and the expiry of the backup."""
+    stale: Sequence[bytes] = ()  # keys of tables that are deleted without `replace`
 
 
 class Timing(NamedTuple):
@@ -118,6 +121,39 @@ class LivePairs:
         if renaming.old == renaming.new:
             return pairs
         return ((renaming.checked_key(key), value, expire_ms) for key, value, expire_ms in pairs)
+
+
+class _TableMerge:
+    """Finds the entries that `overwrite` would leave stale, and refuses kept records that would break a table."""
+
+    def __init__(self, key: bytes, present: bytes, restored: bytes) -> None:
+        self._layout = layout = Layout(key.split(b"/")[1].decode("latin-1"))
+        now, then = layout.decoded(present), layout.decoded(restored)
+        shared = {name: index for name, index in now.indexes.items() if name in then.indexes}
+        like = structs.replace(
+            now, indexes=shared, created_ts=then.created_ts, version=then.version, oldest=then.oldest
+        )
+        self._records_fit: Final = like == then and now.oldest >= then.oldest
+        self._indexes: Final = tuple(map(layout.entries, then.indexes))
+        self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
+        self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
+
+    def stale_keys(self, key: bytes, present: bytes, restored: bytes | None) -> list[bytes]:
+        """Take the cluster's next key, and return keys to delete. Raises BackupRefusedError."""
+        if key.startswith(self._indexes):  # entries sort before records
+            if restored is None:
+                self._newer_entries.setdefault(self._layout.records + present[1:], []).append(key)
+            elif restored[1:] != present[1:]:
+                self._displaced.add(self._layout.records + present[1:])
+        elif restored is not None:
+            return self._newer_entries.pop(key, [])
+        elif key.startswith((self._layout.definition + b"i/", self._layout.build_position(""), self._layout.migration)):
+            return [key]
+        elif key in self._displaced or (key.startswith(self._layout.records) and not self._records_fit):
+            fault = "a restored record has its unique value" if self._records_fit else "the definition has changed"
+            text = f"--overwrite cannot keep it, because {fault}: give --replace or --to-table, or delete it first"
+            raise BackupRefusedError(str(self._layout.record_error(key.removeprefix(self._layout.records), text)))
+        return []
 
 
 async def plan_restore(
@@ -207,7 +243,13 @@ async def plan_restore(
             raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
         warn(f"the newest moment {text}")
     expired, overwritten, unchanged, lacking, first_deleted = live.expired, 0, 0, 0, list[bytes]()
+    table, stale = None, list[bytes]()
     async for found, pair in cluster_keys(db, live, keys_only=False):
+        if pair and not replace and is_definition(found.key):
+            with suppress(nokv.TableError, nokv.UsageError):  # a damaged definition is simply overwritten
+                table = _TableMerge(found.key, found.value, pair[1])
+        elif table:
+            stale += table.stale_keys(found.key, found.value, pair[1] if pair else None)
         if pair is not None:
             overwritten += 1
             if is_unchanged(pair, shift_ms, found.value, found.expire_ms):
@@ -230,13 +272,14 @@ async def plan_restore(
         async for found in _keys_in(db, untouched):
             _check_life(found, jump_ms)
     await space.check(db)
-    kept, deleted = (0, lacking) if replace else (lacking, 0)
+    kept, deleted = (0, lacking) if replace else (lacking - len(stale), len(stale))
+    first_deleted += stale[:KEYS_SHOWN_MAX]
     timestamps = tuple(index.ts for _directory, index in source.chain)
     expected = Restored(
         keys, value_bytes, expired, timestamps, kept, deleted, jump_ms, 0, tuple(missing), source.lead_ms
     )
     return RestorePlan(
-        source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup, unchanged
+        source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup, unchanged, stale
     )
 
 

@@ -63,7 +63,7 @@ def _continuous(files: ExitStack, archive: Archive, at: Ts | None, keys: KeySet,
         (other.state for other in (span, *spans) if other.state.origin == state.origin), key=attrgetter("position")
     )
     newest = replace(found[-1][1], ts=last.position, made=last.time_at(last.position).made)
-    has_gap = at is None and sum(other.first is not None for other in spans) > 1
+    has_gap = at is None and len(archive.span_numbers()) - sum(other.first is None for other in spans) > 1
     choices = covered(spans) if has_gap or (at is None and archive.is_followed()) else ""
     setup_directory = span.path if span.path.entries(SETUP_NAME).files else found[-2][0].path
     return Source(found, newest, setup_directory, state.origin, state.lead_ms, choices, state.gap if has_gap else "")

@@ -211,13 +211,25 @@ class Archive:
             raise BackupRefusedError(f"{self.path} has no continuous backup: `backup --follow` makes one")
         return index
 
-    def spans(self) -> list[Span]:
-        """All spans, the oldest first. REQUIRES: `reading`, or the caller is the pruner."""
-        return [Span(self.directory, number) for number in self._numbers() if not self.is_hidden(number)]
+    def spans(self, *, strict: bool = False) -> list[Span]:
+        """All spans, the oldest first. Unless `strict`, an unreadable span before a restorable span is left out.
+        REQUIRES: `reading`, or the caller is the pruner."""
+        spans: list[Span] = []
+        for number in reversed(self.span_numbers()):
+            try:
+                spans.insert(0, Span(self.directory, number))
+            except BackupDamagedError:
+                if strict or all(later.first is None for later in spans):
+                    raise
+        return spans
 
     def last_span(self) -> Span | None:
         """The newest span, which is never pruned away."""
         return next((Span(self.directory, number) for number in reversed(self._numbers())), None)
+
+    def span_numbers(self) -> list[int]:
+        """The numbers of the spans that are not pruned, whether they are readable or not."""
+        return [number for number in self._numbers() if not self.is_hidden(number)]
 
     def _numbers(self) -> list[int]:
         return numbered(self.path.entries("span-").directories, "span-")
@@ -275,12 +287,12 @@ class Archive:
         """Keep the pruner from removing files, if the storage has locks."""
         return nullcontext() if self.locks is None else self.locks.reading()
 
-    def read_spans(self, read: Callable[[list[Span]], T]) -> T:
+    def read_spans(self, read: Callable[[list[Span]], T], *, strict: bool = False) -> T:
         """Call a function with all spans, and again if a pruner has hidden files meanwhile."""
         while True:
             marks = self.path.entries(_MARK).files.keys()
             try:
-                result = read(self.spans())
+                result = read(self.spans(strict=strict))
                 if self.path.entries(_MARK).files.keys() == marks:
                     return result
             except (BackupDamagedError, BackupRefusedError, FileNotFoundError):

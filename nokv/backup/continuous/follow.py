@@ -121,6 +121,8 @@ async def follow(
         asked_at = time.monotonic()
         while metrics.complete_at < asked_at + CLOCK_STEP_S and time.monotonic() < asked_at + STOP_S:
             await asyncio.sleep(SYNC_S)
+        if metrics.complete_at < asked_at or not metrics.has_base:
+            tell("warning: stopping before the last changes can be restored; --status shows the covered times")
         follower.cancel()
 
     follower, ending = asyncio.create_task(run()), asyncio.create_task(end())
@@ -180,8 +182,9 @@ class _Follower:
     async def run(self) -> NoReturn:
         span = await self._open()
         while True:
-            await self._recover_end(span)
             try:
+                await self._cut_damaged_end(span)
+                await self._recover_end(span)
                 await _SpanFollower(self, span).run()
             except* _SpanEndedError as ended:
                 gap = str(ended.exceptions[0])
@@ -205,7 +208,6 @@ class _Follower:
         cluster_id = await self.persist("reaching the cluster", self.db.cluster.id)
         _check_cluster(archive, index, cluster_id)
         if span is not None:
-            await self._cut_damaged_end(span)
             return span
         now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
         if index is None:
@@ -219,7 +221,11 @@ class _Follower:
     async def _cut_damaged_end(self, span: Span) -> None:
         """A disk that ignores syncs, or a copy of a growing directory, can lose the end of the log. The cluster
         probably still has these changes."""
-        if (intact := await self.write(partial(span.log.intact_end, span.state.end))) is not None:
+        try:
+            intact = await self.write(partial(span.log.intact_end, span.state.end))
+        except BackupDamagedError as error:
+            raise _SpanEndedError(f"the backup was damaged: {error}") from error
+        if intact is not None:
             end, position = intact
             position = max(position, span.first or position)  # the first base needs no log, and must stay restorable
             self.tell(f"the log is damaged after {time_of(position)}: reading the later changes again")

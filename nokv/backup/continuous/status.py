@@ -47,7 +47,7 @@ def status_of(archive: Archive) -> Status:
     problems = []
     with archive.reading():
         try:
-            archive.read_spans(_check_files)
+            archive.read_spans(_check_files, strict=True)
         except BackupDamagedError as error:
             problems.append(str(error))
         spans = archive.read_spans(span_statuses)
@@ -82,4 +82,4 @@ def verify_archive(archive: Archive) -> None:
             raise BackupDamagedError(f"{archive.path} can restore no moment: its base is missing or not complete yet")
 
     with archive.reading():
-        archive.read_spans(verify)
+        archive.read_spans(verify, strict=True)

@@ -132,6 +132,8 @@ class Server:
             return CredentialsExpiredError(f"{text}: renew the credentials")
         if code == str(status) and "xml" in headers.get("content-type", "") and headers.get("content-length") != "0":
             return StorageUnavailableError(text)  # boto3 hides that the body with the real code was cut
+        if code == "InvalidObjectState":
+            return StorageConfigError(f"{text}: retrieve the backup's objects from their archive storage class first")
         if status in (401, 403):
             return StorageConfigError(f"{text}: check the credentials ({_CREDENTIALS}) and their permissions")
         if status in (408, 409, 429, 500) or status > 501 or re.search("Timeout|Throttl|SlowDown|IncompleteBody", code):

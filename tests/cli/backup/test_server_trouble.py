@@ -15,9 +15,16 @@ from nokv.backup.continuous.archive import Archive
 from nokv.backup.continuous.log import Log, LogEnd, empty_segment
 from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.backup.continuous.prune import prune
-from nokv.backup.continuous.status import verify_archive
+from nokv.backup.continuous.status import status_of, verify_archive
 from nokv.backup.dump import back_up
-from nokv.backup.errors import CredentialsExpiredError, StorageConfigError, StorageUnavailableError, WriteConflictError
+from nokv.backup.errors import (
+    BackupDamagedError,
+    BackupRefusedError,
+    CredentialsExpiredError,
+    StorageConfigError,
+    StorageUnavailableError,
+    WriteConflictError,
+)
 from nokv.backup.locations import s3
 from nokv.backup.locations.address import S3Url, open_location
 from nokv.backup.locations.cipher import Cipher
@@ -236,3 +243,46 @@ async def test_an_archive_that_has_lost_its_index_is_continued_restored_and_repa
     assert await restored(place, ts) == state
     prune(Archive(place), ts, wall_ms())
     assert Archive(place).directory.read_index().cluster_id == await db.cluster.id()
+
+
+async def test_an_expired_state_before_a_gap_is_reported_and_spares_later_moments(
+    db: AsyncMemoryClient, bucket: HttpBucket, place: Location
+) -> None:
+    await history(db, place, 0)
+    async with AsyncMemoryClient() as founded:
+        async with following(founded, place, wait=False) as follower:
+            await follower.until(lambda: follower.metrics.gaps and follower.metrics.has_base)
+        del bucket.objects["shop/span-00001/span.json"]
+        with pytest.raises(BackupRefusedError, match="no key to restore, and follows a gap"):
+            await restored(place)
+        [(ts, state)] = await history(founded, place, 1)
+    prune(Archive(place), ts, wall_ms())
+    assert await restored(place, ts) == state
+    assert "span-00001/span.json is missing" in status_of(Archive(place)).problems[0]
+    with pytest.raises(BackupDamagedError, match="span-00001"):
+        verify_archive(Archive(place))
+
+
+async def test_a_follower_whose_whole_log_has_expired_continues_after_a_gap(
+    db: AsyncMemoryClient, bucket: HttpBucket, place: Location
+) -> None:
+    await history(db, place, 1)
+    bucket.objects = {key: found for key, found in bucket.objects.items() if "/log-" not in key}
+    async with following(db, place) as follower:
+        assert follower.metrics.gaps == 1
+    assert await restored(place) == await state_of(db)
+
+
+async def test_a_follower_warns_if_it_stops_without_the_last_changes(
+    db: AsyncMemoryClient, bucket: HttpBucket, place: Location
+) -> None:
+    bucket.serve, stop, lines = lambda _request: refusal(503, "SlowDown"), asyncio.Event(), list[str]()
+    stop.set()
+    await follow.follow(db, Archive(place), stop, FollowerMetrics(), lines.append)
+    assert any("stopping before the last changes" in line for line in lines)
+
+
+def test_an_archived_object_is_not_blamed_on_the_credentials(bucket: HttpBucket, place: Location) -> None:
+    bucket.serve = lambda _request: refusal(403, "InvalidObjectState")
+    with pytest.raises(StorageConfigError, match="archive storage class"):
+        place.read()

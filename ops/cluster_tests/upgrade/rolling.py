@@ -3,6 +3,7 @@
 The release comes from the git history. Three nodes start with the release, and a client of each version writes all the
 time. All nodes are upgraded, then the first node goes back to the release and is upgraded again. After each restart a
 region is split, and both clients must make progress. At the end both versions of the client read all writes.
+The clients share a table, a queue and a lock, and a Redis gateway of each version changes the same collections.
 
 Upgraded nodes hold the data format, as the manual recommends. Transactions that need a format which the release does
 not know must be refused until the format is raised; otherwise they must commit after each restart. If the raised format
@@ -23,6 +24,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 import msgspec
+import redis
 from msgspec import Struct
 
 import nokv
@@ -35,10 +37,10 @@ from nokv.testing.local_node import LocalNode
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
-from ops.cluster_tests.upgrade import new_features
+from ops.cluster_tests.upgrade import new_features, redis_collections
 
 LAST_RELEASE: Final = "74f2cbc868dd23819743861f65f6a756c533f58a"
-"""The commit of version 0.3.0. Each release replaces this commit with its own."""
+"""The commit of version 0.4.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")
 HOLD_VARIABLE: Final = variable_of(HOLD_SETTING)
@@ -156,6 +158,26 @@ def writing(version: Version, url: str, directory: Path) -> Iterator[ClientProce
         raise ClusterError(f"the {version.name} client ended with exit code {process.returncode}")
 
 
+@contextmanager
+def gateway(version: Version, url: str) -> Iterator[redis.Redis]:
+    """Run a Redis gateway of this version, and connect to it. Raises ClusterError."""
+    with closing(PortLease(1)) as lease, redis_collections.connect(lease.ports[0]) as client:
+        arguments = ["redis", "--url", url, "--addr", f"127.0.0.1:{lease.ports[0]}", "--metrics-addr", ""]
+        with version.python("-m", "nokv.cli.node", *arguments) as process:
+            try:
+                deadline = time.monotonic() + WAIT_S
+                while process.poll() is None and time.monotonic() < deadline:
+                    with suppress(redis.ConnectionError):
+                        client.ping()
+                        break
+                    time.sleep(10 * POLL_S)
+                else:
+                    raise ClusterError(f"the {version.name} Redis gateway has not started")
+                yield client
+            finally:
+                process.terminate()
+
+
 def wait_for_progress(clients: Sequence[ClientProcess], operations: int) -> None:
     """Wait until each client has completed this many more operations.
 
@@ -263,8 +285,11 @@ def run(options: Options, *, log: Log) -> Report:
         with cluster:
             with ExitStack() as load:
                 clients = [load.enter_context(writing(version, cluster.url, directory)) for version in (old, new)]
+                gateways = [load.enter_context(gateway(version, cluster.url)) for version in (old, new)]
+                turns = load.enter_context(redis_collections.changing(gateways))
                 upgrade(cluster, old, new, clients, options.operations, log)
             report = Report({client.version.name: client.acknowledged() for client in clients}, check(cluster, clients))
+            report.acknowledged["redis"] = len(turns)
             if not report.passed:
                 cluster.keep_data()
                 log("\n".join([*report.findings[:SHOWN], f"data and logs are kept in {cluster.data_root}"]))

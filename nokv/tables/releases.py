@@ -2,7 +2,8 @@
 
 - An index is *doubtful* unless the annex shows that the release computes the stored entries. A release needs one trial
   if it has such an index, or a migration. The history remembers the releases that have passed.
-- A migration counts as edited only if both its code and its results differ.
+- A migration counts as edited only if both its code and its results differ. Results to which it adds a time are not
+  compared, because they may come from the clock.
 """
 
 import re
@@ -31,6 +32,8 @@ RESULTS_MAX: Final = 256
 EXAMPLES_MAX: Final = 4
 EXAMPLE_BYTES_MAX: Final = 2048
 """Limits that keep the history small: types and trials of a table, and results and examples of each migration."""
+_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|datetime\(|\b[12](?:\d{3}){3,6}\b")
+"""A date or a Unix time in the text of a document."""
 
 
 class Trial(Generic[R]):
@@ -141,7 +144,8 @@ class Trial(Generic[R]):
         for to in sorted(to for to in self._edited if to <= self._highest):
             text = f"has run a migration to version {to} with other results: restore it, and add a new version"
             found.append(TableError(text, table=table, code="version"))
-        for name, one in {one.index: one for one in self.mismatches[::-1] if one.index in self._doubtful}.items():
+        used = self._doubtful if self._older else self._doubtful & self.schema.indexes.keys()
+        for name, one in {one.index: one for one in self.mismatches[::-1] if one.index in used}.items():
             text = (
                 f"disagrees with this program about the record {one.key!r} under the value {one.detail}, because a "
                 "migration, default or function has changed it: drop the index, or add a reversible migration and "
@@ -168,6 +172,8 @@ class Trial(Generic[R]):
                 found.append(f"the field {path!r} changes from {' | '.join(before.types)} to {' | '.join(now.types)}")
             elif not (before and now) and (older | own)[path].default is None and parent in {"", *own.keys() & older}:
                 found.append(f"the field {path!r} has no default, and only one of the releases writes it")
+        for name in sorted({one.index for one in self.mismatches} & self._doubtful - self.schema.indexes.keys()):
+            found.append(f"this release computes other entries for the index {name!r}, which it does not declare")
         for name in self.added if self.definition.created_ts else ():
             index = self.schema.indexes[name].definition
             if index.needs_function:
@@ -231,6 +237,10 @@ class Trial(Generic[R]):
             if converted != versions.step(to, body):
                 self._unstable += 1
                 return
+            before, after = (len(_TIME.findall(ascii(form.decode(one)))) for one in (body, converted))
+            if after > before:
+                body = converted
+                continue
             result = own.results[key] = self._hash(converted)
             if self._former(to).results.get(key, result) != result:
                 self._edited.add(to)

@@ -368,7 +368,7 @@ class Schema(Generic[K, R]):
 
     def fingerprint(self, definition: Definition) -> str:
         """A hash of everything that the trial of this release depends on, except the records."""
-        return digest(self._code, definition.created_ts, sorted(self.replaced(definition)))
+        return digest(self._code, definition.created_ts, sorted(self.indexes), sorted(self.replaced(definition)))
 
     def _indexed(
         self, definition: Definition, annex: Annex
@@ -502,7 +502,8 @@ class Schema(Generic[K, R]):
         """The record in stored bytes. Raises RecordError."""
         try:
             body = self.versions.upgraded(raw)
-            if self.versions.has_functions and body != self.versions.upgraded(raw):
+            # One difference may be the tick of a clock, such as that of date.today.
+            if self.versions.has_functions and body != self.versions.upgraded(raw) != self.versions.upgraded(raw):
                 raise CodecError("its migration gives other values in each read: call migrate(), which stores them")
             return call_program(self.codec.decode, body)
         except CodecError as error:

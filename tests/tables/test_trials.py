@@ -8,6 +8,7 @@ from uuid import uuid4
 import pytest
 
 import nokv
+from nokv.tables.records.code import instructions
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, User, assert_correct, ids
 
@@ -67,6 +68,58 @@ def test_a_migration_that_has_run_may_be_rewritten_but_not_changed(db: MemoryCli
     assert started(db, dict, lambda row: row.update(price=row.pop("price") * 10 * 10)).get(1)["price"] == 300
     with pytest.raises(nokv.TableError, match="version 2 with other results"):
         started(db, dict, changing("price", lambda price: price * 10))
+
+
+@pytest.mark.parametrize("starts", [("2030-01-01", "2030-01-02"), (1_900_000_000.5, 1_900_000_060.5)])
+def test_a_migration_that_adds_the_start_time_of_its_process_is_not_edited(db: MemoryClient, starts: Any) -> None:
+    started(db).put({"id": 1})
+    for start in starts:
+        (table := started(db, dict, lambda row, start=start: row | {"seen": start})).put({"id": 2})
+    table.migrate()
+    assert table.get(1)["seen"] == starts[1]
+
+
+def test_the_tick_of_a_clock_in_a_migration_fails_no_read(db: MemoryClient) -> None:
+    started(db).put({"id": 1})
+    clock = Mock(side_effect=[1, 2, 2])
+    assert declared(db, dict, lambda row: row | {"day": clock()}).get(1) == {"id": 1, "day": 1}
+
+
+def test_create_does_not_evaluate_a_lazy_object_that_a_function_names(db: MemoryClient) -> None:
+    settings = type("Lazy", (), {"__class__": property(Mock(side_effect=RuntimeError))})()
+    table = started(db, city=nokv.Index(lambda row: row["city"] or settings.CITY))
+    table.put({"id": 1, "city": "Oslo"})
+    assert table.find("city", "Oslo").count() == 1
+
+
+def test_large_data_of_a_function_are_hashed_as_a_whole(db: MemoryClient) -> None:
+    towns = {str(code): "a" for code in range(5000)}
+    started(db, town=(index := nokv.Index(lambda row: towns[row["code"]]))).put({"id": 1, "code": "7"})
+    assert len(instructions(index.function)) < 50
+    towns["7"] = "b"
+    with pytest.raises(nokv.TableError, match="disagrees"):
+        started(db, town=index)
+
+
+def test_a_reader_may_change_the_values_of_an_index_that_it_does_not_declare(db: MemoryClient) -> None:
+    @dataclass
+    class Report:
+        id: int
+        email: str
+
+        def __post_init__(self) -> None:
+            self.email = self.email.upper()
+
+    started(db, User, email=EMAIL).put(User(1, "a"))
+    reader = started(db, Report)
+    assert reader.get(1).email == "A"
+    assert "other entries" in reader.plan().obstacles[-1]
+    with pytest.raises(nokv.TableError):
+        reader.put(Report(2, "b"))
+    with pytest.raises(nokv.TableError, match="disagrees"):
+        started(db, Report, email=EMAIL)
+    reader.put(Report(1, "b"))
+    assert_correct(declared(db, User, email=EMAIL))
 
 
 def test_a_completed_migration_may_be_emptied(db: MemoryClient) -> None:

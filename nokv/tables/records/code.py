@@ -5,16 +5,24 @@ A different summary never refuses a program. It only makes the table compare the
 
 import dis
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
+import msgspec
+
 _LIBRARIES: Final = sys.stdlib_module_names | {"nokv", "msgspec", "pydantic"}
 _DEPTH_MAX: Final = 16
 """Levels of helpers and nested constants. The limit keeps the walk below Python's limit of recursion."""
+_ELEMENTS_MAX: Final = 1024
+_DATA_BYTES_MAX: Final = 16 << 10
+"""A larger container, such as a dict of all postcodes, is hashed as a whole, because the walk would take seconds."""
+_CONTAINERS: Final = dict | list | tuple | set | frozenset
+_WRAPPERS: Final = partial | MethodType | property | staticmethod | classmethod
+_WALKED: Final = str | bytes | int | float | type | CodeType | FunctionType | _CONTAINERS | _WRAPPERS
 
 
 def digest(*parts: object) -> str:
@@ -28,16 +36,20 @@ def instructions(root: object, owner: type = object, *, with_variables: bool = T
 
     def walk(one: Any, depth: int) -> Iterator[tuple[str, str]]:
         parts: list[object] = []
+        if not issubclass(type(one), _WALKED):  # isinstance would evaluate a lazy proxy, such as Django's settings
+            return
         if isinstance(one, FunctionType | dict | list):
             if id(one) in seen:
                 return
             seen[id(one)] = one
         if isinstance(one, str | bytes | int | float | type):
             yield "constant", one.__name__ if isinstance(one, type) else repr(one).strip("'")
-        elif isinstance(one, dict | list | tuple | set | frozenset):
+        elif isinstance(one, _CONTAINERS) and (summary := _summary_if_large(one)):
+            yield "data", summary
+        elif isinstance(one, _CONTAINERS):
             parts = list(one.items() if isinstance(one, dict) else one)
             parts = sorted(parts, key=repr) if isinstance(one, set | frozenset) else parts
-        elif isinstance(one, partial | MethodType | property | staticmethod | classmethod):
+        elif isinstance(one, _WRAPPERS):
             parts = [getattr(one, name, None) for name in ("func", "args", "keywords", "__func__", "fget", "fset")]
         elif isinstance(one, CodeType):
             for step in dis.get_instructions(one):
@@ -46,8 +58,8 @@ def instructions(root: object, owner: type = object, *, with_variables: bool = T
         elif isinstance(one, FunctionType) and _is_own(one.__module__):
             yield from (own := list(walk(one.__code__, depth)))
             names = dict.fromkeys(name for _, name in own if not name.startswith("__"))
-            used = map(one.__globals__.get, names)
-            spaces = [*owner.__mro__, *(it if isinstance(it, ModuleType | type) else type(it) for it in used)]
+            used: list[Any] = list(map(one.__globals__.get, names))
+            spaces = [*owner.__mro__, *(it if issubclass(type(it), ModuleType | type) else type(it) for it in used)]
             scopes = [one.__globals__, *(vars(it) for it in spaces if _is_own(vars(it).get("__module__", it.__name__)))]
             parts = [one.__defaults__, one.__kwdefaults__, *(scope.get(name) for scope in scopes for name in names)]
             with suppress(ValueError):  # a variable of the closure has no value yet
@@ -67,6 +79,14 @@ def may_change(functions: object, owner: type, field: str, *, is_scalar: bool) -
         name in indirect or (name == field and not (is_scalar and operation == "LOAD_ATTR"))
         for operation, name in instructions(functions, owner)
     )
+
+
+def _summary_if_large(container: Sized) -> str:
+    order: Any = "deterministic" if isinstance(container, set | frozenset) else None
+    with suppress(TypeError, ValueError, OverflowError, RecursionError):  # it has more than plain data
+        if len(data := msgspec.msgpack.encode(container, order=order)) > _DATA_BYTES_MAX:
+            return blake2b(data, digest_size=8).hexdigest()
+    return str(len(container)) if len(container) > _ELEMENTS_MAX else ""
 
 
 def _is_own(module: object) -> bool:

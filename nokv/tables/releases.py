@@ -68,6 +68,7 @@ class Trial(Generic[R]):
         """The stored fields that all converted records have, and the record type lacks."""
         logic = schema.versions.codes(with_variables=False)
         self._identities = {to: MigrationIdentity(one, logic=logic[to]) for to, one in schema.versions.codes().items()}
+        self._takes_examples = set(filter(schema.versions.takes_examples, self._identities))
         self._edited = {to for to in self._identities if self._changes_examples(to)}
 
     @property
@@ -255,7 +256,7 @@ class Trial(Generic[R]):
 
     def _result(self, to: int, body: bytes) -> str | None:
         with suppress(CodecError):
-            return self._hash(self.schema.versions.step(to, body))
+            return self._hash(self.schema.versions.step(to, body)) if to in self._takes_examples else None
         return None
 
     def _hash(self, body: bytes) -> str:

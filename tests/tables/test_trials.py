@@ -311,3 +311,15 @@ def test_an_abandoned_migration_does_not_refuse_its_successor(db: MemoryClient) 
     started(db, dict, nokv.Rename({"a": "b"})).delete(1)
     started(db, dict, nokv.Rename({"a": "c"})).migrate()
     assert started(db, dict, nokv.Rename({"a": "c"})).count() == 0
+
+
+def test_a_migration_with_side_effects_gets_only_stored_records(db: MemoryClient) -> None:
+    seen, ids = set(), {}
+    started(db, email=EMAIL).put({"id": 1, "email": "ada"})
+    for step in (
+        lambda row: seen.add(row["email"]),
+        lambda row: ids.setdefault(row["email"], len(ids)),
+        lambda row: db.put(b"seen:" + row["email"].encode(), b""),
+    ):
+        started(db, dict, step, email=EMAIL).plan()
+    assert seen == set(ids) == {"ada"} and dict(db.scan(prefix=b"seen:")) == {b"seen:ada": b""}

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sized
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType, MethodType, ModuleType, NoneType
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +23,9 @@ _DATA_BYTES_MAX: Final = 16 << 10
 _CONTAINERS: Final = dict | list | tuple | set | frozenset
 _WRAPPERS: Final = partial | MethodType | property | staticmethod | classmethod
 _WALKED: Final = str | bytes | int | float | type | CodeType | FunctionType | _CONTAINERS | _WRAPPERS
+_CONSTANTS: Final = NoneType | str | bytes | int | float | MethodDescriptorType
+_PURE_MODULES: Final = {"builtins", "datetime", "decimal", "json", "math", "re", "string", "unicodedata", "uuid"}
+_EFFECTS: Final = {"STORE_GLOBAL", "STORE_ATTR", "IMPORT_NAME", "print", "open", "exit", "eval", "exec", "globals"}
 
 
 def digest(*parts: object) -> str:
@@ -70,6 +73,49 @@ def instructions(root: object, owner: type = object, *, with_variables: bool = T
                 yield from walk(part, depth + 1)
 
     return list(walk(root, 0))
+
+
+def is_self_contained(one: Any, seen: tuple[object, ...] = ()) -> bool:
+    """Whether a function reaches only its arguments, constants and such functions, so that a call leaves no trace."""
+    kind = type(one)
+    if kind in (tuple, frozenset):
+        return all(is_self_contained(part, seen) for part in one)
+    if kind is CodeType:
+        used = {*one.co_names, *(step.opname for step in dis.get_instructions(one))}
+        return _EFFECTS.isdisjoint(used) and is_self_contained(one.co_consts)
+    if kind is FunctionType and one.__module__ not in _PURE_MODULES:
+        steps = instructions(one.__code__)
+        parts = [one.__code__, one.__defaults__, *(one.__kwdefaults__ or {}).values()]
+        variables = {name: one.__globals__.get(name) for operation, name in steps if operation == "LOAD_GLOBAL"}
+        with suppress(ValueError):  # a variable of the closure has no value yet
+            cells = (cell.cell_contents for cell in one.__closure__ or ())
+            for name, value in (*variables.items(), *zip(one.__code__.co_freevars, cells, strict=True)):
+                is_table = type(value) in (dict, list, set) and _only_looks_up(one.__code__, name)
+                parts += [value] if not is_table else value.values() if isinstance(value, dict) else value
+            assigns = any(("STORE_DEREF", name) in steps for name in one.__code__.co_freevars)
+            return one in seen or (not assigns and is_self_contained(tuple(parts), (*seen, one)))
+        return False
+    if kind in (ModuleType, type, FunctionType, BuiltinFunctionType):
+        return getattr(one, "__module__", one.__name__) in _PURE_MODULES and one.__name__ not in _EFFECTS
+    return issubclass(kind, _CONSTANTS | slice) or kind.__module__ in _PURE_MODULES - {"builtins"}
+
+
+def _only_looks_up(code: CodeType, name: str) -> bool:
+    """Whether each use of a variable has the form `name[...]`, `name.get(...)` or `... in name`."""
+    depths: list[int] = []  # of the stack above each loaded value
+    for step in dis.get_instructions(code):
+        if depths[-1:] == [0] and step.opname in ("LOAD_METHOD", "LOAD_ATTR"):
+            if step.argval != "get":
+                return False
+            depths.pop()
+        depths = [depth + dis.stack_effect(step.opcode, step.arg) for depth in depths]
+        if depths and depths[-1] <= 0:
+            if step.opname not in ("BINARY_SUBSCR", "CONTAINS_OP") and step.argrepr != "[]":
+                return False
+            depths.pop()
+        if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF") and step.argval == name:
+            depths.append(0)
+    return all(_only_looks_up(one, name) for one in code.co_consts if isinstance(one, CodeType))
 
 
 def may_change(functions: object, owner: type, field: str, *, is_scalar: bool) -> bool:

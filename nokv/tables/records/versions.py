@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 from nokv.client.errors import CodecError, UsageError
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, Constant
 from nokv.tables.errors import call_program
-from nokv.tables.records.code import digest, instructions
+from nokv.tables.records.code import digest, instructions, is_self_contained
 
 Convert = Callable[[Any], Any]
 
@@ -129,6 +129,11 @@ class Versions:
         """Apply one upgrade. Raises CodecError."""
         return self._converted(body, self._steps[to].upgrade, f"the migration to version {to}")
 
+    def takes_examples(self, to: int) -> bool:
+        """Whether a migration may get made-up records. One with side effects sees only stored records."""
+        step = self._steps[to]
+        return step.renamed is not None or is_self_contained((step.upgrade, step.downgrade))
+
     def is_reversible(self, version: int) -> bool:
         """Whether the program can write records of an older version."""
         return all(step.downgrade or not step.upgrade for to, step in self._steps.items() if to > version)
@@ -150,6 +155,8 @@ class Versions:
         """Tries `_PROBES` and the constants of the migrations in a field of a record, which is called `now` afterwards.
         Returns each changed value, its result, and whether they are two constants that a downgrade exchanges again."""
         assert self._format is not None
+        if not all(self.takes_examples(to) for to in self._steps if to > version):
+            return
         form, steps = self._format, [step.upgrade for to, step in self._steps.items() if to > version]
         texts = sorted({text for kind, text in instructions(steps) if kind == "constant"})
         for old in (*_PROBES, *texts, *(int(text) for text in texts if re.fullmatch(r"-?\d{1,4}", text))):

@@ -3,7 +3,7 @@ every transaction uses them to find the updates whose keys it has read.
 
 - A key counts whether it had a value or not. A scan counts as far as it has returned pairs.
 - Beyond READS_MAX reads, the set is dropped. A transaction that writes nothing does not need the set, so only a commit
-  that needs it raises the error.
+  that needs it raises the error. A set may keep further keys, because those that are also written do not count.
 """
 
 from bisect import bisect_right
@@ -20,6 +20,8 @@ ISOLATIONS: Final = get_args(Isolation)
 
 READS_MAX: Final = 100_000
 """Keys and scans that a transaction remembers. They take about 15 MB, and their refresh about a second."""
+WRITTEN_READS_MAX: Final = 1 << 20
+"""Further keys that it remembers of explicitly serializable reads. A table reads each record so before it writes it."""
 ENTRY_PAIRS_MAX: Final = 512
 """Scanned pairs that the log entry of a commit refreshes. A region reads up to four times as many records for them."""
 
@@ -58,9 +60,10 @@ class ScannedRange:
 class ReadSet:
     """Keys and scans."""
 
-    __slots__ = ("dropped", "keys", "scans")
+    __slots__ = ("_further_keys", "dropped", "keys", "scans")
 
-    def __init__(self) -> None:
+    def __init__(self, further_keys: int = 0) -> None:
+        self._further_keys: Final = further_keys
         self.keys: dict[bytes, bool] = {}
         """Key -> whether its value may expire."""
         self.scans: list[ScannedRange] = []
@@ -73,7 +76,7 @@ class ReadSet:
     def add_key(self, key: bytes, expire_ms: int | None) -> None:
         """Add a key with the expiry of its value. 0: it has no value that expires. None: the expiry is not known."""
         self.keys[key] = expire_ms != 0
-        if len(self.keys) > READS_MAX:
+        if len(self.keys) > READS_MAX + self._further_keys:
             self._drop()
 
     def add_scan(self, scanned: ScannedRange) -> None:
@@ -128,7 +131,7 @@ def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
         count += len(one)
         scans += one.scans
         keys.update([key for key, may_expire in one.keys.items() if may_expire or key not in written])
-    if count > READS_MAX:
+    if count > READS_MAX and count - sum(key in written for one in sets for key in one.keys) > READS_MAX:
         raise LimitError("txn_reads_max", READS_MAX, count)
     if not scans:
         return NO_READS.with_keys(keys)

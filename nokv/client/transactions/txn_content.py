@@ -3,7 +3,14 @@
 from collections.abc import Mapping, Sequence
 from typing import Literal
 
-from nokv.client.transactions.read_set import Isolation, ReadSet, ReadSpans, checked_isolation, read_spans
+from nokv.client.transactions.read_set import (
+    WRITTEN_READS_MAX,
+    Isolation,
+    ReadSet,
+    ReadSpans,
+    checked_isolation,
+    read_spans,
+)
 from nokv.client.transactions.write import Write
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.kv import Condition, Mutation
@@ -19,7 +26,7 @@ class TxnContent:
         self._buffer = WriteBuffer()
         self._reads = ReadSet()
         """The reads that have the level of the transaction."""
-        self._serializable_reads = ReadSet()
+        self._serializable_reads = ReadSet(WRITTEN_READS_MAX)
         """The reads that are serializable at every level."""
         self._locked: set[bytes] = set()
         self._checked_keys: list[bytes] = []

@@ -548,7 +548,10 @@ class AsyncTxn(TxnContent):
         if current_owner() is not self._owner:
             if self._owner is None:
                 raise UsageError("the transaction is not open: enter its with block first")
-            raise WrongThreadError("another task or thread entered this transaction: begin a separate transaction")
+            raise WrongThreadError(
+                "another task or thread entered this transaction: begin a separate transaction. "
+                "gather() starts other tasks, and so does wait_for() in Python 3.11: use get_many() or nokv.deadline()"
+            )
 
     async def _commit(self) -> None:
         self._check_usable()

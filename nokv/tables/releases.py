@@ -63,6 +63,10 @@ class Trial(Generic[R]):
         """The error of a record whose primary key a migration changes."""
         self._body: bytes | None = None
         """A record of the table's version."""
+        self._renamed: dict[str, bool] = {}
+        """For each field that a Rename names, whether a record has it."""
+        self._overwriting: dict[str, object] = {}
+        """The fields whose new name is in use, each with the primary key of such a record."""
         self._highest = definition.version
         self._unknown: set[str] | None = None
         """The stored fields that all converted records have, and the record type lacks."""
@@ -115,7 +119,7 @@ class Trial(Generic[R]):
             if version < schema.versions.newest:
                 unknown = schema.unknown_fields(raw) if self._unknown != set() else set()
                 self._unknown = unknown if self._unknown is None else self._unknown & unknown
-                self._add_results(raw)
+                self._add_results(primary, raw)
                 self._body = body if version == self.definition.version else self._body
                 if not are_same([(key := schema.key_of(record.typed),)], [(shown(primary),)]):
                     self._moved = [schema.layout.record_error(primary, f"the migration changes its key to {key!r:.80}")]
@@ -164,6 +168,11 @@ class Trial(Generic[R]):
         found = self._unwritable + ["a migration has no downgrade"] * (not versions.is_reversible(version))
         for name, text in {name: text for name, text, _ in self._changed}.items():
             found.append(f"the index {name!r} {text}, so each lookup in it reads all records until migrate()")
+        for name, is_stored in self._renamed.items():
+            if not is_stored and not any(name in one.fields for one in self.history.types):
+                found.append(f"no record has the field {name!r} of a Rename, so the name may be mistyped")
+        for name, key in self._overwriting.items():
+            found.append(f"the Rename of {name!r} overwrites another value in the record {key!r:.80}")
         older, last = {}, self.history.types[-1] if self.history.types else None
         if last and version <= last.version <= versions.newest and versions.only_rename(last.version):
             older = {versions.name_now(last.version, path): field for path, field in last.fields.items()}
@@ -230,11 +239,15 @@ class Trial(Generic[R]):
         examples = [] if is_done and former.logic == self._identities[to].logic else former.examples
         return any(self._result(to, one) not in (result, None, is_done and self._hash(one)) for one, result in examples)
 
-    def _add_results(self, raw: bytes) -> None:
+    def _add_results(self, primary: bytes, raw: bytes) -> None:
         versions, form = self.schema.versions, FORMATS[self.schema.codec_name]
         version, body = versions.of(raw)
         for to in range(version + 1, versions.newest + 1):
             own, key, converted = self._identities[to], digest(body), versions.step(to, body)
+            for field, is_stored, overwrites in versions.renames(to, body):
+                self._renamed[field] = is_stored or self._renamed.get(field, False)
+                if overwrites:
+                    self._overwriting.setdefault(field, shown(primary))
             if converted != versions.step(to, body):
                 self._unstable += 1
                 return

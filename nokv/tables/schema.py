@@ -151,6 +151,7 @@ class Schema(Generic[K, R]):
         self._orders: dict[str | None, Order] = {}
         self.dropped_here: Final[set[str]] = set()
         """The indexes that this object has dropped, so that its `create` may add them again."""
+        self._unstored = History()
         self.hits = 0
         """Reads by primary key that have found their records, since the last one that has not."""
 
@@ -201,6 +202,15 @@ class Schema(Generic[K, R]):
         assert raw is not None
         self._last = raw, stored, {}
         return stored
+
+    def keep_history(self, history: History) -> None:
+        """Follow the results of a trial that the program could not store, for example without the right to write."""
+        self._unstored, self._last = history, None
+
+    def _history(self, found: Mapping[bytes, bytes]) -> History:
+        stored, own = self.layout.decoded_history(found.get(self.layout.history)), self._unstored
+        searched = stored.searched | {to: names + stored.searched.get(to, []) for to, names in own.searched.items()}
+        return structs.replace(stored, pinned=stored.pinned + own.pinned, searched=searched)
 
     def is_same(self, declared: IndexDefinition, stored: IndexDefinition, definition: Definition) -> bool:
         """Whether a declared index is the stored one. A migration may have renamed a field without saying so, if it has
@@ -260,7 +270,7 @@ class Schema(Generic[K, R]):
             if name and not order.stand_in and not self.versions.only_rename(definition.oldest):
                 if found is None:
                     return None
-                history = self.layout.decoded_history(found.get(self.layout.history))
+                history = self._history(found)
                 if name in history.searched_by(self.versions.newest, definition):
                     order, annex = copy(order), self.layout.decoded_annex(found.get(self.layout.annex))
                     order.stand_in = self.indexer(definition, annex, name)
@@ -415,7 +425,7 @@ class Schema(Generic[K, R]):
     def prepare(self, definition: Definition, found: Mapping[bytes, bytes]) -> Prepared[R]:
         """What a writer needs. `found` has the annex and the history. Raises TableError."""
         annex = self.layout.decoded_annex(found.get(self.layout.annex))
-        history = self.layout.decoded_history(found.get(self.layout.history))
+        history = self._history(found)
         indexers, names = self.indexers(definition, annex), self.doubtful(definition, annex, history)
         shared = [(one, older) for one in indexers if (older := self._older_indexer(definition, annex, one.name))]
         fields = self._indexed(definition, annex) if history.pinned else ()

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, make_dataclass
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 from uuid import uuid4
 
 import pytest
@@ -323,3 +323,43 @@ def test_a_migration_with_side_effects_gets_only_stored_records(db: MemoryClient
     ):
         started(db, dict, step, email=EMAIL).plan()
     assert seen == set(ids) == {"ada"} and dict(db.scan(prefix=b"seen:")) == {b"seen:ada": b""}
+
+
+@pytest.mark.parametrize("refusal", [nokv.PermissionDeniedError, nokv.TimeoutError])
+def test_a_release_that_cannot_be_stored_finds_the_records_of_older_writers(db: MemoryClient, refusal: Any) -> None:
+    (old := started(db, email=EMAIL)).put({"id": 1, "email": "ada"})
+    new = declared(db, dict, changing("email", str.lower), email=EMAIL)
+    assert [new.find("email", "ada").count() for _ in range(2)] == [1, 1]
+    with patch.object(type(db), "run", side_effect=refusal("refused")) as store:
+        new.create()
+    old.put({"id": 2, "email": "Bob"})
+    assert store.called and new.find("email", "bob").all() == [{"id": 2, "email": "bob"}]
+
+
+def test_a_mistyped_rename_is_an_obstacle_if_only_some_records_have_the_field(db: MemoryClient) -> None:
+    started(db).put_many([{"id": 1}, {"id": 2, "shelf": "A"}])
+    item = make_dataclass("Item", [("id", int), ("bin", str, "")])
+    mistyped = declared(db, item, nokv.Rename({"shlef": "bin"}))
+    assert "'shlef'" in mistyped.plan().obstacles[0]
+    with pytest.raises(nokv.TableError, match="'shlef'"):
+        mistyped.create(require_compatible=True)
+    assert not declared(db, item, nokv.Rename({"shelf": "bin"})).plan().obstacles
+
+
+def test_a_rename_that_overwrites_a_value_is_an_obstacle(db: MemoryClient) -> None:
+    (old := started(db)).put_many([{"id": 1, "lines": [{"a": 1, "b": 1}, {"a": 1, "b": None}]}])
+    new = declared(db, dict, nokv.Rename({"lines.a": "lines.b"}))
+    assert not new.plan().obstacles
+    old.put({"id": 2, "lines": [{"a": 1, "b": 2}]})
+    assert new.plan().obstacles == ("the Rename of 'lines.a' overwrites another value in the record 2",)
+
+
+@pytest.mark.parametrize("ttl", [None, 3600])
+def test_written_records_do_not_count_towards_the_limit_of_reads(db: MemoryClient, ttl: int | None) -> None:
+    table = started(db, email=EMAIL)
+    with patch("nokv.client.transactions.read_set.READS_MAX", 10):
+        with db.begin() as tx:
+            for n in range(20):
+                table.on(tx).insert({"id": n, "email": f"a{n}"})
+        table.put_many(({"id": n, "email": f"b{n}"} for n in range(20)), ttl=ttl)
+        assert table.delete_many(range(20)) == 20

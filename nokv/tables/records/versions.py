@@ -129,6 +129,13 @@ class Versions:
         """Apply one upgrade. Raises CodecError."""
         return self._converted(body, self._steps[to].upgrade, f"the migration to version {to}")
 
+    def renames(self, to: int, body: bytes) -> Iterator[tuple[str, bool, bool]]:
+        """Each field that one upgrade renames, whether a record has it, and whether it overwrites another value."""
+        assert self._format is not None
+        for old, new in (self._steps[to].renamed or {}).items():
+            owners, name = list(_owners(self._format.decode(body), path := old.split("."))), new.rpartition(".")[2]
+            yield old, bool(owners), any(one.get(name) not in (None, one[path[-1]]) for one in owners)
+
     def takes_examples(self, to: int) -> bool:
         """Whether a migration may get made-up records. One with side effects sees only stored records."""
         step = self._steps[to]
@@ -219,15 +226,14 @@ def _renamed(field: str, names: Mapping[str, str]) -> str:
 
 def _rename_all(names: Mapping[str, str], document: object) -> None:
     for old, new in names.items():
-        _rename(document, old.split("."), new.rpartition(".")[2])
+        for owner in _owners(document, path := old.split(".")):
+            owner[new.rpartition(".")[2]] = owner.pop(path[-1])
 
 
-def _rename(found: object, path: list[str], new: str) -> None:
+def _owners(found: object, path: list[str]) -> Iterator[dict[str, object]]:
+    """The objects that have the last field of a path."""
     if isinstance(found, list):
         for element in found:
-            _rename(element, path, new)
+            yield from _owners(element, path)
     elif isinstance(found, dict) and path[0] in found:
-        if len(path) > 1:
-            _rename(found[path[0]], path[1:], new)
-        else:
-            found[new] = found.pop(path[0])
+        yield from _owners(found[path[0]], path[1:]) if len(path) > 1 else [found]

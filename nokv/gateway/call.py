@@ -51,6 +51,7 @@ class SessionState:
         # These attributes never change
         self.metrics: Final = metrics
         self.timer: Final = timer
+        self.client_host: Final = addresses[0].rpartition(":")[0]
         self.login: Final = login
         self.share: Final = share
         self.id: Final = session_id
@@ -134,6 +135,8 @@ class Identity:
     sentinel_names: Sequence[str] = ("mymaster",)
     address: tuple[str, int] | None = None
     run_id: str = field(default_factory=lambda: os.urandom(20).hex())
+    sentinel_hosts: set[str] = field(default_factory=set)
+    """The hosts that have found this gateway with SENTINEL, and so can find another gateway."""
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ from nokv.gateway.fairness.pools import EVERYBODY
 from nokv.gateway.fairness.share import COUNTED_BYTES_MIN, Buffer, Resources, Share
 from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
-from nokv.gateway.request_timer import CLOSED_S, REQUEST_S, RequestTimer
+from nokv.gateway.request_timer import CLOSED_S, QUEUE_REQUEST_S, REQUEST_S, RequestTimer
 from nokv.gateway.resp import (
     LINE_BYTES_MAX,
     OBJECT_BYTES,
@@ -128,6 +128,15 @@ class Server:
             await asyncio.gather(*tasks, return_exceptions=True)
         await self._commands.waiters.changes.close()
         await self._commands.services.channels.close()
+
+    def release_sentinel_clients(self, outage_s: float) -> None:
+        """Close the connections of Sentinel clients once an outage is longer than job queues wait. They look for
+        another gateway only when they connect."""
+        if outage_s > QUEUE_REQUEST_S + REQUEST_S and (hosts := self._commands.services.identity.sentinel_hosts):
+            for number, connection in self.connections.items():
+                if self.sessions[number].client_host in hosts:
+                    connection.stop()
+            hosts.clear()
 
     def _admit(self, host: str) -> Share | None:
         """Until its login, a connection counts for its host. No name of a user contains a space."""
@@ -475,7 +484,9 @@ class Connection(asyncio.Protocol):
             await commands.services.channels.catch_up(subscriber, REQUEST_S)
         commands.services.channels.remove(subscriber)
         if self._is_stopping:
+            limit = self._loop.call_later(CLOSE_S, self.abort)  # a busy client is never silent
             await self._deliver_and_close()
+            limit.cancel()
         self._transport.close()
         deadline_s = self._loop.time() + WRITE_S
         server, session_id = self._server, self._session.id

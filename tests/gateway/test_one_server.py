@@ -7,12 +7,14 @@ from typing import Any
 import pytest
 from redis.asyncio.sentinel import MasterNotFoundError, Sentinel
 
+import nokv
 from nokv.gateway.call import Identity
 from nokv.gateway.data import key_counts
 from nokv.gateway.execution import Commands
 from nokv.gateway.notes import Notes
 from nokv.gateway.resp import NO_LIST
 from nokv.gateway.security.users import OUTDATED_S, Users
+from nokv.gateway.server import Server
 from nokv.proto.access import Role
 from nokv.proto.notes import NOTES_BYTES_MAX, NoteReply, NoteRequest, NoteStore
 from nokv.testing import ManualClock
@@ -96,8 +98,35 @@ async def test_the_advertised_address_is_given_for_known_names_while_there_is_a_
         gateway.session = gateway.connect(Commands(db, gateway.metrics, lambda: 0, identity=identity))
         assert await gateway(f"{ask} jobs", f"{ask} other") == [[b"a.example", b"7"], NO_LIST]
         assert await gateway("SENTINEL MASTER other") == ["ERR No such master with that name"]
+        assert await gateway("ROLE") == [[b"master", 0, []]]
         gateway.clock.advance(OUTDATED_S + 1)
-        assert await gateway(f"{ask} jobs") == [NO_LIST]
+        assert await gateway(f"{ask} jobs", "ROLE") == [NO_LIST, [b"slave", b"?", 0, b"connect", -1]]
+
+
+@pytest.mark.parametrize("line", [b"", b"BLPOP jobs 0\r\n", b"SUBSCRIBE news\r\n"])
+async def test_a_long_outage_disconnects_only_the_hosts_of_sentinel_clients(line: bytes) -> None:
+    async def fail() -> Any:
+        raise nokv.TimeoutError("no quorum")
+
+    gateway = MemoryGateway()
+    server = Server("127.0.0.1", 0, gateway.commands, gateway.metrics, users=gateway.users)
+    async with gateway.db, asyncio.timeout(30):
+        port = await server.start()
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        other_reader, other_writer = await asyncio.open_connection("127.0.0.1", port, local_addr=("127.0.0.2", 0))
+        writer.write(b"SENTINEL MASTERS\r\n" + line)
+        await reader.readline()
+        server.release_sentinel_clients(30)
+        assert not any(session.is_closing for session in server.sessions.values())
+        gateway.clock.advance(35)
+        following = asyncio.create_task(gateway.users.follow(fail, server.release_sentinel_clients))
+        await reader.read()
+        other_writer.write(b"PING\r\n")
+        assert reader.at_eof() and await other_reader.readline() == b"+PONG\r\n"
+        following.cancel()
+        writer.close()
+        other_writer.close()
+        await server.close()
 
 
 async def test_info_counts_keys_expiry_times_and_hits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -51,6 +51,8 @@ SETTINGS: Final = {
     b"timeout": b"0",
 }
 """Settings of Redis that describe the gateway, for CONFIG GET."""
+SENTINEL_HOSTS_MAX: Final = 1 << 17
+"""Bounds the memory for the hosts of Sentinel clients to about 15 MiB."""
 _NAME_BYTES_MAX: Final = max(map(len, (*SETTINGS, *COMMAND_INFO)))
 _COMMAND_REPLIES: Final = {name: entry.reply() for name, entry in COMMAND_INFO.items()}
 _NAME: Final = re.compile(rb"[!-~]*")
@@ -359,9 +361,16 @@ async def info(call: Call, request: Request) -> Reply:
     )
 
 
+async def role(call: Call, _request: Request) -> Reply:
+    """Sentinel clients verify a master with ROLE. The reply of a disconnected replica makes them search again."""
+    return [b"master", 0, []] if call.session.login.users.reaches_quorum else [b"slave", b"?", 0, b"connect", -1]
+
+
 async def sentinel(call: Call, request: Request) -> Reply:
     """A gateway that reaches a quorum names itself as the master. Otherwise clients ask their next address."""
     identity, is_up = call.services.identity, call.session.login.users.reaches_quorum
+    if is_up and len(identity.sentinel_hosts) < SENTINEL_HOSTS_MAX:
+        identity.sentinel_hosts.add(call.session.client_host)
     host, port = identity.address or call.session.server_address
     nodes = len(call.services.channels.db.cluster.known_nodes())  # they vote, as sentinels do
     fields = {"ip": host, "port": port, "runid": identity.run_id, "flags": "master" if is_up else "s_down,master"}
@@ -429,6 +438,7 @@ COMMANDS: Final = {
     b"COMMAND": Command(command, scope=Scope.LOCAL),
     b"CONFIG": Command(config, scope=Scope.LOCAL),
     b"FUNCTION": Command(function, scope=Scope.LOCAL),
+    b"ROLE": Command(role, scope=Scope.LOCAL),
     b"SENTINEL": Command(sentinel, scope=Scope.LOCAL),
     b"TIME": Command(time, scope=Scope.LOCAL),
 }

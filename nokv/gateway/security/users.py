@@ -86,8 +86,10 @@ class Users:
             self._apply(reply)
         self._confirmed_s = asked_s
 
-    async def follow(self, read: Callable[[], Awaitable[AccessReply]]) -> NoReturn:
-        """Keep the copy current until the task is cancelled."""
+    async def follow(
+        self, read: Callable[[], Awaitable[AccessReply]], on_outage: Callable[[float], None] = lambda _age_s: None
+    ) -> NoReturn:
+        """Keep the copy current until the task is cancelled. `on_outage` gets the copy's age after each failure."""
         failed = False
         while True:
             await asyncio.sleep(RETRY_S if failed else REFRESH_S)
@@ -97,6 +99,7 @@ class Users:
                 if not failed:
                     log.warning("the users of the cluster cannot be read: %s", error)
                 failed = True
+                on_outage(self._now() - self._confirmed_s)
             else:
                 if failed:
                     log.info("the users of the cluster can be read again")

@@ -93,7 +93,7 @@ class GatewayService:
             await self._connect(db)
             port = await self._listen(stack, server)
             async with asyncio.TaskGroup() as tasks:  # a bug in a task must end the gateway
-                tasks.create_task(self._users.follow(db.access.read))
+                tasks.create_task(self._users.follow(db.access.read, server.release_sentinel_clients))
                 tasks.create_task(sweep_for_ever(bulk_db))
                 await on_listening(f"{self._host}:{port}")
 

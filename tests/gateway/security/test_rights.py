@@ -87,6 +87,7 @@ WITHOUT_KEYS = {
     "SCAN": ("0", "0 COUNT 1", "0 MATCH other/*"),
     "SCRIPT": ("EXISTS a",),
     "SENTINEL": ("GET-MASTER-ADDR-BY-NAME mymaster",),
+    "ROLE": ("",),
     "ECHO": ("a",),
     "SELECT": ("1",),
     "CLIENT": ("LIST", "LIST ID 1 2 3", "LIST TYPE normal", "INFO"),

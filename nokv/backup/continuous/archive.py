@@ -1,6 +1,6 @@
 """The directory of a continuous backup: its spans and their bases.
 
-A follower, a pruner and any number of readers can work at the same time. Only the follower writes span.json and adds
+A follower, a pruner and any number of readers can work at the same time. Only the follower changes span.json and adds
 spans. Only the pruner removes what readers use.
 
 In a file system, locks admit one follower and one pruner, which waits for readers (locks.py). A directory gets its
@@ -111,7 +111,14 @@ class Span:
         Raises:
             BackupRefusedError: another follower has written the state.
         """
-        self._version = _write_state(self.path / STATE_NAME, state, self._version)
+        path = self.path / STATE_NAME
+        try:
+            self._version = _write_state(path, state, self._version)
+        except BackupRefusedError:
+            content, version = path.read()
+            if content != _encoded(self.state):
+                raise
+            self._version = _write_state(path, state, version)  # a pruner has only renewed the file
         self.state = state
 
     def base_path(self, ts: int) -> Location:
@@ -343,10 +350,14 @@ def _taken_over(path: Location) -> BackupRefusedError:
     return BackupRefusedError(f"another `backup --follow` has changed {path}, and continues the backup")
 
 
-def _write_state(path: Location, state: SpanState, version: str) -> str:
+def _encoded(state: SpanState) -> bytes:
     fields = msgspec.to_builtins(state)
+    return json.dumps({**fields, "checksum": _checksum(fields)}, indent=2).encode() + b"\n"
+
+
+def _write_state(path: Location, state: SpanState, version: str) -> str:
     try:
-        return path.write(json.dumps({**fields, "checksum": _checksum(fields)}, indent=2).encode() + b"\n", version)
+        return path.write(_encoded(state), version)
     except WriteConflictError:
         raise _taken_over(path) from None
 

@@ -8,7 +8,7 @@ step, all moments from this timestamp on can be restored, and the next run remov
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.backup.continuous.archive import Archive, Span
+from nokv.backup.continuous.archive import STATE_NAME, Archive, Span
 from nokv.backup.continuous.locks import PRUNE_LOCK
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.continuous.replay import chain_at, verify_span
-from nokv.backup.errors import BackupDamagedError, BackupRefusedError, WriteConflictError
+from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory, chain, state_in, verify_chain, write_part
 from nokv.backup.index import ALL_KEYS, BOOK_NAME, FORMAT, Part
 from nokv.backup.locations.location import Location
@@ -174,18 +174,23 @@ def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
         for part, _size in _own_parts(archive):
             part.remove()
     if archive.locks is None:
-        _renew(archive)
+        _renew(archive, plan)
 
 
-def _renew(archive: Archive) -> None:
+def _renew(archive: Archive, plan: PrunePlan) -> None:
     """Upload again the needed files that can be older than the first moment, so that no lifecycle rule removes them."""
     archive.directory.begin(archive.index())
     files = [span.path / name for span in archive.spans() for name in (SETUP_NAME, span.state.end.last.name)]
+    for span, first, base_ts in plan.cuts:
+        if first == base_ts:  # the follower has not advanced, so no new base replaces this base
+            for base, index in span.base_for(first):
+                files += [base.path / name for name in (BOOK_NAME, SETUP_NAME, *(part.file for part in index.parts))]
+        if first in (span.state.position, span.state.next_base):
+            files += [later.path / STATE_NAME for later in archive.spans() if later.number >= span.number]
+            if archive.is_followed():  # a follower of version 0.4 would take the new version for a rival's
+                files.pop()
     for file in (archive.path / BOOK_NAME, *files):
-        content, version = file.read()
-        if content is not None:
-            with suppress(WriteConflictError):  # the follower has just written it
-                file.write(content, version)
+        file.renew()
 
 
 def _make_directory(archive: Archive, path: Location) -> None:

@@ -169,13 +169,19 @@ class Location(ABC):
                     self.write(content, version)
                 return content
 
-    def upload(self, content: Content) -> None:
-        """Create a large file. Raises WriteConflictError if it exists."""
+    def renew(self) -> None:
+        """Store the same content again, unless another program replaces or removes the file."""
+        with TemporaryFile() as file, suppress(FileNotFoundError, WriteConflictError):
+            version = self.download(file)
+            self.upload(mapped(file), version)
+
+    def upload(self, content: Content, version: str = ABSENT) -> None:
+        """Create or replace a large file. Raises WriteConflictError if it has another version."""
         if self.cipher is not None:
             with TemporaryFile() as file:
                 file.writelines(self.cipher.encrypt(self.name, content))
                 content = mapped(file)
-        self._store(content, ABSENT)
+        self._store(content, version)
 
 
 def mapped(file: IO[bytes]) -> Content:

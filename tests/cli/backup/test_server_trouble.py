@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from nokv.backup.continuous import appenders, archive, follow
 from nokv.backup.continuous.archive import Archive
@@ -232,6 +233,21 @@ async def test_a_pruned_archive_needs_no_object_from_before_its_first_moment(
     prune(Archive(place), ts, wall_ms())
     assert [key for key, found in bucket.objects.items() if found.day == 0] == []
     assert await restored(place, ts) == state
+
+
+@pytest.mark.parametrize("cipher", [None, Cipher(bytes(32))], ids=["plain", "encrypted"])
+async def test_pruning_saves_the_last_moment_of_a_stalled_follower_from_a_lifecycle_rule(
+    db: AsyncMemoryClient, bucket: HttpBucket, cipher: Cipher | None
+) -> None:
+    place = open_location(URL, cipher)
+    await history(db, place, 1)
+    [stalled] = Archive(place).spans()
+    for bucket.day in (1, 2, 3):
+        prune(Archive(place), Ts(await db.now()), wall_ms())
+        bucket.objects = {key: found for key, found in bucket.objects.items() if found.day == bucket.day}
+        assert await restored(place) == await state_of(db)
+    stalled.write(advanced := structs.replace(stalled.state, position=await db.now()))
+    assert Archive(place).last_span().state == advanced
 
 
 async def test_an_archive_that_has_lost_its_index_is_continued_restored_and_repaired(

@@ -86,7 +86,7 @@ class ProtectedTimestamps(Forkable):
         key = id(reader)
         ref = weakref.ref(reader, lambda _: self._readers.pop(key, None))
         self._readers[key] = Reader(ref, ts, self._net.now(), old, purpose)
-        if (old and ts < (self._held or ts + 1)) or not self._task.is_sleeping:
+        if (old and (ts < self._held or not self._has_fresh_hold())) or not self._task.is_sleeping:
             self._task.wake()
 
     def release(self, reader: object) -> None:
@@ -105,7 +105,7 @@ class ProtectedTimestamps(Forkable):
                 return min(RELEASE_DELAY_S, self._renew_at - now)
             await self._hold(Ts(0))
             return None
-        if not self._held and not self._refused and self._needs_lifetime(readers, now):
+        if not self._has_fresh_hold() and not self._refused and self._needs_lifetime(readers, now):
             await self._sender.refresh_limits()
             now = self._net.now()
         due = min(reader.since + (0.0 if reader.old else self.grace_s) for reader in readers)
@@ -115,8 +115,12 @@ class ProtectedTimestamps(Forkable):
         if self._refused:
             return None
         if now < due:
-            return max(0.001, due - now if self._held else min(due - now, LIFETIME_CHECK_S))
+            return max(0.001, due - now if self._has_fresh_hold() else min(due - now, LIFETIME_CHECK_S))
         return RETRY_S if not await self._hold(lowest, purpose) else max(RETRY_S, self._renew_at - self._net.now())
+
+    def _has_fresh_hold(self) -> bool:
+        """A series of short snapshots neither renews nor releases a hold, so it may have expired."""
+        return bool(self._held) and self._net.now() < self._renew_at
 
     def _needs_lifetime(self, readers: list[Reader], now: float) -> bool:
         """Whether the oldest reader has been open for long, and relies on `gc.lifetime_ms` alone."""

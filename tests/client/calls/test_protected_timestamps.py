@@ -228,3 +228,21 @@ def test_the_blocking_client_holds_long_snapshots() -> None:
                 time.sleep(0.01)
             assert cluster.holds[0].ts == snapshot.ts
     assert cluster.holds[-1].ts == 0
+
+
+def test_a_given_timestamp_is_held_at_once_after_short_snapshots_have_outlasted_a_hold() -> None:
+    sim = Simulation()
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            async with db.snapshot(await db.now()):
+                await asyncio.sleep(1)
+            at = await db.now()
+            for _ in range(9):
+                async with db.snapshot():
+                    await asyncio.sleep(LIFETIME_S / 8 + 1)
+            async with db.snapshot(at):
+                await asyncio.sleep(1)
+                assert holds_of(sim)[-1].ts == at
+
+    sim.run(scenario())

@@ -151,7 +151,7 @@ class Schema(Generic[K, R]):
         self._orders: dict[str | None, Order] = {}
         self.dropped_here: Final[set[str]] = set()
         """The indexes that this object has dropped, so that its `create` may add them again."""
-        self._unstored = History()
+        self._own_history = History()
         self.hits = 0
         """Reads by primary key that have found their records, since the last one that has not."""
 
@@ -204,11 +204,12 @@ class Schema(Generic[K, R]):
         return stored
 
     def keep_history(self, history: History) -> None:
-        """Follow the results of a trial that the program could not store, for example without the right to write."""
-        self._unstored, self._last = history, None
+        """Remember the results of a trial. The program may lack the right to store them, and a restore removes them."""
+        if (kept := History(pinned=history.pinned, searched=history.searched)) != self._own_history:
+            self._own_history, self._last = kept, None
 
     def _history(self, found: Mapping[bytes, bytes]) -> History:
-        stored, own = self.layout.decoded_history(found.get(self.layout.history)), self._unstored
+        stored, own = self.layout.decoded_history(found.get(self.layout.history)), self._own_history
         searched = stored.searched | {to: names + stored.searched.get(to, []) for to, names in own.searched.items()}
         return structs.replace(stored, pinned=stored.pinned + own.pinned, searched=searched)
 

@@ -363,3 +363,11 @@ def test_written_records_do_not_count_towards_the_limit_of_reads(db: MemoryClien
                 table.on(tx).insert({"id": n, "email": f"a{n}"})
         table.put_many(({"id": n, "email": f"b{n}"} for n in range(20)), ttl=ttl)
         assert table.delete_many(range(20)) == 20
+
+
+def test_a_running_release_finds_the_records_of_older_writers_after_a_restore(db: MemoryClient) -> None:
+    (old := started(db, email=EMAIL)).put({"id": 1, "email": "ada"})
+    backup, new = dict(db.scan()), started(db, dict, changing("email", str.lower), email=EMAIL)
+    db.put_many(backup)
+    old.put({"id": 2, "email": "Bob"})
+    assert new.find("email", "bob").all() == [{"id": 2, "email": "bob"}]

@@ -48,10 +48,10 @@ async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> No
             if after != before:
                 await tx.put(layout.definition, after.encode())
 
-    if (wanted := trial.recorded(trial.history, definition, 0)[0]) != trial.history:
+    trial.schema.keep_history(wanted := trial.recorded(trial.history, definition, 0)[0])
+    if wanted != trial.history:
         try:
             await db.run(store)
         except NokvError as error:
-            trial.schema.keep_history(wanted)
             log.info("%s has not stored the record type of this program: %s", subject(layout.name), error)
         trial.schema.prepared = None

@@ -51,10 +51,10 @@ def record(db: Client, trial: Trial[R], definition: Definition) -> None:
             if after != before:
                 tx.put(layout.definition, after.encode())
 
-    if (wanted := trial.recorded(trial.history, definition, 0)[0]) != trial.history:
+    trial.schema.keep_history(wanted := trial.recorded(trial.history, definition, 0)[0])
+    if wanted != trial.history:
         try:
             db.run(store)
         except NokvError as error:
-            trial.schema.keep_history(wanted)
             log.info("%s has not stored the record type of this program: %s", subject(layout.name), error)
         trial.schema.prepared = None

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 import nokv
 from nokv.access.rights import KeySet
@@ -37,7 +37,7 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.settings.units import duration_text
-from nokv.tables.definition import Layout
+from nokv.tables.definition import Definition, Layout
 
 JUMP_MS_MAX: Final = 3_000
 """Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
@@ -123,17 +123,28 @@ class LivePairs:
         return ((renaming.checked_key(key), value, expire_ms) for key, value, expire_ms in pairs)
 
 
+def _records_fit(now: Definition, then: Definition) -> bool:
+    """Whether the present records have the keys, versions and entries that the restored definition requires."""
+    is_same = now.created_ts == then.created_ts  # nothing was created again, so only a migration can have changed names
+    for name, wanted in then.indexes.items():
+        if wanted.state == "dropping":
+            continue
+        index = now.indexes.get(name)
+        if index is None or index.state not in ("ready", wanted.state):
+            return False
+        if not is_same and index.in_state(wanted.state) != wanted:
+            return False
+    has_keys = is_same or now.key == then.key
+    return has_keys and (now.codec, now.state) == (then.codec, then.state) and now.oldest >= then.oldest
+
+
 class _TableMerge:
     """Finds the entries that `overwrite` would leave stale, and refuses kept records that would break a table."""
 
     def __init__(self, key: bytes, present: bytes, restored: bytes) -> None:
         self._layout = layout = Layout(key.split(b"/")[1].decode("latin-1"))
         now, then = layout.decoded(present), layout.decoded(restored)
-        shared = {name: index for name, index in now.indexes.items() if name in then.indexes}
-        like = structs.replace(
-            now, indexes=shared, created_ts=then.created_ts, version=then.version, oldest=then.oldest
-        )
-        self._records_fit: Final = like == then and now.oldest >= then.oldest
+        self._records_fit: Final = _records_fit(now, then)
         self._indexes: Final = tuple(map(layout.entries, then.indexes))
         self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
         self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records

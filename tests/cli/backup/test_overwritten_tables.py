@@ -75,3 +75,39 @@ async def test_an_unconverted_record_in_a_migrated_table_is_refused(db: AsyncMem
     await restore(db, Directory(tmp_path / "saved"), overwrite=True)
     await users(db).put(BOB)
     await assert_refused(db, tmp_path / "migrated", "definition")
+
+
+async def test_a_newer_record_stays_after_the_rename_of_an_indexed_field(db: AsyncMemoryClient, tmp_path: Path) -> None:
+    indexes, migrations = {"city": nokv.Index("town")}, {2: nokv.Rename({"city": "town"})}
+    renamed = nokv.AsyncTable(db, "users", nokv.Json(dict), key="id", indexes=indexes, migrations=migrations)
+    await users(db).put(BOB)
+    await renamed.migrate()
+    await restore(db, Directory(tmp_path / "saved"), overwrite=True)
+    assert await renamed.find("city", "Oslo").all() == [{"id": 2, "name": "bob", "town": "Oslo"}]
+    assert (await renamed.check()).ok
+
+
+async def test_a_newer_record_stays_if_the_backup_was_made_during_a_build(
+    db: AsyncMemoryClient, tmp_path: Path
+) -> None:
+    def interrupt(_progress: object) -> None:
+        raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        await users(db, "id").create(on_progress=interrupt)
+    await back_up(db, tmp_path / "building")
+    await users(db, "id").create()
+    await users(db).put(BOB)
+    await restore(db, Directory(tmp_path / "building"), overwrite=True)
+    with pytest.raises(nokv.IndexNotReadyError):
+        await users(db, "id").find("id", 2).all()
+    await users(db, "id").create()
+    assert await users(db, "id").find("id", 2).all() == [BOB]
+    assert (await users(db).check()).ok
+
+
+async def test_a_record_of_another_index_with_the_same_name_is_refused(db: AsyncMemoryClient, tmp_path: Path) -> None:
+    await users(db).put(BOB)
+    await users(db).drop_index("city")
+    await nokv.AsyncTable(db, "users", nokv.Json(dict), key="id", indexes={"city": nokv.Index("name")}).create()
+    await assert_refused(db, tmp_path / "saved", "definition")

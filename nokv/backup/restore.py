@@ -133,7 +133,8 @@ async def carry_out(
 
     async def work(source: Iterator[list[Pair]], *, counts: bool) -> None:
         nonlocal keys, value_bytes, expired_meanwhile, delayed
-        for batch in source:
+        for stored in source:
+            batch = [(key, plan.merged.get(key, value), expire_ms) for key, value, expire_ms in stored]
             may_be_late = db.limits.data_format < EXPIRY_FORMAT and any(expire_ms for _key, _value, expire_ms in batch)
             async with turns[bisect_right(borders, batch[0][0])]:  # other batches only wait here
                 if may_be_late:

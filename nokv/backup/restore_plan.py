@@ -7,12 +7,12 @@ A restore concerns only the ranges that are both selected and in the backup. Oth
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 import nokv
 from nokv.access.rights import KeySet
@@ -84,6 +84,7 @@ class RestorePlan(NamedTuple):
     unchanged: int = 0
     """The number of overwritten keys that have the value and the expiry of the backup."""
     stale: Sequence[bytes] = ()  # keys of tables that are deleted without `replace`
+    merged: Mapping[bytes, bytes] = {}  # values that are written instead of those in the backup
 
 
 class Timing(NamedTuple):
@@ -148,6 +149,15 @@ class _TableMerge:
         self._indexes: Final = tuple(map(layout.entries, then.indexes))
         self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
         self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
+
+    def merged_history(self, key: bytes, present: bytes, restored: bytes) -> dict[bytes, bytes]:
+        """The history to write instead of the backup's, because kept records keep the entries that lookups distrust."""
+        if key == self._layout.history:
+            with suppress(nokv.TableError):
+                now, then = map(self._layout.decoded_history, (present, restored))
+                both = {to: sorted({*names, *then.searched.get(to, ())}) for to, names in now.searched.items()}
+                return {key: structs.replace(then, searched=then.searched | both).encode()} if both else {}
+        return {}
 
     def stale_keys(self, key: bytes, present: bytes, restored: bytes | None) -> list[bytes]:
         """Take the cluster's next key, and return keys to delete. Raises BackupRefusedError."""
@@ -254,13 +264,14 @@ async def plan_restore(
             raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
         warn(f"the newest moment {text}")
     expired, overwritten, unchanged, lacking, first_deleted = live.expired, 0, 0, 0, list[bytes]()
-    table, stale = None, list[bytes]()
+    table, stale, merged = None, list[bytes](), dict[bytes, bytes]()
     async for found, pair in cluster_keys(db, live, keys_only=False):
         if pair and not replace and is_definition(found.key):
             with suppress(nokv.TableError, nokv.UsageError):  # a damaged definition is simply overwritten
                 table = _TableMerge(found.key, found.value, pair[1])
         elif table:
             stale += table.stale_keys(found.key, found.value, pair[1] if pair else None)
+            merged |= table.merged_history(found.key, found.value, pair[1]) if pair else {}
         if pair is not None:
             overwritten += 1
             if is_unchanged(pair, shift_ms, found.value, found.expire_ms):
@@ -289,9 +300,8 @@ async def plan_restore(
     expected = Restored(
         keys, value_bytes, expired, timestamps, kept, deleted, jump_ms, 0, tuple(missing), source.lead_ms
     )
-    return RestorePlan(
-        source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup, unchanged, stale
-    )
+    plan = RestorePlan(source, ranges, is_own, reset_clock, expected, overwritten, first_deleted, renaming, setup)
+    return plan._replace(unchanged=unchanged, stale=stale, merged=merged)
 
 
 async def timing_of(db: "nokv.AsyncClient", source: Source, *, is_own: bool, reset_clock: bool) -> Timing:

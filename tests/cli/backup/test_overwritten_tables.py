@@ -111,3 +111,15 @@ async def test_a_record_of_another_index_with_the_same_name_is_refused(db: Async
     await users(db).drop_index("city")
     await nokv.AsyncTable(db, "users", nokv.Json(dict), key="id", indexes={"city": nokv.Index("name")}).create()
     await assert_refused(db, tmp_path / "saved", "definition")
+
+
+async def test_lookups_find_a_kept_record_that_a_migration_changes(db: AsyncMemoryClient, tmp_path: Path) -> None:
+    lower = nokv.Migration(lambda user: user | {"name": user["name"].lower()}, lambda user: user)
+    newer = users(db, migrations={2: lower})
+    await newer.create()
+    await users(db).put(BOB | {"name": "Bob"})
+    await restore(db, Directory(tmp_path / "saved"), overwrite=True)
+    assert await newer.find("name", "bob").all() == [BOB]
+    await newer.create()
+    await newer.migrate()
+    assert (await newer.check()).ok

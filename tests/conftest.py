@@ -5,6 +5,7 @@
 - Of a test marked `sample(count)`, every commit runs `count` cases. The other cases get the mark `soak`.
 - Tests marked `pure_python` are skipped if the modules are compiled (docs/contributing/compiled-modules.md).
 - Long tests run first, so that no process is left alone with one at the end.
+- The other tests of a file run in one process, which creates their fixtures once.
 - A test leaves logging as it has found it.
 - Processes that tests start obey SIGINT, even if the tests run in the background.
 - The garbage collector skips the collected tests, and runs seldom.
@@ -15,6 +16,8 @@ import logging
 import signal
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
 from typing import Final
 
 import pytest
@@ -32,6 +35,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Let `-m seeded` choose these tests, and let Hypothesis obey `--hypothesis-seed` everywhere."""
+    gc.set_threshold(20_000)
+    config.option.loadscopereorder = False  # xdist would start with the groups that have the most tests
     settings.register_profile("nokv", derandomize=False, deadline=None, database=None, print_blob=True)
     settings.load_profile("nokv")
     config.addinivalue_line("markers", "seeded: has a parameter `seed`; set by tests/conftest.py")
@@ -63,8 +68,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if callspec is not None and "seed" in callspec.params:
             item.add_marker("seeded")
             callspec.params["seed"] += config.getoption("first_seed")
-    rank = {name: at for at, name in enumerate(LONG_FIRST)}
-    items.sort(key=lambda item: rank.get(f"{item.path.parent.name}/{item.path.stem}", len(rank)))
+        # Without a group, each test is a unit of work, and xdist needs quadratic time in the number of units.
+        if rank_of(item.path) == len(LONG_FIRST) and not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
+    items.sort(key=lambda item: rank_of(item.path))
+
+
+@cache
+def rank_of(module: Path) -> int:
+    """The position of a module in LONG_FIRST. All other modules share the position after the last."""
+    name = f"{module.parent.name}/{module.stem}"
+    return LONG_FIRST.index(name) if name in LONG_FIRST else len(LONG_FIRST)
 
 
 def mark_cases_outside_samples(items: list[pytest.Item]) -> None:
@@ -84,7 +98,6 @@ def pytest_collection_finish() -> None:
     """Keep thousands of tests and their modules out of later collections, one of which follows each simulator run."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(20_000)
 
 
 @pytest.fixture(autouse=True)

@@ -6,6 +6,7 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 - A rolling upgrade from the last release, each other Python and the oldest dependencies are tested once. Each of these
   runs is skipped if its version is not available. So is the backup to S3, without the program `weed` of SeaweedFS.
 - The tests of released commits run once, in a lane of their own, so that even a short run includes all of them.
+  The simulator's fixed seeds and planted bugs follow in that lane.
 - The programs for Redis run once. They install their libraries into ~/.cache/nokv, and some need npm.
 - No command starts after the time of the run is over.
 - A failure prints the command that repeats it.
@@ -192,6 +193,13 @@ def released(_rng: Random) -> Iterator[Command]:
     yield RELEASED_TESTS
 
 
+def known_seeds(_rng: Random) -> Iterator[Command]:
+    """Run the simulator's fixed seeds and search for all planted bugs. Every commit runs only some of them."""
+    for file in ("tests/sim/test_seeds.py", "tests/sim/impairments/test_availability.py"):
+        yield ".venv/bin/pytest", "-q", "-m", "soak", file
+    yield ".venv/bin/pytest", "-q", "tests/sim/mutants/test_mutants.py::test_a_planted_bug_is_found"
+
+
 def object_storage(rng: Random) -> Iterator[Command]:
     """Restore 20 random moments from an S3 server, after the follower and the server were killed."""
     yield *CLUSTER_TESTS, "point-in-time", "--s3", "--seconds=60", "--kills=1", f"--seed={rng.randrange(SEED_MAX)}"
@@ -368,7 +376,8 @@ def main() -> int:
     seed = Random().randrange(SEED_MAX) if options.seed is None else options.seed
     print(f"seed {seed}", flush=True)
     computing = max(1, (os.cpu_count() or 1) - 1)
-    return soak([WITH_PROCESSES, *[COMPUTING] * computing, {"released": released}], options.minutes, seed)
+    once = {"released": released, "known seeds": known_seeds}
+    return soak([WITH_PROCESSES, *[COMPUTING] * computing, once], options.minutes, seed)
 
 
 if __name__ == "__main__":

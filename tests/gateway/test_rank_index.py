@@ -132,6 +132,7 @@ class Model(RuleBasedStateMachine):
             self.runner.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("positions", "children"), [(2, 2), (3, 4), (4, 3)])
 def test_a_tree_of_tiny_nodes_agrees_with_a_sorted_list_and_leaves_no_records(
     positions: int, children: int, monkeypatch: pytest.MonkeyPatch

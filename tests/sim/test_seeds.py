@@ -20,7 +20,7 @@ from tests.sim.runner import Job, many, one
 from tests.sim.world import Report
 
 SEEDS = 60
-"""Number of seeds in every test run. `./run soak` uses new seeds each time."""
+"""Number of fixed seeds. Every commit runs the first batch, and `./run soak` runs the others and new seeds."""
 BATCH = 10
 FOUND = (381, 668, 964, 1039, 1135, 1425, 1661, 1702, 1931, 1932, 125807622)
 """Further seeds that have found a bug."""
@@ -55,18 +55,22 @@ def check(reports: Sequence[Report]) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_the_first_seeds_pass_and_do_not_depend_on_the_hash_seed() -> None:
-    reports, again = (list(many(range(BATCH), SHORT, jobs=1, hash_seed=seed)) for seed in (1, 2))
+@pytest.mark.parametrize("repeated", [3, pytest.param(BATCH, marks=pytest.mark.soak)])
+def test_the_first_seeds_pass_and_do_not_depend_on_the_hash_seed(repeated: int) -> None:
+    reports = list(many(range(BATCH), SHORT, jobs=1, hash_seed=1))
+    again = many(range(repeated), SHORT, jobs=1, hash_seed=2)
     check(reports)
-    assert [report.describe() for report in reports] == [report.describe() for report in again]
+    assert [report.describe() for report in reports[:repeated]] == [report.describe() for report in again]
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("first", range(BATCH, SEEDS, BATCH))
 def test_clusters_keep_their_promises_under_random_faults(first: int) -> None:
     check([one(seed, SHORT) for seed in range(first, first + BATCH)])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("seed", "job"), [*((seed, Job()) for seed in FOUND), *FOUND_BY_JOBS])
 def test_seeds_that_have_found_a_bug_pass(seed: int, job: Job) -> None:

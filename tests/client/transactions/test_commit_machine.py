@@ -144,9 +144,9 @@ def plant(bug: str, patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("bug", "kind"),
     [
-        ("a commit in doubt is rolled back", "two phases"),
-        ("a missing answer counts as a refusal", "two phases"),
-        ("a lost last request is rolled back", "stamped"),
+        pytest.param("a commit in doubt is rolled back", "two phases", marks=pytest.mark.soak),
+        pytest.param("a missing answer counts as a refusal", "two phases", marks=pytest.mark.soak),
+        pytest.param("a lost last request is rolled back", "stamped", marks=pytest.mark.soak),
         ("the prewrites do not raise the timestamp", "plain"),
         ("the commit precedes a prewrite", "two phases"),
         ("the timestamp precedes the prewrites", "two phases"),

@@ -14,10 +14,14 @@ SEEDS = 1
 FOUND = ((723, "disk-slow"),)
 """Further seeds that have found a bug. 723: schedulers transferred leaderships to a store with a slow
 disk repeatedly."""
+VARIANTS = ("link-cut", "isolated", "disk-nearly-full", "node-paused", "node-down")
+"""Only `./run soak` runs these impairments. Every commit runs a similar impairment for each."""
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("impairment", IMPAIRMENTS)
+@pytest.mark.parametrize(
+    "impairment", [pytest.param(name, marks=pytest.mark.soak if name in VARIANTS else ()) for name in IMPAIRMENTS]
+)
 def test_regions_accept_writes_during_an_impairment(impairment: str) -> None:
     job = Job(impaired=impairment)
     for seed in range(SEEDS):
@@ -26,6 +30,7 @@ def test_regions_accept_writes_during_an_impairment(impairment: str) -> None:
         assert report.faults == {impairment: 1}
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("seed", "impairment"), FOUND)
 def test_seeds_that_have_found_a_bug_pass(seed: int, impairment: str) -> None:

@@ -1,6 +1,8 @@
 """The simulator finds each planted bug within SEEDS_MAX seeds, usually with the first one. A checker that has never
 failed proves nothing."""
 
+from contextlib import ExitStack
+
 import pytest
 from msgspec.structs import replace
 
@@ -9,16 +11,44 @@ from tests.sim.runner import hunt, job_of, one
 
 BROKEN_PATCH = ("TypeError", "AttributeError", "NameError", "ValueError")
 """Errors of a patch that no longer fits the code. A run with such an error has not found the planted bug."""
+EVERY_COMMIT = {
+    "leaders-need-no-answers",
+    "vote-not-persisted",
+    "applied-index-outside-the-transaction",
+    "commit-without-majority",
+    "lease-by-own-settings",
+    "oracle-window-not-persisted",
+    "lease-not-looked-at-again",
+    "rollback-over-a-commit",
+    "identity-used-twice",
+    "refresh-is-not-a-read",
+    "watch-with-a-gap-after-a-split",
+}
+"""Bugs that different checkers find quickly. `./run soak` searches for all bugs."""
 
 
 def test_there_are_enough_planted_bugs() -> None:
     """A few planted bugs would say little about the checkers."""
     assert len(MUTANTS) >= 15
+    assert MUTANTS.keys() >= EVERY_COMMIT
+
+
+@pytest.mark.pure_python
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_planted_bug_patches_code_that_exists(name: str) -> None:
+    with ExitStack() as stack:
+        assert [stack.enter_context(patch) for patch in MUTANTS[name].plant()]
 
 
 @pytest.mark.pure_python
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("mutant", MUTANTS.values(), ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize(
+    "mutant",
+    [
+        pytest.param(bug, id=name, marks=() if name in EVERY_COMMIT else pytest.mark.soak)
+        for name, bug in MUTANTS.items()
+    ],
+)
 def test_a_planted_bug_is_found(mutant: Mutant) -> None:
     report = hunt(mutant, jobs=1)
     assert report is not None, f"{mutant.name} was not found"

@@ -100,7 +100,14 @@ def test_a_correct_store_gives_no_anomaly(name: str) -> None:
     assert unknown > 8, "a run without unknown outcomes proves little"
 
 
-@pytest.mark.parametrize(("name", "bug"), [(name, bug) for name in SMALL for bug in sorted(MADE_FOR[name])])
+@pytest.mark.parametrize(
+    ("name", "bug"),
+    [
+        pytest.param(name, bug, marks=pytest.mark.soak if at else ())
+        for name in SMALL
+        for at, bug in enumerate(sorted(MADE_FOR[name], reverse=True))
+    ],
+)
 def test_a_planted_bug_is_found(name: str, bug: str) -> None:
     found = struck = 0
     for seed in range(8):

@@ -35,7 +35,7 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, *, as_json: bool) -> Non
         oldest = {"id": first[TS_DIGITS:].decode(), "age_ms": age_ms, "value": in_json(raw, as_hex=False)}
         lines.append(f"oldest   {oldest['id']}, due for {duration(age_ms)}: {escaped(raw)}")
     if not any(counts.values()):
-        warn(f"no job begins with {escaped(keys.jobs)}: the queue is empty, or it has another prefix")
+        _warn_empty(keys)
     if as_json:
         emit_json("nokv.queue.show.v1", {**counts, "oldest": oldest})
     else:
@@ -45,6 +45,9 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, *, as_json: bool) -> Non
 def print_dead(db: nokv.Client, prefix: bytes, limit: int | None, *, as_json: bool) -> None:
     """Print one line for each dead job."""
     jobs = Queue(db, prefix, nokv.Raw()).dead(limit)
+    keys = QueueKeys(prefix)
+    if not any(list(db.scan(prefix=one, keys_only=True, limit=1)) for one in (keys.dead_jobs, keys.jobs)):
+        _warn_empty(keys)
     if as_json:
         for job in jobs:
             fields = {"id": job.job_id, "attempts": job.attempts, "error": job.error}
@@ -66,3 +69,7 @@ def print_requeue(db: nokv.Client, prefix: bytes, ids: Sequence[str], *, as_json
     else:
         click.echo(f"{count:,} requeued")
     return not missing
+
+
+def _warn_empty(keys: QueueKeys) -> None:
+    warn(f"no job begins with {escaped(keys.jobs)}: the queue is empty, or it has another prefix")

@@ -131,6 +131,7 @@ def test_jobs_are_counted_by_their_state(db, clock, command):
         expected = f"ready    2\nrunning  1\ndelayed  3\ndead     1\noldest   {first}, due for 41s: a\n"
         assert command("queue", "show", "q:") == (0, expected)
     assert "another prefix" in command("queue", "show", "q")[1]
+    assert "another prefix" in command("queue", "dead", "q")[1]
 
 
 def test_dead_jobs_are_listed_and_requeued(db, command):

@@ -182,6 +182,10 @@ class TypeField(Struct, frozen=True, array_like=True):
 
     types: tuple[str, ...]
     default: str | None
+    position: int | None = None
+    omits_default: bool = False
+    is_closed: bool = False
+    """These follow from the options `array_like`, `omit_defaults` and `forbid_unknown_fields` of its Struct."""
 
 
 class StoredType(Struct, frozen=True):

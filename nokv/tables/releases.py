@@ -7,6 +7,7 @@
 """
 
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, Generic, TypeVar
@@ -16,7 +17,7 @@ from msgspec import structs
 from nokv.client.errors import CodecError, NokvError
 from nokv.tables.comparison import DIFFERENCES_MAX
 from nokv.tables.declaration import missing_indexes, raised, with_indexes
-from nokv.tables.definition import FORMATS, Annex, Definition, History, MigrationIdentity
+from nokv.tables.definition import FORMATS, Annex, Definition, History, MigrationIdentity, TypeField
 from nokv.tables.errors import RecordError, TableError, subject
 from nokv.tables.indexes import BAD_RECORD, Indexer
 from nokv.tables.records.code import digest
@@ -177,11 +178,7 @@ class Trial(Generic[R]):
         if last and version <= last.version <= versions.newest and versions.only_rename(last.version):
             older = {versions.name_now(last.version, path): field for path, field in last.fields.items()}
         for path in sorted(own.keys() | older.keys()) if own and older else ():
-            before, now, parent = older.get(path), own.get(path), path.rpartition(".")[0]
-            if before and now and before.types != now.types:
-                found.append(f"the field {path!r} changes from {' | '.join(before.types)} to {' | '.join(now.types)}")
-            elif not (before and now) and (older | own)[path].default is None and parent in {"", *own.keys() & older}:
-                found.append(f"the field {path!r} has no default, and only one of the releases writes it")
+            found += [f"the field {path!r} {text}" for text in _field_obstacles(path, older, own)]
         for name in sorted({one.index for one in self.mismatches} & self._doubtful - self.schema.indexes.keys()):
             found.append(f"this release computes other entries for the index {name!r}, which it does not declare")
         for name in self.added if self.definition.created_ts else ():
@@ -274,6 +271,28 @@ class Trial(Generic[R]):
 
     def _hash(self, body: bytes) -> str:
         return digest(canonical(FORMATS[self.schema.codec_name].decode(body)))
+
+
+def _field_obstacles(path: str, older: dict[str, TypeField], own: dict[str, TypeField]) -> Iterator[str]:
+    """Why two record types do not agree about a field that at least one of them has."""
+    before, now, parent = older.get(path), own.get(path), path.rpartition(".")[0]
+    if before and now:
+        if before.types != now.types:
+            yield f"changes from {' | '.join(before.types)} to {' | '.join(now.types)}"
+        if before.position != now.position:
+            yield "changes its position in a Struct with array_like"
+        if before.default != now.default and any(one.omits_default and one.default for one in (before, now)):
+            yield "changes its default, which omit_defaults does not store"
+    elif parent in {"", *own.keys() & older}:
+        field, lacking = (own[path], older) if now else (older[path], own)
+        siblings = [one for name, one in lacking.items() if name.rpartition(".")[0] == parent]
+        is_in_list = any("[" in "".join(one.types) for name, one in own.items() if path.startswith(f"{name}."))
+        if field.default is None:
+            yield "has no default, and only one of the releases writes it"
+        elif any(one.is_closed for one in siblings):
+            yield "is unknown to a release with forbid_unknown_fields"
+        elif now and now.position is not None and (is_in_list or any(one.position == now.position for one in siblings)):
+            yield "is in a Struct with array_like, where older writers erase it"
 
 
 def _with(items: list[R], item: R) -> list[R]:

@@ -578,7 +578,9 @@ class Schema(Generic[K, R]):
                 for steps, defaults in prepared.pinned:
                     store_default(document, steps, defaults)
                 raw = FORMATS[self.codec_name].encode(document)
-            raw = self.versions.stored(raw, definition.version)
+            # The function of an index may tell equal values apart.
+            is_exact = not self.versions.has_functions or any(one.needs_function for one in definition.indexes.values())
+            raw = self.versions.stored(raw, definition.version, None if is_exact else self.decode)
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
         return new if raw is body else structs.replace(new, raw=raw, is_converted=True)

@@ -124,14 +124,16 @@ def all_fields(hint: Any, prefix: str = "", outer: tuple[type, ...] = ()) -> Ite
             continue
         for part in arguments:
             yield from all_fields(part, prefix + "*." * issubclass(kind, Mapping), outer)
-        for name, field in _declared(kind).items():
+        config = (kind if issubclass(kind, Struct) else Struct).__struct_config__
+        for at, (name, field) in enumerate(_declared(kind).items(), config.tag is not None):
             inner, path = getattr(field, "annotation", Any), prefix + (_stored_name(name, field) or name)
             with suppress(NameError, TypeError):  # an annotation cannot be resolved
                 inner = get_type_hints(kind)[name]
             default = None if (value := _default(field)) is NODEFAULT and not callable(field.default_factory) else ""
             with suppress(TypeError):
                 default = digest(msgspec.to_builtins(value, order="deterministic"))
-            yield path, TypeField(tuple(sorted(_members(inner))), default), kind
+            options = at if config.array_like else None, config.omit_defaults, config.forbid_unknown_fields
+            yield path, TypeField(tuple(sorted(_members(inner))), default, *options), kind
             yield from all_fields(inner, f"{path}.", (*outer, kind))
 
 

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterator
 from fnmatch import fnmatchcase
 from typing import Any
 
+from msgspec import Struct
+
 from nokv.client.errors import CodecError
 
 
@@ -18,6 +20,8 @@ def may_lose_fields(stored: object, new: object) -> bool:
         for key, value in stored.items():
             if key not in new or (value != new[key] and may_lose_fields(value, new[key])):
                 return True
+    if isinstance(stored, list) and isinstance(new, list) and len(stored) > len(new):
+        return True
     return isinstance(stored, list) and stored != new and any(isinstance(one, dict | list) for one in stored)
 
 
@@ -83,12 +87,20 @@ def _merged(
             parts = _part(typed[0], key), _part(typed[1], key)
             merged[key] = _merged(stored.get(key), known.get(key), value, parts, f"{path}.{key}", removed)
         return merged
-    if isinstance(stored, list) and isinstance(known, list) and isinstance(new, list) and len(stored) == len(known):
-        return _elements(stored, known, new, path, removed)
+    if isinstance(stored, list) and isinstance(known, list) and isinstance(new, list):
+        if isinstance(owner := typed[0], Struct) and type(owner) is type(typed[1]):  # with array_like=True
+            names = [""] * (owner.__struct_config__.tag is not None) + list(owner.__struct_encode_fields__)
+            named = [dict(zip(names, one, strict=False)) for one in (stored[: len(known)], known, new)]
+            fields = _merged(named[0], named[1], named[2], typed, path, removed)
+            return [*fields.values(), *(stored[len(names) :] if len(new) == len(names) else ())]
+        if len(stored) == len(known):
+            return _elements(stored, known, new, path, removed)
     return new
 
 
 def _part(typed: object, key: object) -> object:
+    if isinstance(typed, Struct) and key in typed.__struct_encode_fields__:
+        key = typed.__struct_fields__[typed.__struct_encode_fields__.index(key)]
     return typed.get(key) if isinstance(typed, dict) else getattr(typed, str(key), None)
 
 

@@ -11,11 +11,13 @@ migration. The table has the version of its oldest writers, which only `migrate`
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from functools import partial
 from operator import getitem
 from typing import Any, Final, cast
 
 from nokv.client.errors import CodecError, UsageError
+from nokv.client.spaces.round_trip import difference
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, Constant
 from nokv.tables.errors import call_program
 from nokv.tables.records.code import digest, instructions, is_self_contained
@@ -145,14 +147,20 @@ class Versions:
         """Whether the program can write records of an older version."""
         return all(step.downgrade or not step.upgrade for to, step in self._steps.items() if to > version)
 
-    def stored(self, body: bytes, table_version: int) -> bytes:
-        """The bytes to store for those of the program's codec. Raises CodecError if a downgrade loses data."""
+    def stored(self, body: bytes, table_version: int, decode: Convert | None = None) -> bytes:
+        """The bytes to store for those of the program's codec. Raises CodecError if a downgrade loses data.
+        `decode` reads a stored record. With it, a declared Decimal may lose or gain trailing zeros."""
         version = self.newest
         while version > table_version and ((step := self._steps[version]).downgrade or not step.upgrade):
             assert self._format is not None
             older = self._converted(body, step.downgrade, f"the downgrade from version {version}")
             again = self.step(version, older)
-            if self._format.decode(again) != self._format.decode(body):
+            given, read, header = self._format.decode(body), self._format.decode(again), _MARK + b"v%d:" % version
+            if given != read and (
+                decode is None
+                or difference(given, read, lambda _, one, other: (_as_number(one), _as_number(other)))
+                or difference(decode(header + body), decode(header + again))
+            ):
                 text = "would lose data: correct the migration, or write such records only after migrate()"
                 raise CodecError(f"the downgrade from version {version} {text}")
             version, body = version - 1, older
@@ -202,6 +210,10 @@ class Versions:
             return self._format.encode(document if is_changed_in_place else result)
         except (*DECODE_ERRORS, TypeError, OverflowError) as error:
             raise CodecError(f"{subject} has failed: {error}") from error
+
+
+def _as_number(value: object) -> object:
+    return Decimal(value) if isinstance(value, str) and re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", value) else value
 
 
 def _place(document: Any, field: str) -> tuple[Any, str | int]:

@@ -7,7 +7,7 @@ A restore concerns only the ranges that are both selected and in the backup. Oth
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -124,8 +124,10 @@ class LivePairs:
         return ((renaming.checked_key(key), value, expire_ms) for key, value, expire_ms in pairs)
 
 
-def _records_fit(now: Definition, then: Definition) -> bool:
-    """Whether the present records have the keys, versions and entries that the restored definition requires."""
+def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> bool:
+    """Whether the present records have the keys, versions and entries that the restored definition requires.
+    A migration may have renamed the fields of the key, and of each index that was never `dropped`."""
+    is_migrated = now.version > then.version
     is_same = now.created_ts == then.created_ts  # nothing was created again, so only a migration can have changed names
     for name, wanted in then.indexes.items():
         if wanted.state == "dropping":
@@ -133,9 +135,12 @@ def _records_fit(now: Definition, then: Definition) -> bool:
         index = now.indexes.get(name)
         if index is None or index.state not in ("ready", wanted.state):
             return False
+        if is_migrated and name not in dropped and len(index.used_fields) == len(wanted.used_fields):
+            names = dict(zip(index.used_fields, wanted.used_fields, strict=True))
+            index = index.renamed(({str(index.each): str(wanted.each)} | names).__getitem__)
         if not is_same and index.in_state(wanted.state) != wanted:
             return False
-    has_keys = is_same or now.key == then.key
+    has_keys = is_same or now.key == then.key or (is_migrated and len(now.key) == len(then.key))
     return has_keys and (now.codec, now.state) == (then.codec, then.state) and now.oldest >= then.oldest
 
 
@@ -145,7 +150,8 @@ class _TableMerge:
     def __init__(self, key: bytes, present: bytes, restored: bytes) -> None:
         self._layout = layout = Layout(key.split(b"/")[1].decode("latin-1"))
         now, then = layout.decoded(present), layout.decoded(restored)
-        self._records_fit: Final = _records_fit(now, then)
+        self._definitions: Final = now, then
+        self._records_fit = _records_fit(now, then, dropped=now.indexes)  # until the annex is known
         self._indexes: Final = tuple(map(layout.entries, then.indexes))
         self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
         self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
@@ -161,7 +167,10 @@ class _TableMerge:
 
     def stale_keys(self, key: bytes, present: bytes, restored: bytes | None) -> list[bytes]:
         """Take the cluster's next key, and return keys to delete. Raises BackupRefusedError."""
-        if key.startswith(self._indexes):  # entries sort before records
+        if key == self._layout.annex:
+            with suppress(nokv.TableError):
+                self._records_fit = _records_fit(*self._definitions, self._layout.decoded_annex(present).dropped)
+        elif key.startswith(self._indexes):  # entries sort before records
             if restored is None:
                 self._newer_entries.setdefault(self._layout.records + present[1:], []).append(key)
             elif restored[1:] != present[1:]:

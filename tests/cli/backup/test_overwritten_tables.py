@@ -123,3 +123,23 @@ async def test_lookups_find_a_kept_record_that_a_migration_changes(db: AsyncMemo
     await newer.create()
     await newer.migrate()
     assert (await newer.check()).ok
+
+
+async def test_a_newer_record_stays_after_a_rename_and_a_new_index(db: AsyncMemoryClient, tmp_path: Path) -> None:
+    indexes = {"city": nokv.Index("town"), "both": nokv.Index("town", "name")}
+    migrations = {2: nokv.Rename({"city": "town", "id": "number"})}
+    renamed = nokv.AsyncTable(db, "users", nokv.Json(dict), key="number", indexes=indexes, migrations=migrations)
+    await users(db).put(BOB)
+    await renamed.migrate()
+    await restore(db, Directory(tmp_path / "saved"), overwrite=True)
+    await renamed.create()
+    assert await renamed.find("city", "Oslo").all() == [{"number": 2, "name": "bob", "town": "Oslo"}]
+    assert (await renamed.check()).ok
+
+
+async def test_a_replaced_index_is_not_taken_for_a_rename(db: AsyncMemoryClient, tmp_path: Path) -> None:
+    indexes, migrations = {"city": nokv.Index("name")}, {2: nokv.Rename({"city": "town"})}
+    await users(db).put(BOB)
+    await users(db).drop_index("city")
+    await nokv.AsyncTable(db, "users", nokv.Json(dict), key="id", indexes=indexes, migrations=migrations).migrate()
+    await assert_refused(db, tmp_path / "saved", "definition")

@@ -336,6 +336,20 @@ def test_a_release_that_cannot_be_stored_finds_the_records_of_older_writers(db: 
     assert store.called and new.find("email", "bob").all() == [{"id": 2, "email": "bob"}]
 
 
+def test_a_reader_starts_without_a_dropped_unique_index(db: MemoryClient, caplog: pytest.LogCaptureFixture) -> None:
+    started(db, email=EMAIL).drop_index("email")
+    reader = declared(db, email=EMAIL)
+    with patch.object(nokv.Txn, "write_many", side_effect=nokv.PermissionDeniedError("refused")):
+        reader.create()
+        with pytest.raises(nokv.PermissionDeniedError):
+            reader.create(require_unique=True)
+        with pytest.raises(nokv.PermissionDeniedError):
+            reader.create(restore_dropped=True)
+        with pytest.raises(nokv.PermissionDeniedError):
+            started(db, email=EMAIL, name=nokv.Index("name"))
+    assert reader.index_states() == {} and "was dropped" in caplog.text
+
+
 def test_a_mistyped_rename_is_an_obstacle_if_only_some_records_have_the_field(db: MemoryClient) -> None:
     started(db).put_many([{"id": 1}, {"id": 2, "shelf": "A"}])
     item = make_dataclass("Item", [("id", int), ("bin", str, "")])

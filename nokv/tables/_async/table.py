@@ -14,7 +14,7 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, AsyncView
 from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import UsageError
+from nokv.client.errors import PermissionDeniedError, UsageError
 from nokv.client.hooks import observed
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
@@ -128,7 +128,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
             restore_dropped: also add the declared indexes that another `Table` object has dropped.
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
                 function is built again. False: such an index may stay dropped, or wait for `migrate`.
-                None: like True, but an index may wait for `migrate`, which is logged.
+                None: like True, but an index may wait for `migrate`, and a user who may only read does not build it
+                again. Both are logged.
             require_compatible: refuse a new release if its `plan` has failed records or obstacles.
 
         Raises:
@@ -141,7 +142,15 @@ class AsyncTable(AsyncView, Generic[K, R]):
         schema = self._schema
         restored = schema.restored(everything=restore_dropped, unique=require_unique is not False)
         unique = [name for name, one in schema.indexes.items() if one.definition.unique]
-        await catalog.create(self._client("create"), schema, on_progress, restored, is_strict=require_compatible)
+        db = self._client("create")
+        try:
+            await catalog.create(db, schema, on_progress, restored, is_strict=require_compatible)
+        except PermissionDeniedError:  # a user who cannot write adds no duplicates, so a unique index may stay dropped
+            requested = schema.restored(everything=restore_dropped, unique=bool(require_unique))
+            if requested == restored:
+                raise
+            await catalog.create(db, schema, on_progress, requested, is_strict=require_compatible)
+            return
         schema.dropped_here.difference_update(restored)
         if require_unique is not False and unique:
             definition = schema.definition(await self._target.get(schema.layout.definition))

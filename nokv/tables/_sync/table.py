@@ -17,7 +17,7 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable, SpaceCalls, View
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import UsageError
+from nokv.client.errors import PermissionDeniedError, UsageError
 from nokv.client.hooks import observed
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
@@ -131,7 +131,8 @@ class Table(View, Generic[K, R]):
             restore_dropped: also add the declared indexes that another `Table` object has dropped.
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
                 function is built again. False: such an index may stay dropped, or wait for `migrate`.
-                None: like True, but an index may wait for `migrate`, which is logged.
+                None: like True, but an index may wait for `migrate`, and a user who may only read does not build it
+                again. Both are logged.
             require_compatible: refuse a new release if its `plan` has failed records or obstacles.
 
         Raises:
@@ -144,7 +145,15 @@ class Table(View, Generic[K, R]):
         schema = self._schema
         restored = schema.restored(everything=restore_dropped, unique=require_unique is not False)
         unique = [name for name, one in schema.indexes.items() if one.definition.unique]
-        catalog.create(self._client("create"), schema, on_progress, restored, is_strict=require_compatible)
+        db = self._client("create")
+        try:
+            catalog.create(db, schema, on_progress, restored, is_strict=require_compatible)
+        except PermissionDeniedError:  # a user who cannot write adds no duplicates, so a unique index may stay dropped
+            requested = schema.restored(everything=restore_dropped, unique=bool(require_unique))
+            if requested == restored:
+                raise
+            catalog.create(db, schema, on_progress, requested, is_strict=require_compatible)
+            return
         schema.dropped_here.difference_update(restored)
         if require_unique is not False and unique:
             definition = schema.definition(self._target.get(schema.layout.definition))

@@ -16,7 +16,6 @@ from uuid import UUID
 import msgspec
 import pytest
 from hypothesis import HealthCheck, Phase, settings
-from hypothesis import seed as fixed_seed
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
@@ -264,19 +263,14 @@ class TableAsSqlite(RuleBasedStateMachine):
             assert self.programs[2].check().ok and check(snapshot, Layout("t")).ok
 
 
-@fixed_seed(0)
-class FaultyTable(TableAsSqlite):
-    """The search for a planted fault has a fixed seed, because another seed could miss the fault."""
-
-
 def run(examples: int, *, has_fault: bool = False) -> None:
-    """A planted fault needs no small example."""
+    """The search for a planted fault uses fixed examples, because others could miss the fault."""
     phases = [Phase.generate] if has_fault else [Phase.generate, Phase.shrink]
-    options = {"suppress_health_check": list(HealthCheck)}
+    options = {"derandomize": has_fault, "suppress_health_check": list(HealthCheck)}
     chosen = settings(
         max_examples=examples, stateful_step_count=30, phases=phases, report_multiple_bugs=False, **options
     )
-    run_state_machine_as_test(FaultyTable if has_fault else TableAsSqlite, settings=chosen)
+    run_state_machine_as_test(TableAsSqlite, settings=chosen)
 
 
 @pytest.fixture(autouse=True)
@@ -303,9 +297,10 @@ PLANTED = {
 }
 
 
-@pytest.mark.soak
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", PLANTED)
 def test_the_comparison_finds_a_planted_fault(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hypothesis.core.global_force_seed", None)  # --hypothesis-seed conflicts with fixed examples
     for owner, name, replacement in PLANTED[fault]:
         monkeypatch.setattr(owner, name, replacement)
     with pytest.raises((AssertionError, nokv.NokvError, TypeError)):

@@ -183,6 +183,8 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Names of the master that Sentinel clients ask for, separated by commas."""
     advertise: str = ""
     """HOST:PORT that Sentinel clients get for this gateway. "": the IP address at which their connection arrives."""
+    sentinels: str = ""
+    """HOST:PORT of all gateways that Sentinel clients use, separated by commas."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):

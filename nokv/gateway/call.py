@@ -134,6 +134,8 @@ class Identity:
 
     sentinel_names: Sequence[str] = ("mymaster",)
     address: tuple[str, int] | None = None
+    sentinels: Sequence[tuple[str, int]] = ()
+    """All gateways for Sentinel clients. node-redis 5 forgets each address that a sentinel does not list."""
     run_id: str = field(default_factory=lambda: os.urandom(20).hex())
     sentinel_hosts: set[str] = field(default_factory=set)
     """The hosts that have found this gateway with SENTINEL, and so can find another gateway."""

@@ -380,6 +380,9 @@ class Session(SessionState):
         return OK
 
     async def _log_in(self, user: bytes, password: bytes) -> None:
+        if self.login.users.is_outdated and self.commands.services.identity.sentinels:
+            # After CLUSTERDOWN, redis-py 6 would not ask its next sentinel.
+            raise CommandError("LOADING the gateway cannot read the current rights: ask another gateway")
         await self.login.log_in(user, password, self.timer.left_s())
         if not self.share.assign(self.login.name):
             self.metrics.refused += 1

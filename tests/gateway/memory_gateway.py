@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from nokv.client.hooks import Hooks
+from nokv.gateway.call import Identity
 from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.share import Resources, Share
 from nokv.gateway.metrics import GatewayMetrics
@@ -75,14 +76,13 @@ def words_of(line: str) -> list[bytes]:
 
 @asynccontextmanager
 async def serving(
-    *, idle_s: float | None = None, tls: Tls | None = None, users: Users | None = None
+    *, idle_s: float | None = None, tls: Tls | None = None, users: Users | None = None, identity: Identity | None = None
 ) -> AsyncIterator[tuple[int, GatewayMetrics]]:
     """A server for a store in memory: its port and its counters."""
     metrics = GatewayMetrics()
     async with AsyncMemoryClient(MemoryStore(regions=3)) as db:
-        server = Server(
-            "127.0.0.1", 0, Commands(db, metrics, lambda: 1_000_000), metrics, idle_s=idle_s, tls=tls, users=users
-        )
+        commands = Commands(db, metrics, lambda: 1_000_000, identity=identity)
+        server = Server("127.0.0.1", 0, commands, metrics, idle_s=idle_s, tls=tls, users=users)
         yield await server.start(), metrics
         await server.close()
         assert metrics.active == 0

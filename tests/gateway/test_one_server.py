@@ -5,7 +5,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import MasterNotFoundError, Sentinel
+from redis.backoff import NoBackoff
+from redis.exceptions import BusyLoadingError
 
 import nokv
 from nokv.gateway.call import Identity
@@ -20,7 +23,7 @@ from nokv.proto.notes import NOTES_BYTES_MAX, NoteReply, NoteRequest, NoteStore
 from nokv.testing import ManualClock
 from tests.client.fakes.full_store import FULL_DISK
 from tests.gateway.memory_gateway import MemoryGateway, serving
-from tests.gateway.security.policies import apply
+from tests.gateway.security.policies import apply, codes
 
 
 @pytest.mark.parametrize(
@@ -76,13 +79,19 @@ async def test_redis_py_finds_the_first_gateway_with_a_quorum(protocol: int) -> 
     users = [Users(clock) for clock in clocks]
     for one in users:
         await apply(one, Role("ada", write=(b"a:",)))
-    async with serving(users=users[0]) as (first, _), serving(users=users[1]) as (second, _):
-        login: Any = {"username": "ada", "password": "ada-secret", "protocol": protocol}
+    identity = Identity(sentinels=[("a.example", 7)])
+    async with serving(users=users[0], identity=identity) as (first, _), serving(users=users[1]) as (second, _):
+        login: Any = {"username": "ada", "password": "ada-secret", "protocol": protocol, "retry": Retry(NoBackoff(), 0)}
         addresses = [("127.0.0.1", first), ("127.0.0.1", second)]
         sentinel: Any = Sentinel(addresses, sentinel_kwargs=login, **login)  # type: ignore[no-untyped-call]
         async with sentinel.master_for("mymaster") as master, sentinel.slave_for("mymaster") as replica:
             assert await master.incr("a:1") == 1 and await replica.get("a:1") == b"1"
         clocks[0].advance(OUTDATED_S + 1)
+        assert await sentinel.discover_master("mymaster") == addresses[1]
+        await sentinel.sentinels[1].connection_pool.disconnect()
+        with pytest.raises(BusyLoadingError):  # redis-py 6 skips a sentinel only after such a ConnectionError
+            await sentinel.sentinels[1].ping()
+        sentinel.sentinels.reverse()  # the isolated gateway is first again, and needs a new login
         assert await sentinel.discover_master("mymaster") == addresses[1]
         clocks[1].advance(OUTDATED_S + 1)
         with pytest.raises(MasterNotFoundError):
@@ -101,6 +110,31 @@ async def test_the_advertised_address_is_given_for_known_names_while_there_is_a_
         assert await gateway("ROLE") == [[b"master", 0, []]]
         gateway.clock.advance(OUTDATED_S + 1)
         assert await gateway(f"{ask} jobs", "ROLE") == [NO_LIST, [b"slave", b"?", 0, b"connect", -1]]
+        assert codes(await gateway("SENTINEL MASTER jobs")) == ["CLUSTERDOWN"]
+
+
+async def test_a_gateway_lists_the_other_sentinels() -> None:
+    gateway = MemoryGateway()
+    async with gateway.db as db:
+        identity = Identity(address=("a", 7), sentinels=[("a", 7), ("b", 8)])
+        gateway.session = gateway.connect(Commands(db, gateway.metrics, lambda: 0, identity=identity))
+        other = {b"name": b"b:8", b"ip": b"b", b"port": b"8", b"flags": b"sentinel"}
+        assert await gateway("SENTINEL SENTINELS mymaster", "SENTINEL REPLICAS mymaster") == [[other], []]
+
+
+async def test_a_sentinel_client_that_is_never_silent_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.gateway.server.CLOSE_S", 0.05)
+    monkeypatch.setattr("nokv.gateway.server.CLOSED_S", 3600)  # no pause counts as silence
+    gateway = MemoryGateway()
+    server = Server("127.0.0.1", 0, gateway.commands, gateway.metrics, users=gateway.users)
+    async with gateway.db, asyncio.timeout(30):
+        reader, writer = await asyncio.open_connection("127.0.0.1", await server.start())
+        writer.write(b"SENTINEL REPLICAS mymaster\r\n")
+        await reader.readline()
+        server.release_sentinel_clients(35)
+        assert await reader.read() == b""
+        writer.close()
+        await server.close()
 
 
 @pytest.mark.parametrize("line", [b"", b"BLPOP jobs 0\r\n", b"SUBSCRIBE news\r\n"])

@@ -34,6 +34,7 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
 )
 @click.option("--metrics-hosts", default="", help="Further host names for --metrics-addr, separated by commas.")
 @click.option("--metrics-token-file", metavar="FILE", default="", help="Metrics need one of the tokens in this file.")
+@click.option("--sentinels", metavar="HOST:PORT,...", default="", help="All gateways that Sentinel clients use.")
 @click.option("--sentinel-names", default="mymaster", show_default=True, help="Master names, separated by commas.")
 @click.option(
     "--advertise", metavar="HOST:PORT", default="", help="Address that Sentinel clients get for this gateway."

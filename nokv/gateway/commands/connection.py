@@ -385,12 +385,20 @@ async def sentinel(call: Call, request: Request) -> Reply:
         case b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS" as subcommand, [name]:
             if name not in masters:
                 raise CommandError("ERR No such master with that name")
+            if subcommand == b"SENTINELS":
+                return [_sentinel_state(*other) for other in identity.sentinels if other != (host, port)]
+            if subcommand == b"MASTER" and not is_up:  # node-redis asks its next address only after an error
+                raise CommandError("CLUSTERDOWN the gateway reaches no quorum: ask another gateway")
             return masters[name] if subcommand == b"MASTER" else []
         case b"HELP", []:
             return _help(request)
         case b"MASTERS" | b"GET-MASTER-ADDR-BY-NAME" | b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS" | b"HELP", _:
             raise _wrong_number(request)
     raise _unknown_subcommand(request)
+
+
+def _sentinel_state(host: str, port: int) -> Reply:
+    return {b"name": f"{host}:{port}".encode(), b"ip": host.encode(), b"port": b"%d" % port, b"flags": b"sentinel"}
 
 
 SUBCOMMANDS: Final = {

@@ -175,12 +175,17 @@ class GatewayService:
 
     def _identity_of(self, settings: RedisSection) -> Identity:
         names = [name.strip() for name in settings.sentinel_names.split(",")]
-        address = _place(settings.advertise) if settings.advertise else None
+        address = self._reachable("advertise", settings.advertise) if settings.advertise else None
         if not all(names):
             raise ProcessRefused(f"{self._name('sentinel_names')} contains an empty name", EXIT_CONFIG)
-        if address and (address[0].strip("[]") in ("0.0.0.0", "::", "*") or not address[1]):
-            raise ProcessRefused(f"{self._name('advertise')}: no client can reach {settings.advertise}", EXIT_CONFIG)
-        return Identity(names, address and (address[0].strip("[]"), address[1]))
+        sentinels = settings.sentinels.split(",") if settings.sentinels else []
+        return Identity(names, address, [self._reachable("sentinels", text.strip()) for text in sentinels])
+
+    def _reachable(self, setting: str, text: str) -> tuple[str, int]:
+        host, port = _place(text)
+        if host.strip("[]") in ("0.0.0.0", "::", "*") or not port:
+            raise ProcessRefused(f"{self._name(setting)}: no client can reach {text}", EXIT_CONFIG)
+        return host.strip("[]"), port
 
     def _name(self, setting: str) -> str:
         return f"redis.{setting}" if self._in_node else f"--{setting.replace('_', '-')}"

@@ -63,7 +63,7 @@ class Delivery(Generic[T]):
         """The next result, or None if more must be read first.
 
         Raises:
-            CodecError: a change cannot be decoded. The next call continues after it.
+            CodecError: a change cannot be decoded. The next call continues after the change, or after its batch.
         """
         commits, decode = self._commits, self._decode
         while commits:

@@ -37,8 +37,7 @@ WATCH_LAG_SHARE: Final = 0.5
 
 
 START_IT: Final = "nokv-node start   # on its machine, with the flags that it had; if it runs, its log says more"
-
-
+NO_MEMBER: Final = "remove this address from the URL if its node has left: no member of the cluster advertises it"
 RECOVER: Final = "nokv-node recover --data-dir DIR   # or, if they are lost for good: on the stopped survivors"
 
 
@@ -63,11 +62,14 @@ def _answering(facts: ClusterFacts) -> list[Finding]:
         return [fail("nodes", "no node is known", "nokv-node doctor --url nokv://HOST:PORT")]
     replies = zip(facts.stores, liveness_of(facts.stores, facts.answers).replies, strict=True)
     silent |= {store.client_addr: why for store, why in replies if store.client_addr in silent and isinstance(why, str)}
+    members = {store.client_addr for store in facts.stores} or set(silent)
+    # an address that no member advertises may be another name of a silent member
+    fix = START_IT if members & set(silent) else NO_MEMBER
     if silent:
         return [
             fail("nodes", f"the node at {address} could not be asked: {why}", why.remedy)
             if isinstance(why, Unasked)
-            else fail("nodes", f"the node at {address} does not answer: {why}", START_IT)
+            else fail("nodes", f"the node at {address} does not answer: {why}", fix)
             for address, why in sorted(silent.items())
         ]
     return [ok("nodes", f"all {len(facts.answers)} nodes answer")]

@@ -143,6 +143,14 @@ def test_a_healthy_cluster_has_no_findings() -> None:
     assert {finding.level for finding in check_cluster(cluster(*GOOD))} == {Level.OK}
 
 
+def test_only_members_are_to_be_started() -> None:
+    """After a recovery, the URL may still name a lost node, which must stay off."""
+    answers = {**cluster(*GOOD).answers, "lost:6658": "no answer"}
+    assert "remove this address" in found(check_cluster(cluster(*GOOD, answers=answers)), "nodes").fix[0]
+    for facts in (cluster(*GOOD[:2], "no answer"), cluster(answers={"seed:6658": "no answer"})):
+        assert "nokv-node start" in found(check_cluster(facts), "nodes").fix[0]
+
+
 def test_one_node_at_two_addresses_is_not_a_duplicate_store() -> None:
     both = {"localhost:6658": node(1, uptime_ms=61_003), "127.0.0.1:6658": node(1)}
     assert "duplicate-store" not in {finding.check for finding in check_cluster(cluster(*GOOD, answers=both))}

@@ -9,9 +9,11 @@ full, while the log uses it like a real disk.
   refuses writes from then on.
 """
 
+import ctypes
 import errno
 import os
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
@@ -22,6 +24,8 @@ from nokv.storage.engine import OutOfSpaceError, StorageError
 SECTOR_BYTES: Final = 512
 """The unit that a disk writes completely or not at all."""
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+_KEEP_SIZE: Final = 1
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Disk(Protocol):
@@ -109,6 +113,12 @@ def free_bytes(path: str | os.PathLike[str]) -> int:
     return status.f_bavail * status.f_frsize
 
 
+def fallocate(fd: int, mode: int, start: int, length: int) -> None:
+    """The system call. If a file system lacks it, `os.posix_fallocate` writes zeros, which could overwrite a commit."""
+    if _LIBC.fallocate(fd, mode, ctypes.c_int64(start), ctypes.c_int64(length)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
 def sync_directory(path: str | os.PathLike[str]) -> None:
     """Make the names in a directory durable. Raises StorageError."""
     try:
@@ -126,12 +136,17 @@ def replace_file(path: Path, data: bytes) -> None:
 
 
 class RealDisk:
-    """`Disk` on a directory of the file system, which must exist."""
+    """`Disk` on a directory of the file system, which must exist.
 
-    __slots__ = ("_handles", "_lock", "_released", "_syncing", "path")
+    `reserve_bytes`: a sync tries to allocate at least this much space beyond the end of its file, so that appends
+    continue after another program has filled the disk.
+    """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    __slots__ = ("_handles", "_lock", "_released", "_reserve_bytes", "_syncing", "path")
+
+    def __init__(self, path: str | os.PathLike[str], *, reserve_bytes: int = 0) -> None:
         self.path: Final = Path(path)
+        self._reserve_bytes: Final = reserve_bytes
         # Handles of files that are appended to. A handle that another thread syncs is closed after the sync, so that
         # its number is not reused for another file. The lock protects all three fields.
         self._handles: dict[str, int] = {}
@@ -218,6 +233,8 @@ class RealDisk:
                 self._syncing.append(handle)
             try:
                 os.fdatasync(handle)
+                if self._reserve_bytes:
+                    _reserve(handle, self._reserve_bytes)
             finally:
                 with self._lock:
                     self._syncing.remove(handle)
@@ -292,6 +309,15 @@ class RealDisk:
         else:
             self._released.discard(handle)
             os.close(handle)
+
+
+def _reserve(handle: int, chunk_bytes: int) -> None:
+    """Allocate the chunk in which a file ends, and the next chunk. Each gets its own call, because tmpfs frees the
+    unwritten pages in the range of a failed call."""
+    with suppress(OSError):
+        last = os.fstat(handle).st_size // chunk_bytes
+        for chunk in (last, last + 1):
+            fallocate(handle, _KEEP_SIZE, chunk * chunk_bytes, chunk_bytes)
 
 
 def _read_fully(handle: int, offset: int, length: int) -> bytes:

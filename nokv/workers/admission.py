@@ -264,8 +264,9 @@ class Admission:
     # ---- checks ------------------------------------------------------------------------------------------------------
 
     def _accepted_purpose(self) -> Purpose:
-        """The highest purpose for which a full disk has space."""
-        if self.refuses_deletes:
+        """The highest purpose for which a full disk has space. A write that the log cannot store would block the
+        scans and snapshots of its region."""
+        if self.refuses_deletes or not self.free_bytes:
             return Purpose.ENDS
         has_reserve = not self._log_full and self.free_bytes + self.reusable_bytes > self._kept_bytes
         return Purpose.DRAINS if has_reserve else Purpose.REMOVES

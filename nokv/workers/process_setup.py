@@ -26,6 +26,10 @@ from nokv.workers.metrics.meter import Meter
 storage_log: Final = logging.getLogger("nokv.storage")
 status_log: Final = logging.getLogger("nokv.status")
 
+MANIFEST_RESERVE_BYTES: Final = 1 << 20
+"""Space that the manifest's log allocates in advance. Scans and snapshots need timestamps also on a disk without a free
+byte, and the oracle logs about 0.5 MiB per hour for them."""
+
 
 class Opened(Struct):
     """The files that a process has open."""
@@ -74,7 +78,9 @@ def open_part(config: NodeConfig, name: str, holds: DirectoryKind, *, make: bool
         preallocate_bytes=storage.preallocate_bytes,
         readers_max=storage.readers_max,
     )
-    disk = RealDisk(directory.part("wal"))
+    disk = RealDisk(
+        directory.part("wal"), reserve_bytes=MANIFEST_RESERVE_BYTES if holds is DirectoryKind.MANIFEST else 0
+    )
     wal = Wal(disk, segment_bytes=storage.segment_bytes, cache_bytes=storage.entry_cache_bytes)
     if wal.cut_bytes:
         storage_log.warning(

@@ -15,7 +15,6 @@ The list of free pages is a B+tree like the others (tree_sample.py), whose root 
     overflow := u64(number) u16 u16(flags) u32(pages) value
 """
 
-import ctypes
 import os
 import struct
 from collections.abc import Iterator
@@ -23,6 +22,7 @@ from threading import Event
 from time import monotonic
 from typing import Final
 
+from nokv.storage.disk import fallocate
 from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.file_check import MAGIC
 
@@ -41,7 +41,6 @@ _OVERFLOW: Final = 4
 _IN_OVERFLOW: Final = 1
 _KEEP_SIZE_AND_PUNCH: Final = 3
 _END: Final = 1 << 64
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 Run = tuple[int, int, int]
 """The key of a record, and the first page and the number of adjacent pages in it."""
@@ -135,7 +134,7 @@ class HolePuncher:
                 self._runs = self._runs_of(FreePages(self._fd, self._page_bytes, transaction), oldest)
             for key, first, count in self._runs:
                 if (key, first) < self._done:
-                    _fallocate(self._fd, _KEEP_SIZE_AND_PUNCH, first * self._page_bytes, count * self._page_bytes)
+                    fallocate(self._fd, _KEEP_SIZE_AND_PUNCH, first * self._page_bytes, count * self._page_bytes)
                     self._done, self.has_punched = (key, first), True
                     if monotonic() >= until:
                         return True
@@ -151,19 +150,13 @@ class HolePuncher:
         yield from free.runs(min(key, oldest - 1))
 
 
-def _fallocate(fd: int, mode: int, start: int, length: int) -> None:
-    """The system call. If a file system lacks it, `os.posix_fallocate` writes zeros, which could overwrite a commit."""
-    if _LIBC.fallocate(fd, mode, ctypes.c_int64(start), ctypes.c_int64(length)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-
-
 def fill_holes(fd: int, file_bytes: int, stop: Event) -> bool:
     """Allocate a file in small steps, while it may be written. False: it was stopped, or there was no space."""
     for start in range(0, file_bytes, CHUNK_BYTES):
         if stop.is_set():
             return False
         try:
-            _fallocate(fd, 0, start, min(CHUNK_BYTES, file_bytes - start))
+            fallocate(fd, 0, start, min(CHUNK_BYTES, file_bytes - start))
         except OSError:
             return False
     return True

@@ -330,7 +330,7 @@ def test_a_file_system_without_fallocate_gets_no_holes_and_no_zeros(
         raise OSError(errno.EOPNOTSUPP, "Operation not supported")
 
     emulated: list[object] = []
-    monkeypatch.setattr("nokv.storage.lmdb_engine.holes._fallocate", refuse)
+    monkeypatch.setattr("nokv.storage.lmdb_engine.holes.fallocate", refuse)
     monkeypatch.setattr(os, "posix_fallocate", lambda *arguments: emulated.append(arguments))
     with pytest.raises(StorageError, match="not supported"):
         punch_all(engine)

@@ -249,6 +249,18 @@ def test_after_a_crash_all_synced_data_and_some_other_sectors_remain() -> None:
     assert names == {("a",), ("a", "b")}
 
 
+def test_a_sync_reserves_space_beyond_the_end_without_changing_the_file(tmp_path: Path) -> None:
+    reserve_bytes = 1 << 16
+    disk = RealDisk(tmp_path, reserve_bytes=reserve_bytes)
+    disk.create("a")
+    for size in range(50_000, 250_000, 50_000):
+        disk.append("a", b"x" * 50_000)
+        disk.sync("a")
+        assert (tmp_path / "a").read_bytes() == b"x" * size
+        assert (tmp_path / "a").stat().st_blocks * 512 >= size + reserve_bytes
+    disk.close()
+
+
 def test_without_torn_writes_only_synced_data_remain_after_a_crash() -> None:
     for seed in range(20):
         assert crashed(seed, tear=False).read("a", 0, 1 << 20) == b"s" * 1000

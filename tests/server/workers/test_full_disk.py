@@ -65,6 +65,15 @@ def test_deletes_are_refused_if_garbage_collection_needs_the_space_but_a_begun_o
     assert isinstance(cluster.answer(cluster.send(leader, Kind.KV_DELETE_RANGE, delete)).detail, errors.DiskFull)
 
 
+def test_a_disk_without_a_free_byte_refuses_deletes() -> None:
+    """The delete would stay in the log's buffer, and scans would wait for it."""
+    cluster = Cluster()
+    leader = cluster.leader()
+    cluster.core(leader).set_disk(free_bytes=0, full=True)
+    delete = kv.DeleteRangeRequest(FIRST_EPOCH, b"a", b"z", cluster.timestamp(), 10)
+    assert isinstance(cluster.answer(cluster.send(leader, Kind.KV_DELETE_RANGE, delete)).detail, errors.DiskFull)
+
+
 def test_a_full_disk_accepts_deletes_that_span_regions() -> None:
     """Deletes in several regions write locks first. A request that also contains a put is refused."""
     cluster = Cluster()

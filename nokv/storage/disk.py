@@ -105,12 +105,15 @@ def raise_os_error(error: OSError, doing: str) -> NoReturn:
 
 
 def free_bytes(path: str | os.PathLike[str]) -> int:
-    """Bytes that an unprivileged process may still write on the file system of `path`. Raises StorageError."""
+    """Bytes that an unprivileged process may still write on the file system of `path`. Raises StorageError.
+
+    0 means that this process cannot write. So root gets at least 1 while the blocks that are reserved for it last.
+    """
     try:
         status = os.statvfs(path)
     except OSError as error:
         raise_os_error(error, f"asking {path} for free space")
-    return status.f_bavail * status.f_frsize
+    return status.f_bavail * status.f_frsize or int(status.f_bfree > 0 and os.geteuid() == 0)
 
 
 def fallocate(fd: int, mode: int, start: int, length: int) -> None:

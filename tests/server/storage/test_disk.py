@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -317,3 +318,10 @@ def test_capacity_and_faults_are_simulated() -> None:
     disk.sync("a")
     disk.overwrite("a", 1, b"x")
     assert disk.read("a", 0, 3) == b"1x3"
+
+
+@pytest.mark.parametrize(("user", "reserved", "expected"), [(0, 9, 1), (0, 0, 0), (1000, 9, 0)])
+def test_a_disk_has_no_free_byte_only_if_this_user_cannot_write(monkeypatch, user, reserved, expected):
+    monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_bavail=0, f_bfree=reserved, f_frsize=4096))
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    assert free_bytes("/") == expected

@@ -19,7 +19,7 @@ import click
 
 import nokv
 from nokv.cli.common.doubts import warn_of_key, warn_of_prefix
-from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, run, standard_input, unread
+from nokv.cli.common.entry import EXIT_CODES, CommandError, client_failure, exit_code_of, run, standard_input, unread
 from nokv.cli.common.options import NODES, Command, prefix_option, table_option
 from nokv.cli.common.output import emit_json, from_argument, in_json, key_from_argument, write_line, write_value
 from nokv.cli.common.paths import LocalPath
@@ -37,7 +37,7 @@ DOUBTED_TTL_S = 10 * 365 * 86_400
 """A longer --ttl without a unit is probably a Unix time or milliseconds."""
 
 
-@click.group(epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(epilog=EXIT_CODES, result_callback=exit_code_of, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(nokv.__version__, prog_name="nokv")
 def data() -> None:
     """Read and write keys of a NoKV cluster."""

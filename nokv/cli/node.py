@@ -5,7 +5,7 @@ import sys
 import click
 
 from nokv import __version__
-from nokv.cli.common.entry import EXIT_CODES, LazyGroup, run
+from nokv.cli.common.entry import EXIT_CODES, LazyGroup, exit_code_of, run
 
 COMMANDS = {
     "start": ("nokv.cli.local.start:start", "Run a node in the foreground."),
@@ -90,7 +90,13 @@ COMMANDS = {
 }
 
 
-@click.group(cls=LazyGroup, lazy=COMMANDS, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=LazyGroup,
+    lazy=COMMANDS,
+    epilog=EXIT_CODES,
+    result_callback=exit_code_of,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.version_option(__version__, prog_name="nokv-node")
 def node() -> None:
     """Run and operate a NoKV node."""

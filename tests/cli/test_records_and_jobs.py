@@ -10,10 +10,12 @@ from uuid import UUID
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 import nokv
 from nokv.cli import data
 from nokv.cli.common import entry
+from nokv.cli.node import node
 from nokv.recipes import Queue
 from nokv.testing import ManualClock, MemoryClient
 
@@ -156,3 +158,9 @@ def test_stored_text_cannot_control_the_terminal(db, command, monkeypatch, line)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     code, text = command(*line.split())
     assert code == 0 and "[2J" in text and text.replace("\n", "").isprintable()
+
+
+@pytest.mark.usefixtures("command")
+def test_a_command_returns_its_exit_code_to_a_program():
+    for group, words in (data.data, ["put", "a", "b"]), (node, ["completion", "fish"]):
+        assert CliRunner().invoke(group, words, standalone_mode=False).return_value == 0

@@ -229,6 +229,11 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, text) for name, (_, text) in self.lazy.items()])
 
 
+def exit_code_of(result: object) -> int:
+    """The result of a top-level group. A command that returns no exit code has succeeded."""
+    return result if isinstance(result, int) else EXIT_FINE
+
+
 def run(group: click.Group, name: str, arguments: Sequence[str] | None = None) -> int:
     """Run a command line and return the exit code. `arguments` None: those of the process."""
     if arguments is not None:
@@ -285,7 +290,7 @@ def _run(group: click.Group, name: str, given: Sequence[str]) -> int:
             raise
         click.echo(f"error: {error}", err=True)  # for example an address that libzmq refuses
         return EXIT_UNEXPECTED
-    return result if isinstance(result, int) else EXIT_FINE
+    return exit_code_of(result)
 
 
 def _explained(error: OSError) -> str:

@@ -110,6 +110,14 @@ def test_only_the_job_that_a_bulk_call_refuses_ends_dead(db: MemoryClient) -> No
     assert [(dead.value, dead.attempts, dead.error) for dead in queue.dead()] == [(1, 2, "OSError: refused")]
 
 
+def test_a_failed_batch_does_not_use_the_only_attempt_of_its_jobs(db: MemoryClient) -> None:
+    queue = Queue(db, b"queue:", nokv.Int(), max_attempts=1)
+    queue.put_many(range(3))
+    with suppress(OSError), queue.get_many(3):
+        raise OSError
+    assert (finish(queue.get_many(3, timeout=0)), list(queue.dead())) == ([0, 1, 2], [])
+
+
 def test_a_failed_batch_leaves_a_job_to_the_worker_that_has_it_now(db: MemoryClient, clock: ManualClock) -> None:
     queue = Queue(db, b"queue:", nokv.Int(), ttl=60)
     queue.put(1)

@@ -271,7 +271,8 @@ class Job(Generic[V]):
 
 class Jobs(list[Job[V]]):
     """The jobs of `get_many`. The end of a `with` block frees those that the program has not begun, and their attempt
-    does not count. An error before the first job is a failure of all jobs, or the same batch would return for ever."""
+    does not count. An error before the first job is a failure of all jobs, or the same batch would return for ever.
+    With `max_attempts=1` it is not, because the good jobs of the batch would become dead too."""
 
     def __enter__(self) -> Self:
         self._entered_pid, self._entered_jobs = os.getpid(), len(self)
@@ -285,7 +286,11 @@ class Jobs(list[Job[V]]):
         def give_back(tx: Txn) -> None:
             tx.get_many([key for job in unused for key in (job._key, job._claim_key)])
             for job in unused:
-                if not isinstance(error, Exception) or len(unused) < self._entered_jobs:
+                if (
+                    not isinstance(error, Exception)
+                    or len(unused) < self._entered_jobs
+                    or job._policy.max_attempts == 1
+                ):
                     job._give_back(tx)
                 elif remove_lease(tx, job._lease.terms):
                     job._move(tx, error_text(error))

@@ -145,7 +145,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     with LocalCluster(nodes=1, workers=1, regions=2) as cluster:
         with nokv.Client(cluster.url) as db:
             db.put(b"apple", b"first")
-            db.put(b"apple", bytes(1000))
+            db.run(lambda tx: tx.put(b"apple", bytes(1000)))  # a blind write may leave a RAISED record instead
             db.put(b"gone", b"x")
             db.delete(b"gone")
             db.put(b"\xff\x00", b"bytes")

@@ -7,12 +7,12 @@ A restore concerns only the ranges that are both selected and in the backup. Oth
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Container, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 import nokv
 from nokv.access.rights import KeySet
@@ -25,6 +25,7 @@ from nokv.backup.locations.threads import in_thread
 from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_order import is_definition
 from nokv.backup.restore_space import NeededSpace
+from nokv.backup.restore_tables import TableMerge
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, own_rights, read_setup, restore_warnings, setup_of
 from nokv.backup.setup_restore import SetupPlan, plan_setup
@@ -37,7 +38,6 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.settings.units import duration_text
-from nokv.tables.definition import Definition, Layout
 
 JUMP_MS_MAX: Final = 3_000
 """Longest jump of the oracle that values of the cluster must tolerate. A crash of its leader causes the same jump."""
@@ -122,68 +122,6 @@ class LivePairs:
         if renaming.old == renaming.new:
             return pairs
         return ((renaming.checked_key(key), value, expire_ms) for key, value, expire_ms in pairs)
-
-
-def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> bool:
-    """Whether the present records have the keys, versions and entries that the restored definition requires.
-    A migration may have renamed the fields of the key, and of each index that was never `dropped`."""
-    is_migrated = now.version > then.version
-    is_same = now.created_ts == then.created_ts  # nothing was created again, so only a migration can have changed names
-    for name, wanted in then.indexes.items():
-        if wanted.state == "dropping":
-            continue
-        index = now.indexes.get(name)
-        if index is None or index.state not in ("ready", wanted.state):
-            return False
-        if is_migrated and name not in dropped and len(index.used_fields) == len(wanted.used_fields):
-            names = dict(zip(index.used_fields, wanted.used_fields, strict=True))
-            index = index.renamed(({str(index.each): str(wanted.each)} | names).__getitem__)
-        if not is_same and index.in_state(wanted.state) != wanted:
-            return False
-    has_keys = is_same or now.key == then.key or (is_migrated and len(now.key) == len(then.key))
-    return has_keys and (now.codec, now.state) == (then.codec, then.state) and now.oldest >= then.oldest
-
-
-class _TableMerge:
-    """Finds the entries that `overwrite` would leave stale, and refuses kept records that would break a table."""
-
-    def __init__(self, key: bytes, present: bytes, restored: bytes) -> None:
-        self._layout = layout = Layout(key.split(b"/")[1].decode("latin-1"))
-        now, then = layout.decoded(present), layout.decoded(restored)
-        self._definitions: Final = now, then
-        self._records_fit = _records_fit(now, then, dropped=now.indexes)  # until the annex is known
-        self._indexes: Final = tuple(map(layout.entries, then.indexes))
-        self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
-        self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
-
-    def merged_history(self, key: bytes, present: bytes, restored: bytes) -> dict[bytes, bytes]:
-        """The history to write instead of the backup's, because kept records keep the entries that lookups distrust."""
-        if key == self._layout.history:
-            with suppress(nokv.TableError):
-                now, then = map(self._layout.decoded_history, (present, restored))
-                both = {to: sorted({*names, *then.searched.get(to, ())}) for to, names in now.searched.items()}
-                return {key: structs.replace(then, searched=then.searched | both).encode()} if both else {}
-        return {}
-
-    def stale_keys(self, key: bytes, present: bytes, restored: bytes | None) -> list[bytes]:
-        """Take the cluster's next key, and return keys to delete. Raises BackupRefusedError."""
-        if key == self._layout.annex:
-            with suppress(nokv.TableError):
-                self._records_fit = _records_fit(*self._definitions, self._layout.decoded_annex(present).dropped)
-        elif key.startswith(self._indexes):  # entries sort before records
-            if restored is None:
-                self._newer_entries.setdefault(self._layout.records + present[1:], []).append(key)
-            elif restored[1:] != present[1:]:
-                self._displaced.add(self._layout.records + present[1:])
-        elif restored is not None:
-            return self._newer_entries.pop(key, [])
-        elif key.startswith((self._layout.definition + b"i/", self._layout.build_position(""), self._layout.migration)):
-            return [key]
-        elif key in self._displaced or (key.startswith(self._layout.records) and not self._records_fit):
-            fault = "a restored record has its unique value" if self._records_fit else "the definition has changed"
-            text = f"--overwrite cannot keep it, because {fault}: give --replace or --to-table, or delete it first"
-            raise BackupRefusedError(str(self._layout.record_error(key.removeprefix(self._layout.records), text)))
-        return []
 
 
 async def plan_restore(
@@ -277,7 +215,7 @@ async def plan_restore(
     async for found, pair in cluster_keys(db, live, keys_only=False):
         if pair and not replace and is_definition(found.key):
             with suppress(nokv.TableError, nokv.UsageError):  # a damaged definition is simply overwritten
-                table = _TableMerge(found.key, found.value, pair[1])
+                table = TableMerge(found.key, found.value, pair[1])
         elif table:
             stale += table.stale_keys(found.key, found.value, pair[1] if pair else None)
             merged |= table.merged_history(found.key, found.value, pair[1]) if pair else {}

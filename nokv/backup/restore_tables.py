@@ -1,0 +1,73 @@
+"""Keeps a table consistent when `--overwrite` combines its restored records with newer records."""
+
+from collections.abc import Container
+from contextlib import suppress
+from typing import Final
+
+from msgspec import structs
+
+import nokv
+from nokv.backup.errors import BackupRefusedError
+from nokv.tables.definition import Definition, Layout
+
+
+def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> bool:
+    """Whether the present records have the keys, versions and entries that the restored definition requires.
+    A migration may have renamed the fields of the key, and of each index that was never `dropped`."""
+    is_migrated = now.version > then.version
+    is_same = now.created_ts == then.created_ts  # nothing was created again, so only a migration can have changed names
+    for name, wanted in then.indexes.items():
+        if wanted.state == "dropping":
+            continue
+        index = now.indexes.get(name)
+        if index is None or index.state not in ("ready", wanted.state):
+            return False
+        if is_migrated and name not in dropped and len(index.used_fields) == len(wanted.used_fields):
+            names = dict(zip(index.used_fields, wanted.used_fields, strict=True))
+            index = index.renamed(({str(index.each): str(wanted.each)} | names).__getitem__)
+        if not is_same and index.in_state(wanted.state) != wanted:
+            return False
+    has_keys = is_same or now.key == then.key or (is_migrated and len(now.key) == len(then.key))
+    return has_keys and (now.codec, now.state) == (then.codec, then.state) and now.oldest >= then.oldest
+
+
+class TableMerge:
+    """Finds the entries that `overwrite` would leave stale, and refuses kept records that would break a table."""
+
+    def __init__(self, key: bytes, present: bytes, restored: bytes) -> None:
+        self._layout = layout = Layout(key.split(b"/")[1].decode("latin-1"))
+        now, then = layout.decoded(present), layout.decoded(restored)
+        self._definitions: Final = now, then
+        self._records_fit = _records_fit(now, then, dropped=now.indexes)  # until the annex is known
+        self._indexes: Final = tuple(map(layout.entries, then.indexes))
+        self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
+        self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
+
+    def merged_history(self, key: bytes, present: bytes, restored: bytes) -> dict[bytes, bytes]:
+        """The history to write instead of the backup's, because kept records keep the entries that lookups distrust."""
+        if key == self._layout.history:
+            with suppress(nokv.TableError):
+                now, then = map(self._layout.decoded_history, (present, restored))
+                both = {to: sorted({*names, *then.searched.get(to, ())}) for to, names in now.searched.items()}
+                return {key: structs.replace(then, searched=then.searched | both).encode()} if both else {}
+        return {}
+
+    def stale_keys(self, key: bytes, present: bytes, restored: bytes | None) -> list[bytes]:
+        """Take the cluster's next key, and return keys to delete. Raises BackupRefusedError."""
+        if key == self._layout.annex:
+            with suppress(nokv.TableError):
+                self._records_fit = _records_fit(*self._definitions, self._layout.decoded_annex(present).dropped)
+        elif key.startswith(self._indexes):  # entries sort before records
+            if restored is None:
+                self._newer_entries.setdefault(self._layout.records + present[1:], []).append(key)
+            elif restored[1:] != present[1:]:
+                self._displaced.add(self._layout.records + present[1:])
+        elif restored is not None:
+            return self._newer_entries.pop(key, [])
+        elif key.startswith((self._layout.definition + b"i/", self._layout.build_position(""), self._layout.migration)):
+            return [key]
+        elif key in self._displaced or (key.startswith(self._layout.records) and not self._records_fit):
+            fault = "a restored record has its unique value" if self._records_fit else "the definition has changed"
+            text = f"--overwrite cannot keep it, because {fault}: give --replace or --to-table, or delete it first"
+            raise BackupRefusedError(str(self._layout.record_error(key.removeprefix(self._layout.records), text)))
+        return []

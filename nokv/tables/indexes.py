@@ -143,7 +143,7 @@ class Order:
         """The position and name of each type that a lookup has found in stored keys."""
         self.is_compared = False
         """Whether the stored keys were compared with the declared types."""
-        self.stand_in: Indexer[Any] | None = None
+        self.fallback_indexer: Indexer[Any] | None = None
         """Computes the entries for a lookup, if the stored entries cannot be used."""
         self._table = layout.name
         self._types = types

@@ -267,22 +267,25 @@ class Schema(Generic[K, R]):
         ready = last[2] if last is not None and last[0] == raw else {}
         if name not in ready:
             definition = self.definition(raw)
-            order = self._stand_in(definition, name) or self.order(name, self.ready_index(definition, name))
-            if name and not order.stand_in and not self.versions.only_rename(definition.oldest):
+            order = self._replacement_order(definition, name) or self.order(name, self.ready_index(definition, name))
+            if name and not order.fallback_indexer and not self.versions.only_rename(definition.oldest):
                 if found is None:
                     return None
                 history = self._history(found)
                 if name in history.searched_by(self.versions.newest, definition):
                     order, annex = copy(order), self.layout.decoded_annex(found.get(self.layout.annex))
-                    order.stand_in = self.indexer(definition, annex, name)
+                    order.fallback_indexer = self.indexer(definition, annex, name)
             ready[name] = order
         return ready[name]
 
-    def _stand_in(self, definition: Definition, name: str | None) -> Order | None:
+    def _replacement_order(self, definition: Definition, name: str | None) -> Order | None:
         for old, new in self.replaced(definition).items():
             if name == old or (name == new and definition.indexes.get(new) != self.indexes[new].definition):
                 order = copy(self.order(name, index := self.indexes[new].definition))
-                order.stand_in, order.is_compared = Indexer(self.layout, order, self._rows(new, index, {}), None), True
+                order.fallback_indexer, order.is_compared = (
+                    Indexer(self.layout, order, self._rows(new, index, {}), None),
+                    True,
+                )
                 return order
         return None
 

@@ -1,4 +1,4 @@
-"""Answers a lookup from all records, while older writers cannot maintain its index. See `Order.stand_in`."""
+"""Answers a lookup from all records, while older writers cannot maintain its index. See `Order.fallback_indexer`."""
 
 from bisect import insort
 from collections.abc import Callable, Sequence

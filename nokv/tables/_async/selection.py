@@ -113,7 +113,7 @@ class AsyncSelection(Generic[R]):
         found = 0
         async with one_snapshot(self._target) as view:
             await self._follow(view, await view.get(self._schema.layout.definition))
-            if (indexer := self._selected.order.stand_in) is not None:
+            if (indexer := self._selected.order.fallback_indexer) is not None:
                 found = (await self._search(view, indexer, self._selected.ranges, 0)).count
             for one in () if indexer else self._selected.ranges:
                 async for _ in view.scan(one.start, one.end, keys_only=True, page=10_000):
@@ -162,7 +162,7 @@ class AsyncSelection(Generic[R]):
         await self._follow(target, stored[key])
         if self._selected.ranges != used.ranges:
             return await self._read(target, after, limit)
-        if (indexer := self._selected.order.stand_in) is not None:
+        if (indexer := self._selected.order.fallback_indexer) is not None:
             pairs, stored = (await self._search(target, indexer, ranges, limit)).first()
         await self._check_types(target, is_empty=not pairs)
         return pairs, stored

@@ -116,7 +116,7 @@ class Selection(Generic[R]):
         found = 0
         with one_snapshot(self._target) as view:
             self._follow(view, view.get(self._schema.layout.definition))
-            if (indexer := self._selected.order.stand_in) is not None:
+            if (indexer := self._selected.order.fallback_indexer) is not None:
                 found = (self._search(view, indexer, self._selected.ranges, 0)).count
             for one in () if indexer else self._selected.ranges:
                 for _ in view.scan(one.start, one.end, keys_only=True, page=10_000):
@@ -165,7 +165,7 @@ class Selection(Generic[R]):
         self._follow(target, stored[key])
         if self._selected.ranges != used.ranges:
             return self._read(target, after, limit)
-        if (indexer := self._selected.order.stand_in) is not None:
+        if (indexer := self._selected.order.fallback_indexer) is not None:
             pairs, stored = (self._search(target, indexer, ranges, limit)).first()
         self._check_types(target, is_empty=not pairs)
         return pairs, stored

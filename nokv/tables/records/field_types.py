@@ -243,10 +243,8 @@ def _is_plain(kind: Any, name: str, field: Any, is_scalar: bool) -> bool:
 
 def validators(kind: type, *, of_fields: bool = True) -> list[object]:
     """The functions of a class that run when a record is decoded."""
-    code, groups = (
-        getattr(kind, "__pydantic_decorators__", None),
-        ["model_validators", *["field_validators"] * of_fields],
-    )
+    code = getattr(kind, "__pydantic_decorators__", None)
+    groups = ["model_validators", "field_validators"] if of_fields else ["model_validators"]
     hooks = [vars(base).get(name) for base in kind.__mro__ for name in ("__post_init__", "model_post_init")]
     hooks += [getattr(hook, "__wrapped__", None) for hook in hooks]
     return hooks + [one.func for group in groups for one in getattr(code, group, {}).values()]

@@ -155,7 +155,7 @@ class Versions:
             assert self._format is not None
             older = self._converted(body, step.downgrade, f"the downgrade from version {version}")
             again = self.step(version, older)
-            given, read, header = self._format.decode(body), self._format.decode(again), _MARK + b"v%d:" % version
+            given, read, header = self._format.decode(body), self._format.decode(again), _header(version)
             if given != read and (
                 decode is None
                 or difference(given, read, lambda _, one, other: (_as_number(one), _as_number(other)))
@@ -164,7 +164,7 @@ class Versions:
                 text = "would lose data: correct the migration, or write such records only after migrate()"
                 raise CodecError(f"the downgrade from version {version} {text}")
             version, body = version - 1, older
-        return body if version == 1 else _MARK + b"v%d:%s" % (version, body)
+        return body if version == 1 else _header(version) + body
 
     def changed_values(self, version: int, body: bytes, field: str, now: str) -> Iterator[tuple[object, object, bool]]:
         """Tries `_PROBES` and the constants of the migrations in a field of a record, which is called `now` afterwards.
@@ -179,7 +179,7 @@ class Versions:
                 owner, key = _place(document := form.decode(body), field)
                 if owner[key] is None or type(owner[key]) is type(old):
                     owner[key] = old
-                    after = self.upgraded(_MARK + b"v%d:%s" % (version, form.encode(document)))
+                    after = self.upgraded(_header(version) + form.encode(document))
                     if (new := getitem(*_place(form.decode(after), now))) != old:
                         back = form.decode(self.of(self.stored(after, version))[1] if new in texts else after)
                         yield old, new, new in texts and getitem(*_place(back, field)) == old
@@ -210,6 +210,10 @@ class Versions:
             return self._format.encode(document if is_changed_in_place else result)
         except (*DECODE_ERRORS, TypeError, OverflowError) as error:
             raise CodecError(f"{subject} has failed: {error}") from error
+
+
+def _header(version: int) -> bytes:
+    return _MARK + b"v%d:" % version
 
 
 def _as_number(value: object) -> object:

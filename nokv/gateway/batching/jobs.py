@@ -72,14 +72,16 @@ class Job:
 
     def answer_repetition(self, waiting: Sequence["Job"]) -> None:
         """If redis-py has given up this job and has sent it again, give the result to the repetition."""
-        session, result = self.session, self.result
-        if session.timer.is_closed and session.library.startswith(b"redis-py") and result.done():
-            sent = session.library, session.protocol, self.is_block, self.keys, list(self.requests)
-            for job in reversed(waiting if not result.cancelled() and not result.exception() else ()):
-                is_equal = (job.session.library, job.session.protocol, job.is_block, job.keys, [*job.requests]) == sent
-                if is_equal and not job.session.timer.is_closed and not job.result.done():
-                    job.result.set_result(result.result())
-                    return
+        is_abandoned = self.session.timer.is_closed and self.session.library.startswith(b"redis-py")
+        if not is_abandoned or not self.result.done() or self.result.cancelled() or self.result.exception():
+            return
+        for job in reversed(waiting):
+            if not job.session.timer.is_closed and not job.result.done() and job._content() == self._content():
+                job.result.set_result(self.result.result())
+                return
+
+    def _content(self) -> tuple[object, ...]:
+        return self.session.library, self.session.protocol, self.is_block, self.keys, list(self.requests)
 
     def fail(self, error: Exception) -> None:
         """End the job with an error."""

@@ -131,7 +131,7 @@ def export_pairs(
         for key, value in chain.from_iterable(scans):
             if unread():
                 break
-            target.write(_table_line(key, value, separator, len(header)) if form == "csv" else _json_line(key, value))
+            target.write(_table_line(key, value, separator, records) if form == "csv" else _json_line(key, value))
             count += 1
     return count
 
@@ -142,8 +142,10 @@ def _migrated_text(key: bytes, value: bytes) -> str | None:
     return text_of(body) if version > 1 else None
 
 
-def _table_line(key: bytes, value: bytes, separator: str, columns: int) -> str:
-    fields = [encode(key), encode(value), _migrated_text(key, value) or ""][:columns]
+def _table_line(key: bytes, value: bytes, separator: str, records: bool) -> str:
+    fields = [encode(key), encode(value)]
+    if records:
+        fields.append(_migrated_text(key, value) or "")
     if is_blank(fields):  # an import would skip the row
         fields[0] = coded(key)
     return line_of(fields, separator)

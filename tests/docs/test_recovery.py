@@ -20,6 +20,7 @@ from nokv.runtime import fault_sites
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_RETIRED, EXIT_UNREACHABLE
 from nokv.storage.engine import StorageError
 from nokv.testing.cluster import LocalCluster
+from ops.cluster_tests.load import unequal_regions
 from tests.docs.pages import blocks
 from tests.processes.waiting import retry, wait_until
 
@@ -52,12 +53,7 @@ def cluster() -> Iterator[LocalCluster]:
         with nokv.Client(cluster.url) as db:
             db.put_many(VALUES)
             db.cluster.change_settings({"schedule.burst": 7})
-
-        def have_applied_all() -> bool:
-            statuses = [status for node in cluster.nodes for status in cluster.status(node).regions]
-            return len({(status.region.id, status.applied) for status in statuses}) == 4
-
-        wait_until(have_applied_all, "equal replicas")
+        assert not unequal_regions(cluster)
         for node in cluster.nodes:
             node.kill()
         shutil.copytree(cluster.data_root / "node-1", cluster.data_root / "survivor")

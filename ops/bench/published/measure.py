@@ -28,10 +28,9 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import MissingError
 from ops.bench.published import conditions, render
-from ops.bench.published.parts import PARTS, REGION_PARTS, WITH_ETCD, WITH_POSTGRES
+from ops.bench.published.parts import PARTS, WITH_ETCD, WITH_POSTGRES
 from ops.bench.published.run import (
     OTHER_CORES_MAX,
-    REGION_RESULTS,
     RESULTS,
     ROOT,
     ROUNDS_MIN,
@@ -160,16 +159,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--output",
         type=Path,
+        default=RESULTS,
         help="another file than docs/performance.json; the pages stay as they are",
     )
     parser.add_argument("--minutes", type=float, default=60.0, help="time limit of all parts together: default 60")
-    chosen = parser.add_mutually_exclusive_group()
-    chosen.add_argument("--parts", nargs="+", choices=list(PARTS), help="default: all")
-    chosen.add_argument(
-        "--regions",
-        action="store_true",
-        help="instead measure tables in several regions: docs/performance-regions.json",
-    )
+    parser.add_argument("--parts", nargs="+", choices=list(PARTS), help="default: all")
     earlier = parser.add_mutually_exclusive_group()
     earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has")
     earlier.add_argument("--new", action="store_true", help="drop all earlier results")
@@ -180,8 +174,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="also compare this environment or checkout with etcd; it has this commit with compiled modules",
     )
     options = parser.parse_args(arguments)
-    published, needed = (REGION_RESULTS, REGION_PARTS) if options.regions else (RESULTS, PARTS)
-    options.output = options.output or published
     machine, commit = conditions.this_machine(), conditions.present_commit()
     if faults := code_faults(commit):
         parser.error(faults[0])
@@ -191,7 +183,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if others := [one for one in run.commits if one != commit]:
         parser.error(f"{options.output} has results of commit {others[0]}, but this is {commit}: drop them with --new")
     done = run.parts.keys() if options.resume else ()
-    parts = {name: text for name, text in needed.items() if name in (options.parts or needed) and name not in done}
+    parts = {name: text for name, text in PARTS.items() if name in (options.parts or PARTS) and name not in done}
     try:
         _check_installed(parts)
     except MissingError as error:
@@ -205,11 +197,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for name, part in run.parts.items():
         for line in part.missed:
             log(f"missed limit in {name}: {line}")
-    if missing := [name for name in needed if name in failed or name not in run.parts]:
+    if missing := [name for name in PARTS if name in failed or name not in run.parts]:
         log(f"not measured: {', '.join(missing)}; continue with --resume. The pages are not changed.")
         return EXIT_DEGRADED
-    if options.output == published:
-        render.main(["--regions"] if options.regions else [])
+    if options.output == RESULTS:
+        render.main([])
     return EXIT_FINE
 
 

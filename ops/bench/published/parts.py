@@ -1,6 +1,6 @@
 """The parts of the published results, and the program that measures each.
 
-The parameters are chosen so that all parts together take about 30 minutes on two slow cores.
+The parameters are chosen so that all parts together take about 35 minutes on two slow cores.
 """
 
 from pathlib import Path
@@ -10,7 +10,8 @@ DATA: Final = Path("/tmp")
 """`LocalCluster` keeps its data below this directory, so the comparisons do too."""
 COMPARISON: Final = f"--json --dir {DATA} --rounds 3 --seconds 3 --warmup 0.3"
 PARTS: Final = {
-    "application-1": f"ops.bench.compare_postgres --cases '*-1n' {COMPARISON}",
+    # The cases with eight regions are compared with those on one node, so they share their rounds.
+    "application-1": f"ops.bench.compare_postgres --cases '*-1n,*-8r*' {COMPARISON}",
     "application-3": f"ops.bench.compare_postgres --cases '*-3n' {COMPARISON}",
     "etcd-1": f"ops.bench.compare_etcd --cases '*b-1r,put-8c-1r,get-8c-1r' {COMPARISON}",
     # With one size of values, the cases with many keys need no clusters of their own.
@@ -27,12 +28,6 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
-REGION_PARTS: Final = {
-    "application-regions": "ops.bench.compare_postgres "
-    "--cases 'get-8b-1n,find-8b-1n,page-8b-1n,insert-8b-1n,update-8b-1n,order-8b-1n,*-8r*' "
-    f"--json --dir {DATA} --rounds 3 --seconds 3 --warmup 0.5"
-}
-"""The parts of the second file of results, which compares tables in one region and in several."""
-WITH_POSTGRES: Final = {*REGION_PARTS, "application-1", "application-3"}
+WITH_POSTGRES: Final = {"application-1", "application-3"}
 WITH_ETCD: Final = {"etcd-1", "etcd-8"}
 """The parts that need these systems. Those with etcd can also measure compiled modules."""

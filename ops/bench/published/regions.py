@@ -1,14 +1,13 @@
-"""The blocks about application calls on tables in several regions. Their results have a file of their own."""
+"""The blocks about application calls on tables in several regions."""
 
 from math import ceil
 from typing import Final
 
 from ops.bench.comparison.cases import SPREAD_CALLS, TABLE_CALLS
 from ops.bench.published.application import cpu_time
-from ops.bench.published.markdown import Block, failures, number, of_part, of_parts, paragraph, rate, table
+from ops.bench.published.markdown import Block, number, of_parts, paragraph, rate, table
 from ops.bench.published.run import Report
 from ops.bench.published.sizing import CPU_SHARE, NODES, about
-from ops.bench.published.tables import conditions
 
 LAYOUTS: Final = {"1n": "one node, 1 region", "1n-8r": "one node, 8 regions", "3n-8r": "three nodes, 8 regions"}
 EXAMPLE_PER_S: Final = {"get": 5000, "find": 5000, "page": 1000, "insert": 1000, "update": 500, "order": 500}
@@ -43,7 +42,6 @@ def calls(report: Report) -> str:
             rates(report, "per second (ratio to PostgreSQL)"),
             table(("CPU µs, clients + nodes", *TABLE_CALLS), times),
             table(("CPU µs of the workers of one node (ratio to 1 region)", *TABLE_CALLS), workers),
-            failures(report),
         ]
     )
 
@@ -74,9 +72,8 @@ def _cpu_us(report: Report, call: str, layout: str, kind: str = "worker") -> flo
 
 
 BLOCKS: Final[dict[str, Block]] = {
-    "regions-conditions": conditions,
-    "regions-summary": of_parts(["application-regions"], rates),
-    "application-regions": of_part("application-regions", calls),
-    "sizing-tables": of_parts(["application-regions"], example),
+    "regions-summary": of_parts(["application-1"], rates),
+    "application-regions": of_parts(["application-1"], calls),
+    "sizing-tables": of_parts(["application-1"], example),
 }
 """The blocks by the names in their markers."""

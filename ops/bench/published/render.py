@@ -7,28 +7,24 @@ machine, or have fewer than three rounds.
 
 import argparse
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from ops.bench.published import application, regions, sizing, tables
 from ops.bench.published.conditions import is_in_history
-from ops.bench.published.markdown import Block
-from ops.bench.published.parts import PARTS, REGION_PARTS
-from ops.bench.published.run import REGION_RESULTS, RESULTS, ROOT, Run, load
+from ops.bench.published.run import RESULTS, ROOT, Run, load
 
-BLOCKS: Final = application.BLOCKS | tables.BLOCKS | sizing.BLOCKS
+BLOCKS: Final = application.BLOCKS | regions.BLOCKS | tables.BLOCKS | sizing.BLOCKS
 PAGES: Final = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "operate" / "sizing.md")
 MARKED: Final = re.compile(r"^<!-- results: (\S+) -->\n.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
 
 
-def rendered(page: str, run: Run, blocks: Mapping[str, Block] = BLOCKS) -> str:
-    """The text of a page with the results of `run` between the markers of `blocks`."""
+def rendered(page: str, run: Run) -> str:
+    """The text of a page with the results of `run` between its markers."""
 
     def block(found: re.Match[str]) -> str:
-        if found[1] not in blocks:
-            return found[0]
-        return f"<!-- results: {found[1]} -->\n\n{blocks[found[1]](run)}\n\n<!-- end -->"
+        return f"<!-- results: {found[1]} -->\n\n{BLOCKS[found[1]](run)}\n\n<!-- end -->"
 
     return MARKED.sub(block, page)
 
@@ -37,16 +33,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--input", type=Path, help="default: docs/performance.json")
-    parser.add_argument("--regions", action="store_true", help="the results of docs/performance-regions.json")
-    options = parser.parse_args(arguments)
-    path, parts, blocks = (
-        (REGION_RESULTS, REGION_PARTS, regions.BLOCKS) if options.regions else (RESULTS, PARTS, BLOCKS)
-    )
-    run = load(options.input or path)
+    run = load(parser.parse_args(arguments).input or RESULTS)
     lost = [f"this branch does not contain the commit {one}" for one in run.commits if not is_in_history(one)]
-    if faults := run.faults(parts) + lost:
+    if faults := run.faults() + lost:
         parser.error(f"the results must be measured again: {'; '.join(faults)}")
-    texts = {page: rendered(page.read_text(encoding="utf-8"), run, blocks) for page in PAGES}
+    texts = {page: rendered(page.read_text(encoding="utf-8"), run) for page in PAGES}
     for page, text in texts.items():
         page.write_text(text, encoding="utf-8")
 

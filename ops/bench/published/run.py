@@ -5,7 +5,7 @@ work.
 """
 
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +16,6 @@ from ops.bench.published.parts import PARTS
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 RESULTS: Final = ROOT / "docs" / "performance.json"
-REGION_RESULTS: Final = ROOT / "docs" / "performance-regions.json"
 ROUNDS_MIN: Final = 3
 OTHER_CORES_MAX: Final = 0.2
 """The cores that other processes may use during a measurement. An idle machine with its services needs less."""
@@ -99,12 +98,12 @@ class Run(Struct, frozen=True):
         """The commits of all parts."""
         return sorted({part.commit for part in self.parts.values()})
 
-    def faults(self, needed: Iterable[str] = PARTS) -> list[str]:
-        """The reasons why these results cannot be published. `needed`: the parts that they must have."""
+    def faults(self) -> list[str]:
+        """The reasons why these results cannot be published."""
         found = [f"{name}: {fault}" for name, part in self.parts.items() for fault in part.faults()]
         if len(self.commits) > 1:
             found.append(f"the results are of different commits: {', '.join(self.commits)}")
-        if missing := [name for name in needed if name not in self.parts]:
+        if missing := [name for name in PARTS if name not in self.parts]:
             found.append(f"these parts are missing: {', '.join(missing)}")
         return found
 

@@ -349,6 +349,16 @@ class Log:
         self._applying_bytes = max(self._applying_bytes - size_bytes, 0)
         self._applying_paused = self._applying_bytes > 0 and self._applying_bytes >= self._max_applying_bytes
 
+    def handed_out(self) -> tuple[int, bool, LogIndex, int, bool]:
+        """How far the log was handed out to be stored and applied, for `take_back`."""
+        tail = self.unstable
+        return tail.in_progress, tail.snapshot_in_progress, self.applying, self._applying_bytes, self._applying_paused
+
+    def take_back(self, mark: tuple[int, bool, LogIndex, int, bool]) -> None:
+        """Forget what was handed out since `handed_out` returned `mark`. REQUIRES: nothing else has changed."""
+        tail = self.unstable
+        tail.in_progress, tail.snapshot_in_progress, self.applying, self._applying_bytes, self._applying_paused = mark
+
     def _appliable(self, allow_unstable: bool) -> int:
         """Last index that may be applied. This index can be below the commit index, because the local storage may
         lag. No entry is applied while a snapshot waits."""

@@ -9,7 +9,6 @@ thread.
 """
 
 from collections.abc import Collection
-from copy import copy
 from typing import Final
 
 from nokv.proto.ids import LogIndex, PeerId, Term
@@ -237,12 +236,16 @@ class RawNode:
 
     def ready_without_accept(self) -> Ready:
         """Return the work for the owner, but keep it for the next call."""
-        trial, raft, log = copy(self), copy(self._raft), copy(self._raft.log)
-        for part, name, value in (trial, "_raft", raft), (raft, "log", log), (log, "unstable", copy(log.unstable)):
-            setattr(part, name, value)
-        raft.read_states, raft.outbox, raft.promises = [*raft.read_states], [*raft.outbox], [*raft.promises]
-        trial._on_advance = []
-        return trial.ready()
+        raft = self._raft
+        own = self._last_soft_state, self._last_hard_state, self._on_advance
+        queues, handed_out = ([*raft.read_states], [*raft.outbox], [*raft.promises]), raft.log.handed_out()
+        self._on_advance = []
+        try:
+            return self.ready()
+        finally:
+            self._last_soft_state, self._last_hard_state, self._on_advance = own
+            raft.read_states, raft.outbox, raft.promises = queues
+            raft.log.take_back(handed_out)
 
     def advance(self) -> None:
         """Record that all work of the last Ready is done. Only used without async_storage_writes."""

@@ -69,6 +69,7 @@ KINDS = ["stamped", "plain", "two phases"]
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.pure_python
 def test_commits_are_atomic_with_every_pair_of_faults(shape: str, kind: str) -> None:
     """The reported outcome is final, all keys share it, and no answered read becomes wrong."""
     cuts, keys = SHAPES[shape]
@@ -84,6 +85,7 @@ def test_commits_are_atomic_with_every_pair_of_faults(shape: str, kind: str) -> 
     assert min(ends["committed"], ends["failed"], ends["unknown"]) > 0, f"{ends} shows nothing"
 
 
+@pytest.mark.pure_python
 def test_commits_in_several_windows_are_atomic_with_every_pair_of_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nokv.client.transactions.commit_machine.BATCH_KEYS_MAX", 1)
     monkeypatch.setattr("nokv.client.transactions.commit_machine.WINDOW_BATCHES", 2)
@@ -97,6 +99,7 @@ RUNS, RUNS_MAX = 1500, 6000
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.pure_python
 def test_commits_are_atomic_with_many_random_faults(seed: int, kind: str) -> None:
     generator = random.Random(seed)
     ends: Counter[str] = Counter()
@@ -153,6 +156,7 @@ def plant(bug: str, patch: pytest.MonkeyPatch) -> None:
         ("secondaries commit with the primary", "two phases"),
     ],
 )
+@pytest.mark.pure_python
 def test_the_model_detects_planted_bugs(bug: str, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cuts, keys = SHAPES["three keys in two regions"]
     plant(bug, monkeypatch)

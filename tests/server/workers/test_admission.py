@@ -27,6 +27,7 @@ def test_the_writes_of_a_key_per_second_are_limited() -> None:
     assert throttle.refusal((b"k",), 2000) is None
 
 
+@pytest.mark.pure_python
 def test_a_nearly_full_disk_refuses_only_the_key_whose_old_versions_fill_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(old_versions, "NOTED_BYTES", 10_000)
     cluster, needed_bytes = Cluster(), NodeConfig().storage.free_bytes_resume

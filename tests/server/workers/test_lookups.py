@@ -60,6 +60,7 @@ def test_a_write_with_an_old_timestamp_commits_after_the_lookup(cluster: Cluster
 
 @timed_or_not
 @pytest.mark.parametrize("obstacle", ["write", "lock", "transfer", "partition", "move", "merge", "split"])
+@pytest.mark.pure_python
 def test_a_region_that_cannot_answer_at_once_is_left_out(cluster: Cluster, obstacle: str, ts: int) -> None:
     assert find(cluster, 0).is_complete
     if obstacle == "write":

@@ -103,6 +103,7 @@ def test_a_new_lock_of_an_old_transaction_blocks_no_earlier_snapshot_and_can_com
 
 
 @pytest.mark.parametrize("kind", [Kind.KV_AWAIT_CHANGE, Kind.KV_RESERVE])
+@pytest.mark.pure_python
 def test_a_user_gets_half_of_the_free_places_for_waiting(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (change_waits, wait_queues):
         monkeypatch.setattr(module, "WAITING_MAX", 8)

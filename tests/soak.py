@@ -8,11 +8,13 @@ the same seeds, so that only the commit itself can cause a failure. New seeds fi
 - The tests of released commits run once, in a lane of their own, so that even a short run includes all of them.
   The simulator's fixed seeds and planted bugs follow in that lane.
 - The programs for Redis run once. They install their libraries into ~/.cache/nokv, and some need npm.
-- No command starts after the time of the run is over.
+- No lane starts a command after the time of the run is over.
+- Checks that compare latencies with those of an idle node run after all lanes, because other work would distort them.
 - A failure prints the command that repeats it.
 """
 
 import argparse
+import math
 import os
 import shlex
 import subprocess
@@ -207,11 +209,9 @@ def object_storage(rng: Random) -> Iterator[Command]:
 
 def redis_programs(rng: Random) -> Iterator[Command]:
     """Run each program that was written for Redis while the leader is killed, and those with workers in an outage.
-    Celery also runs during planned restarts, and job queues clear backlogs."""
+    Celery also runs during planned restarts."""
     command = ".venv/bin/python", "-m", "ops.redis_programs"
     yield *command, "--restarts=10", "celery-acks-late"
-    for name in ("rq", "bullmq", "commands"):
-        yield ".venv/bin/python", "-m", "ops.redis_programs.backlogs", name
     yield *command, "--sentinel", "celery-acks-late"
     # Programs for Node.js run apart, so that a machine without npm skips only them.
     for installer in ("pip", "npm"):
@@ -219,6 +219,12 @@ def redis_programs(rng: Random) -> Iterator[Command]:
         rng.shuffle(names)
         yield *command, *names
         yield *command, "--outage-s=8", *(name for name in names if REDIS_PROGRAMS[name].worker)
+
+
+def backlogs(_rng: Random) -> Iterator[Command]:
+    """Let job queues clear backlogs, and compare the latency of other commands with that of the idle node."""
+    for name in ("rq", "bullmq", "commands"):
+        yield ".venv/bin/python", "-m", "ops.redis_programs.backlogs", name
 
 
 def redis_copy(_rng: Random) -> Iterator[Command]:
@@ -353,8 +359,8 @@ def summary(outcomes: list[Outcome], seconds: float) -> str:
     return "\n".join(lines)
 
 
-def soak(lanes: list[Mapping[str, Kind]], minutes: float, seed: int) -> int:
-    """Run all lanes at the same time. Returns the exit code."""
+def soak(lanes: list[Mapping[str, Kind]], minutes: float, seed: int, alone: Mapping[str, Kind] | None = None) -> int:
+    """Run all lanes at the same time, and then all commands of `alone`. Returns the exit code."""
     began = time.monotonic()
     with ThreadPoolExecutor(len(lanes)) as threads:
         running = [
@@ -362,6 +368,7 @@ def soak(lanes: list[Mapping[str, Kind]], minutes: float, seed: int) -> int:
             for number, kinds in enumerate(lanes)
         ]
         outcomes = [outcome for lane in running for outcome in lane.result()]
+    outcomes += run_lane(alone or {}, Random(seed), math.inf)
     print(summary(outcomes, time.monotonic() - began))
     results = {outcome.passed for outcome in outcomes}
     return 0 if True in results and False not in results else 1
@@ -370,14 +377,14 @@ def soak(lanes: list[Mapping[str, Kind]], minutes: float, seed: int) -> int:
 def main() -> int:
     """Run the command line."""
     parser = argparse.ArgumentParser(prog="./run soak", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--minutes", type=float, default=10.0, help="begin nothing new after this time (10)")
+    parser.add_argument("--minutes", type=float, default=10.0, help="the lanes begin nothing new after this time (10)")
     parser.add_argument("--seed", type=int, default=None, help="choose the same work as a run that printed this")
     options = parser.parse_args()
     seed = Random().randrange(SEED_MAX) if options.seed is None else options.seed
     print(f"seed {seed}", flush=True)
     computing = max(1, (os.cpu_count() or 1) - 1)
     once = {"released": released, "known seeds": known_seeds}
-    return soak([WITH_PROCESSES, *[COMPUTING] * computing, once], options.minutes, seed)
+    return soak([WITH_PROCESSES, *[COMPUTING] * computing, once], options.minutes, seed, {"backlogs": backlogs})
 
 
 if __name__ == "__main__":

@@ -74,6 +74,11 @@ def test_other_pythons_are_the_supported_versions_that_work_and_are_not_running(
     assert other_versions.other_pythons(candidates) == [tmp_path / "newest", tmp_path / "next"]
 
 
+def test_work_for_an_idle_machine_runs_after_the_time_of_the_lanes(capsys: pytest.CaptureFixture[str]) -> None:
+    assert soak.soak([{"a": passing}], minutes=0, seed=1, alone={"b": failing_once}) == 1
+    assert "0 passed, 1 failed" in capsys.readouterr().out
+
+
 def test_a_run_without_any_work_is_a_failure() -> None:
     assert soak.soak([{"a": passing}], minutes=0, seed=1) == 1
 

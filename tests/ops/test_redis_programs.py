@@ -50,7 +50,7 @@ def test_a_worker_that_has_ended_fails_the_program(run: Run, worker: subprocess.
 
 
 def test_soak_runs_each_program() -> None:
-    commands = soak.WITH_PROCESSES["redis programs"](Random(1))
+    commands = [*soak.WITH_PROCESSES["redis programs"](Random(1)), *soak.backlogs(Random(1))]
     assert {word for command in commands for word in command[3:]} == {
         *PROGRAMS,
         "--outage-s=8",

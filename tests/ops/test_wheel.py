@@ -172,11 +172,11 @@ def test_the_simulator_gives_identical_runs_with_compiled_modules(unpacked: Path
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("tests", ["tests/server/mvcc", "tests/client/connections/test_forks.py"])
-def test_the_tests_of_transactions_and_forks_pass_with_compiled_modules(unpacked: Path, tests: str) -> None:
+@pytest.mark.parametrize("tests", ["server/raft/paper", "server/mvcc", "client/connections/test_forks.py"])
+def test_the_tests_of_raft_transactions_and_forks_pass_with_compiled_modules(unpacked: Path, tests: str) -> None:
     """They are run outside the project, so that Python finds the compiled modules first."""
     options = ("-q", "-p", "no:cacheprovider", f"--rootdir={ROOT}", "-c", str(ROOT / "pyproject.toml"))
-    run_in(unpacked, "-m", "pytest", *options, "-m", "not soak", str(ROOT / tests))
+    run_in(unpacked, "-m", "pytest", *options, "-m", "not soak", str(ROOT / "tests" / tests))
 
 
 @pytest.mark.soak

@@ -10,16 +10,25 @@ from ops.bench.published.run import Report
 from ops.bench.published.sizing import CPU_SHARE, NODES, about
 
 LAYOUTS: Final = {"1n": "one node, 1 region", "1n-8r": "one node, 8 regions", "3n-8r": "three nodes, 8 regions"}
+SUMMARY: Final = {"get": "read by key", "find": "read by index", "insert": "insert", "update": "read, then update"}
 EXAMPLE_PER_S: Final = {"get": 5000, "find": 5000, "page": 1000, "insert": 1000, "update": 500, "order": 500}
 
 
-def rates(report: Report, title: str = "compared with PostgreSQL, 8 blocking processes") -> str:
+def summary(report: Report) -> str:
+    """For the README: the rates of table calls, with titles that need no further page."""
+    cases = {"8c-1n": f"{LAYOUTS['1n']}, 8 processes x 8 tasks"}
+    cases |= {f"8b-{layout}": f"{name}, 8 blocking processes" for layout, name in LAYOUTS.items()}
+    rows = [(name, *(rate(report, f"{call}-{case}", "nokv") for call in SUMMARY)) for case, name in cases.items()]
+    return table(("records of a table, compared with PostgreSQL", *SUMMARY.values()), rows)
+
+
+def rates(report: Report) -> str:
     """The calls per second in each layout."""
     rows = [
         (name, *(rate(report, f"{call}-8b-{layout}", "nokv") for call in TABLE_CALLS))
         for layout, name in LAYOUTS.items()
     ]
-    return table((title, *TABLE_CALLS), rows)
+    return table(("per second (ratio to PostgreSQL)", *TABLE_CALLS), rows)
 
 
 def calls(report: Report) -> str:
@@ -39,7 +48,7 @@ def calls(report: Report) -> str:
     workers = [(name, *(of_workers(call, layout) for call in TABLE_CALLS)) for layout, name in layouts.items()]
     return "\n\n".join(
         [
-            rates(report, "per second (ratio to PostgreSQL)"),
+            rates(report),
             table(("CPU µs, clients + nodes", *TABLE_CALLS), times),
             table(("CPU µs of the workers of one node (ratio to 1 region)", *TABLE_CALLS), workers),
         ]
@@ -72,7 +81,7 @@ def _cpu_us(report: Report, call: str, layout: str, kind: str = "worker") -> flo
 
 
 BLOCKS: Final[dict[str, Block]] = {
-    "regions-summary": of_parts(["application-1"], rates),
+    "regions-summary": of_parts(["application-1"], summary),
     "application-regions": of_parts(["application-1"], calls),
     "sizing-tables": of_parts(["application-1"], example),
 }

@@ -112,7 +112,7 @@ def summary(one: Report, eight: Report) -> str:
         (f"three nodes, {title}", *(cell(report, f"{call}-{clients}-{regions}r") for report, call, regions in columns))
         for clients, title in CLIENTS.items()
     ]
-    header = ("compared with etcd", "put, 1 region", "put, 8 regions", "get, 1 region", "get, 8 regions")
+    header = ("single keys, compared with etcd", "put, 1 region", "put, 8 regions", "get, 1 region", "get, 8 regions")
     return table(header, rows)
 
 

@@ -66,6 +66,7 @@ def test_a_deleted_working_directory_is_reported(tmp_path: Path) -> None:
     assert b"error: the working directory does not exist any more" in done.stderr
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_all_data_are_written_to_a_pipe_that_accepts_only_parts() -> None:
     """With PYTHONUNBUFFERED, Python writes only once and ignores the rest."""
     reader, writer = os.pipe()

@@ -608,6 +608,7 @@ def test_a_failed_open_leaves_no_handle(tmp_path: Path) -> None:
         LmdbEngine(tmp_path / "missing" / "db")
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_cannot_use_the_engine(tmp_path: Path) -> None:
     engine = LmdbEngine(tmp_path / "db")
     engine.put(CF.WRITE, b"a", b"1")

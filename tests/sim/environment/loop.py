@@ -185,8 +185,12 @@ class VirtualLoop(Contract):  # type: ignore[misc]
         for task in tasks:
             task.cancel()
         self._failure = None
-        while self._ready:
-            self._ready.popleft().run()
+        asyncio._set_running_loop(self)
+        try:
+            while self._ready:
+                self._ready.popleft().run()
+        finally:
+            asyncio._set_running_loop(None)
         self._heap.clear()
         self._closed = True
 

@@ -8,10 +8,11 @@ step, all moments from this timestamp on can be restored, and the next run remov
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from shutil import rmtree
+from tempfile import mkdtemp
 from typing import Final, NamedTuple
 
 import msgspec
@@ -204,13 +205,26 @@ def _give_to_owner(archive: Archive, path: Location) -> None:
         archive.locks.give_to_owner(path.local)
 
 
+@contextmanager
+def _scratch_directory(parent: Path | None) -> Iterator[Path]:
+    """A private temporary directory. A relative path stays relative, because after `sudo -u` the user may have no
+    access to the parents of the working directory."""
+    made = Path(mkdtemp(prefix="nokv-prune-", dir=parent))
+    path = made if parent is None else parent / made.name
+    try:
+        yield path
+    finally:
+        with suppress(FileNotFoundError):
+            rmtree(path)
+
+
 def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
     base = Directory(span.base_path(ts).draft(work / "base"))
     _make_directory(archive, base.path)
-    with TemporaryDirectory(prefix="nokv-prune-", dir=work.plain) as scratch:  # the changes are not encrypted
+    with _scratch_directory(work.plain) as scratch:  # the changes are not encrypted
         if work.plain is not None:
             _give_to_owner(archive, work)
-        state = chain_at(span, ts, ALL_KEYS, Path(scratch))
+        state = chain_at(span, ts, ALL_KEYS, scratch)
         parts = tuple(Part(part.file, part.start, part.end) for part in state[-2][1].parts)
         index = base.begin(msgspec.structs.replace(state[-1][1], format=FORMAT, parts=parts, parent=None))
         for part in (part for part in index.parts if not part.done):

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 from typing import Final
 
-from nokv.proto.access import AccessPolicy, Role, User
+from nokv.proto.access import AccessPolicy, AccessReply, Role, User
 from nokv.proto.gateway_keys import RECORDS
 
 
@@ -128,3 +128,9 @@ class Callers:
         if user.roles not in self._rights:
             self._rights[user.roles] = rights_of(self.policy, user) if enabled else ALL_RIGHTS
         return Caller(f"user {user.name}", self._rights[user.roles], user.name)
+
+
+def own_rights(reply: AccessReply) -> Rights:
+    """The rights of the client. A key that has no user and was not refused so far is that of a node."""
+    user = reply.policy.user(reply.user)
+    return rights_of(reply.policy, user) if reply.policy.enabled and user is not None else ALL_RIGHTS

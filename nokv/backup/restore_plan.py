@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 import nokv
-from nokv.access.rights import KeySet
+from nokv.access.rights import KeySet, own_rights
 from nokv.backup.clocks import cluster_time, source_time_ms
 from nokv.backup.dump import PAGE, Pair
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
@@ -27,7 +27,7 @@ from nokv.backup.restore_order import is_definition
 from nokv.backup.restore_space import NeededSpace
 from nokv.backup.restore_tables import TableMerge
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
-from nokv.backup.setup import Setup, own_rights, read_setup, restore_warnings, setup_of
+from nokv.backup.setup import Setup, read_setup, restore_warnings, setup_of
 from nokv.backup.setup_restore import SetupPlan, plan_setup
 from nokv.backup.source import Source, open_source
 from nokv.client.limits import Limits

@@ -6,10 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import nokv
-from nokv.access.rights import KeySet
+from nokv.access.rights import KeySet, own_rights
 from nokv.backup.dump import Pair
-from nokv.backup.errors import BackupRefusedError
-from nokv.backup.setup import own_rights
 from nokv.proto.access import AccessReply, RoleUsage
 from nokv.proto.placement.scheduling import stored_bytes
 from nokv.proto.stats import WorkerStats
@@ -43,7 +41,7 @@ class NeededSpace:
                 self._role_bytes[role.name] += size_bytes
 
     async def check(self, db: "nokv.AsyncClient") -> None:
-        """Raises QuotaExceededError, or BackupRefusedError for the disks if the user may see them."""
+        """Raises QuotaExceededError, or UnavailableError for the disks if the user may see them."""
         for role, _keys in self._roles:
             left = max(0, role.max_bytes - self._access.usage.get(role.name, RoleUsage()).stored_bytes)
             if (needed := self._role_bytes[role.name]) > left:
@@ -58,14 +56,14 @@ class NeededSpace:
 
 
 def check_disks(needed: int, nodes: Iterable[Sequence[WorkerStats]], replicas: int) -> None:
-    """Raises BackupRefusedError unless a quorum of replicas fits. A node whose disk is unknown may have the space."""
+    """Raises UnavailableError unless a quorum of replicas fits. A node whose disk is unknown may have the space."""
     quorum, fitting = replicas // 2 + 1, 0
     for workers in nodes:
         free = [one.free_bytes - one.free_bytes_min for one in workers if one.free_bytes >= 0]
         if all(one.state != "disk_full" for one in workers):
             fitting += min(needed, max(0, min(free, default=needed)) + sum(one.reclaimable_bytes for one in workers))
     if fitting < needed * quorum:
-        raise BackupRefusedError(
+        raise nokv.UnavailableError(
             f"the restore needs {needed:,} bytes for each replica, and the disks have space for {fitting // quorum:,}, "
             "so nothing was restored: add space, or select fewer keys"
         )

@@ -14,10 +14,10 @@ import msgspec
 from msgspec import Struct
 
 import nokv
-from nokv.access.rights import ALL_RIGHTS, Rights, rights_of
+from nokv.access.rights import own_rights
 from nokv.backup.errors import BackupDamagedError
 from nokv.backup.locations.location import Location
-from nokv.proto.access import AccessPolicy, AccessReply
+from nokv.proto.access import AccessPolicy
 
 SETUP_NAME: Final = "cluster.json"
 
@@ -38,12 +38,6 @@ class Setup(Struct, frozen=True):
     def write(self, directory: Location) -> None:
         """Replace the file durably. Raises OSError."""
         (directory / SETUP_NAME).update(lambda _present: msgspec.json.format(msgspec.json.encode(self)) + b"\n")
-
-
-def own_rights(reply: AccessReply) -> Rights:
-    """The rights of the client. A key that has no user and was not refused so far is that of a node."""
-    user = reply.policy.user(reply.user)
-    return rights_of(reply.policy, user) if reply.policy.enabled and user is not None else ALL_RIGHTS
 
 
 async def setup_of(db: "nokv.AsyncClient", *, with_users: bool = False) -> Setup:

@@ -13,6 +13,8 @@ from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
 from nokv.backup.restore_space import check_disks
+from nokv.cli.cluster.backup import explained_failures
+from nokv.cli.common.entry import CommandError
 from nokv.proto.access import AccessPolicy, AccessReply, Role, RoleUsage, User
 from nokv.proto.frame import split
 from nokv.proto.ids import TS_STEP, ts_of
@@ -215,5 +217,6 @@ def test_a_restore_needs_disk_space_for_a_quorum() -> None:
     small = WorkerStats(free_bytes=300, free_bytes_min=250, reclaimable_bytes=50)
     nodes = [[WorkerStats(free_bytes=10_000)], [small], [WorkerStats(free_bytes=300, state="disk_full")]]
     check_disks(100, nodes, replicas=3)
-    with pytest.raises(BackupRefusedError, match="needs 101 bytes"):
+    with pytest.raises(CommandError, match="needs 101 bytes") as refusal, explained_failures():
         check_disks(101, nodes, replicas=3)
+    assert refusal.value.ending == 4, "as for a disk that fills up during the restore"

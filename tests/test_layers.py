@@ -102,7 +102,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     ),
     "otel": frozenset({"client"}),
     "recipes": frozenset({"client", "proto"}),
-    "tables": frozenset({"client", "proto"}),
+    "tables": frozenset({"access.rights", "client", "proto"}),
     "node": OUTSIDE | {"storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
     "gateway": frozenset({"client", "proto", "access", "router.refusals", "runtime.ports", "status"}),

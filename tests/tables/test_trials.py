@@ -8,6 +8,8 @@ from uuid import uuid4
 import pytest
 
 import nokv
+from nokv.proto.access import AccessPolicy, AccessReply, Role
+from nokv.proto.access import User as AccessUser
 from nokv.tables.records.code import instructions
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, User, assert_correct, ids
@@ -348,6 +350,25 @@ def test_a_reader_starts_without_a_dropped_unique_index(db: MemoryClient, caplog
         with pytest.raises(nokv.PermissionDeniedError):
             started(db, email=EMAIL, name=nokv.Index("name"))
     assert reader.index_states() == {} and "was dropped" in caplog.text
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_only_a_reader_starts_without_a_unique_index_that_cannot_return(db: MemoryClient, is_replaced: bool) -> None:
+    index = EMAIL if is_replaced else nokv.Index(lambda row: row["email"], unique=True)
+    started(db, email=index).drop_index("email")
+    if is_replaced:
+        started(db, email=nokv.Index("name"))
+
+    def as_writer_of(prefix):
+        policy = AccessPolicy(True, (AccessUser("ann", (), ("app",)),), (Role("app", read=(b"",), write=(prefix,)),))
+        return patch.object(type(db.access), "read", return_value=AccessReply(policy, "ann"))
+
+    with as_writer_of(b"reports:"):
+        assert started(db, email=index).count() == 0
+        with pytest.raises(nokv.TableError):
+            declared(db, email=index).create(require_unique=True)
+    with as_writer_of(b""), pytest.raises(nokv.TableError):
+        started(db, email=index)
 
 
 def test_a_mistyped_rename_is_an_obstacle_if_only_some_records_have_the_field(db: MemoryClient) -> None:

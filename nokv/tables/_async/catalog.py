@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
+from nokv.access.rights import own_rights
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -45,6 +46,11 @@ async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = T
             found[text] = Layout(text).decoded(pairs[0].value)
         start = prefix_end(TABLES + name + slash) if slash else successor(pairs[0].key)
     return dict(sorted(found.items()))
+
+
+async def may_write(db: AsyncClient, layout: Layout) -> bool:
+    """Whether the client's user may write any record of the table."""
+    return any(own_rights(await db.access.read()).write.parts_of(layout.records, prefix_end(layout.records)))
 
 
 async def create(

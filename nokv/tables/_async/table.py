@@ -128,8 +128,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
             restore_dropped: also add the declared indexes that another `Table` object has dropped.
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
                 function is built again. False: such an index may stay dropped, or wait for `migrate`.
-                None: like True, but an index may wait for `migrate`, and a user who may only read does not build it
-                again. Both are logged.
+                None: like True, but an index may wait for `migrate`, and a user who may only read starts without it.
             require_compatible: refuse a new release if its `plan` has failed records or obstacles.
 
         Raises:
@@ -154,7 +153,11 @@ class AsyncTable(AsyncView, Generic[K, R]):
         schema.dropped_here.difference_update(restored)
         if require_unique is not False and unique:
             definition = schema.definition(await self._target.get(schema.layout.definition))
-            check_enforced(schema, definition, unique, may_wait=require_unique is None)
+            try:
+                check_enforced(schema, definition, unique, may_wait=require_unique is None)
+            except TableError:
+                if require_unique or await catalog.may_write(db, schema.layout):
+                    raise
 
     async def plan(self) -> TablePlan:
         """Try this release on all records, and report what `create` and `migrate` would do. It changes nothing."""

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
+from nokv.access.rights import own_rights
 from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
@@ -48,6 +49,11 @@ def definitions(view: Readable, start: bytes = TABLES, end: bytes = TABLES_END) 
             found[text] = Layout(text).decoded(pairs[0].value)
         start = prefix_end(TABLES + name + slash) if slash else successor(pairs[0].key)
     return dict(sorted(found.items()))
+
+
+def may_write(db: Client, layout: Layout) -> bool:
+    """Whether the client's user may write any record of the table."""
+    return any(own_rights(db.access.read()).write.parts_of(layout.records, prefix_end(layout.records)))
 
 
 def create(

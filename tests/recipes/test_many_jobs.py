@@ -118,6 +118,15 @@ def test_a_failed_batch_does_not_use_the_only_attempt_of_its_jobs(db: MemoryClie
     assert (finish(queue.get_many(3, timeout=0)), list(queue.dead())) == ([0, 1, 2], [])
 
 
+def test_an_error_that_is_caught_inside_the_block_uses_no_attempt(db: MemoryClient) -> None:
+    queue = Queue(db, b"queue:", nokv.Int(), max_attempts=2)
+    queue.put_many(range(3))
+    with queue.get_many(3), suppress(OSError):
+        raise OSError
+    with queue.get_many(3, timeout=0) as again:
+        assert [(job.value, job.attempt) for job in again] == [(0, 1), (1, 1), (2, 1)]
+
+
 def test_a_failed_batch_leaves_a_job_to_the_worker_that_has_it_now(db: MemoryClient, clock: ManualClock) -> None:
     queue = Queue(db, b"queue:", nokv.Int(), ttl=60)
     queue.put(1)

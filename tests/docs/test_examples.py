@@ -40,6 +40,7 @@ PLUGIN = (
 )
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # earlier tests of the process may have left threads
 @pytest.mark.parametrize("name", [name for name in PLAIN if name != RUN_BY_PYTEST and any(blocks(name, "python"))])
 def test_python_examples_run(name: str, node: LocalCluster, request: pytest.FixtureRequest) -> None:
     with nokv.Client(node.url) as db:

@@ -14,6 +14,8 @@ PYTHON: Final = Libraries(
 )
 ARQ: Final = Libraries("arq", "pip", "arq")
 """arq needs an older redis-py than users of the other libraries get."""
+RECONNECTING_CELERY: Final = Libraries("celery", "pip", "celery[redis]!=5.7.0")
+"""A worker of Celery 5.7.0 can crash if its broker closes while it has unacknowledged tasks, also with Redis."""
 NODE: Final = Libraries("node", "npm", "bullmq ioredis redis connect-redis express-session")
 
 
@@ -28,7 +30,7 @@ class Program(Struct, frozen=True):
 PROGRAMS: Final = {
     "celery": Program(PYTHON, "python -m celery_jobs", "python -m celery -A celery_jobs worker --concurrency 2"),
     "celery-acks-late": Program(
-        PYTHON,
+        RECONNECTING_CELERY,
         "python -m celery_acks_late",
         "python -m celery -A celery_acks_late worker --concurrency 4 --without-mingle",
     ),

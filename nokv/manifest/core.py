@@ -210,7 +210,7 @@ class ManifestCore:
 
         # Requests to the leader of group 0
         self._relays: Final = Relays(self.store_id, incarnation)
-        self._grants: Final = Grants(self.store_id, replica, self.host.touch, self._relays, clock_ms)
+        self._grants: Final = Grants(self.store_id, replica, self.host.touch, self._propose_all, self._relays, clock_ms)
         self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
         self._clock_mark: Final = ClockMark(engine, state)
         self._scheduler: Final = SchedulerDriver(
@@ -242,8 +242,8 @@ class ManifestCore:
         self._exchange: Final = StatusExchange() if exchange is None else exchange
         self._has_status_thread: Final = exchange is not None
         self._changes: Final = ChangeDetector()
-        self._deferred_commands: list[control.ControlCommand] = []
-        """Commands that wait until group 0's log accepts more proposals."""
+        self._deferred_commands: dict[tuple[control.ControlCommand, bytes], Waiter | None] = {}
+        """Commands that wait until group 0's log accepts more proposals, each with the address of its waiter."""
         self._deferred_heartbeats: list[control.WorkerHeartbeat] = []
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._followed_index = -1
@@ -355,7 +355,7 @@ class ManifestCore:
         if not self.host.checkpoint.blocks_engine:
             self._clock_mark.tick(wall_ms, has_leader=bool(self._replica.leader))
         self._status.set_problems("oracle", self._oracle_driver.problems(self._config.manifest.tso_window_ms))
-        self._propose_all(self._safe_point.tick(self.host.effects, self._usage.safe_points, now_ms))
+        periodic = self._safe_point.tick(self.host.effects, self._usage.safe_points, now_ms)
         self.processes.tick(self.host.effects, now_ms)
         self.moves.tick(self.host.effects, now_ms, writable=not self.host.checkpoint.blocks_engine)
         self._status.set_children(self._exchange.children)
@@ -373,6 +373,7 @@ class ManifestCore:
         if not self._changes.unchanged("reconcile", directory, directory.description_changes):
             self._reconcile_due = True  # a region may be waiting for its new replica on this store
         self._tick_stores(now_ms)
+        self._propose_all(periodic)  # last, because changes of labels and members cannot be deferred
         self._scheduler.tick(self.host.effects, now_ms)
         if self.processes.draining and self.processes.is_drained(now_ms):
             self.stopped = self._oracle_driver.finish(now_ms)
@@ -700,15 +701,19 @@ class ManifestCore:
         self.host.pending[address, frame.request_id] = (frame.kind, self.host.meter.now_us, frame.trace, 1)
         self.host.touch(self._replica)
 
-    def _propose_all(self, commands: Sequence[control.ControlCommand]) -> None:
+    def _propose_all(self, commands: Sequence[control.ControlCommand], waiter: Waiter | None = None) -> None:
         """Propose commands for which no client waits. If the log accepts no more proposals, a command is deferred.
 
-        A lost command is proposed again, because the condition that caused it still holds.
+        A lost command is proposed again, because the condition that caused it still holds. `waiter`: a region leader
+        that needs the result. It repeats its request at ticks, which may all meet the same periodic command.
         """
-        replica, wanted = self._replica, dict.fromkeys((*self._deferred_commands, *commands))
-        self._deferred_commands = [
-            command for command in wanted if replica.leads and not replica.propose_control(encode_body(command), None)
-        ]
+        replica, address = self._replica, waiter.address if waiter else b""
+        wanted = self._deferred_commands | {(command, address): waiter for command in commands}
+        self._deferred_commands = {
+            (command, asker): waiting
+            for (command, asker), waiting in wanted.items()
+            if replica.leads and not replica.propose_control(encode_body(command), waiting)
+        }
         if len(self._deferred_commands) < len(wanted):
             self.host.touch(replica)
 

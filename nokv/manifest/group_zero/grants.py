@@ -68,13 +68,15 @@ class Grants:
         store_id: StoreId,
         replica: Replica,
         touch: Callable[[Replica], None],
+        propose: Callable[[list[control.ControlCommand], Waiter], None],
         relays: "Relays",
         clock_ms: Callable[[], int],
     ) -> None:
-        """`touch`: see ReplicaHost.touch."""
+        """`touch`: see ReplicaHost.touch. `propose` proposes commands as soon as the log accepts them."""
         self._store_id: Final = store_id
         self._replica: Final = replica
         self._touch: Final = touch
+        self._propose: Final = propose
         self._relays: Final = relays
         self._clock_ms: Final = clock_ms
         self.placement: Final = OraclePlacement(store_id)
@@ -119,13 +121,11 @@ class Grants:
                 return
             address = GRANT_ADDRESS.pack(TIMESTAMP, request.store_id, request.region_id, request.term, request.version)
             read = PendingRead(address + local, self._next_id, Kind.TSO, wanted, until_ms)
-            accepted = replica.offer_read(read) is None
+            if replica.offer_read(read) is None:
+                self._touch(replica)
         else:
             address = GRANT_ADDRESS.pack(IDS, request.store_id, request.region_id, request.term, 0) + local
-            command: control.ControlCommand = control.AllocIds(request.count)
-            accepted = replica.propose_control(encode_body(command), Waiter(address, self._next_id, until_ms))
-        if accepted:
-            self._touch(replica)
+            self._propose([control.AllocIds(request.count)], Waiter(address, self._next_id, until_ms))
 
     def announce(self, reply: control.TsoReply, effects: Effects) -> None:
         """Tell the listening workers the timestamps that clients get (nokv.workers.issued_timestamps)."""

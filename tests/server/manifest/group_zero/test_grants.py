@@ -103,6 +103,18 @@ def test_a_split_gets_its_ids_through_another_store() -> None:
     assert (grant.term, grant.count) == (3, 4)
 
 
+def test_requests_for_ids_wait_until_the_log_accepts_them() -> None:
+    cores, regions = RecordingCores(), range(100, 100 + 3 * RaftSection().proposals_inflight_max)
+    for region in regions:
+        request = region_changes.PeerIdsRequest(StoreId(cores.relay), RegionId(region), Term(3), 1)
+        cores.nodes[cores.control].inbox.append((b"P", encode(Kind.PEER_IDS, 0, GROUP_ZERO, encode_body(request))))
+    cores.run(300)
+
+    grants = [frame for _at, _to, frame in cores.seen if frame.kind == Kind.PEER_IDS_GRANT]
+    assert [frame.region_id for frame in grants] == list(regions)
+    assert len({region_changes.decode_ids_grant(frame.body).first for frame in grants}) == len(regions)
+
+
 def test_a_request_is_relayed_only_once() -> None:
     """Two manifests may take each other for the leader. If a request could be relayed twice, they would send it back
     and forth."""

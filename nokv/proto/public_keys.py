@@ -30,14 +30,12 @@ def is_secret_or_mistyped(text: str) -> bool:
 
 def _is_in_group(u: int) -> bool:
     """Whether the point times the order of the group is the point at infinity, by the ladder of RFC 7748."""
-    x2, z2, x3, z3 = 1, 0, u, 1
+    low, high = (1, 0), (u, 1)
     for bit in f"{_GROUP_ORDER:b}":
-        if bit == "1":
-            x2, z2, x3, z3 = x3, z3, x2, z2
+        (x2, z2), (x3, z3) = (high, low) if bit == "1" else (low, high)
         aa, bb = (x2 + z2) ** 2, (x2 - z2) ** 2
         da, cb = (x3 - z3) * (x2 + z2), (x3 + z3) * (x2 - z2)
-        x3, z3 = (da + cb) ** 2 % _PRIME, u * (da - cb) ** 2 % _PRIME
-        x2, z2 = aa * bb % _PRIME, (aa - bb) * (aa + _A24 * (aa - bb)) % _PRIME
-        if bit == "1":
-            x2, z2, x3, z3 = x3, z3, x2, z2
-    return z2 == 0
+        added = (da + cb) ** 2 % _PRIME, u * (da - cb) ** 2 % _PRIME
+        doubled = aa * bb % _PRIME, (aa - bb) * (aa + _A24 * (aa - bb)) % _PRIME
+        low, high = (added, doubled) if bit == "1" else (doubled, added)
+    return low[1] == 0

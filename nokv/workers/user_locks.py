@@ -39,7 +39,7 @@ class UserLocks:
         if not isinstance(request, PrewriteRequest | TxnHeartbeatRequest):
             return None
         if oracle_ms >= self._forget_ms:
-            self._since_ms, self._older_since_ms = {}, self._since_ms
+            self._older_since_ms, self._since_ms = self._since_ms, {}
             self._forget_ms = oracle_ms + 2 * LOCK_LIFE_MS_MAX
         txn, began_ms = (request.start_ts, request.primary), physical_ms(request.start_ts)
         since_ms = self._since_ms.setdefault(txn, self._older_since_ms.get(txn, oracle_ms))

@@ -90,7 +90,6 @@ def test_the_modules_that_each_request_passes_through_are_compiled() -> None:
     assert not any(file.endswith(("__init__.py", "__main__.py")) for file in compiled())
 
 
-@pytest.mark.soak
 def test_no_compiled_statement_assigns_a_name_and_reads_its_old_value() -> None:
     """In `value, rest = None, value`, mypyc takes the second `value` for None and raises an error."""
     found = [

@@ -116,7 +116,9 @@ class Clients:
     async def finish(self) -> None:
         """Let the workload do its last reads, and close all clients."""
         await self._workload.conclude(self._site(self.operator))
-        known = self.operator._sender.session.limits.data_format
+        known = self.operator.limits.data_format
+        if known < self._cluster.options.data_format:  # it may have connected to a node that was just starting
+            known = (await self.operator.current_limits()).data_format
         if known < self._cluster.options.data_format:
             raise Broken(f"a client uses the data format {known} instead of {self._cluster.options.data_format}")
         for client in [self.operator, *(client for client, _tasks in self._seats.values())]:

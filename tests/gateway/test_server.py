@@ -162,7 +162,7 @@ def gateway() -> Iterator[Gateway]:
 @pytest.mark.processes
 @pytest.mark.soak
 def test_redis_py_and_the_sdk_see_the_same_keys(gateway: Gateway) -> None:
-    with redis.Redis(port=gateway.port) as db, nokv.Client(gateway.data.url) as own:
+    with redis.Redis(port=gateway.port) as db, nokv.Client(gateway.cluster.url) as own:
         assert db.ping()
         assert db.set("hello", "world")
         assert own.get(b"hello") == b"world"
@@ -209,7 +209,7 @@ def test_pipelined_increments_are_applied_once_when_a_leader_dies(gateway: Gatew
                 first, second = db.pipeline().incr("pipelined").incr("pipelined").execute()
                 assert second == first + 1
 
-    cluster = gateway.data
+    cluster = gateway.cluster
     with ThreadPoolExecutor(clients) as threads, redis.Redis(port=gateway.port) as db:
         results = threads.map(count, range(clients))
         while int(db.get("pipelined") or 0) < clients * pipelines // 2:

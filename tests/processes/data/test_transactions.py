@@ -9,9 +9,12 @@ from functools import partial
 import pytest
 
 import nokv
+from nokv.client._async.transactions import commits
 from nokv.client.connections.connection import Connection, Endpoint, Listener
 from nokv.client.connections.zmq_socket import ZmqConnection
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, split
+from nokv.proto.kv import PLAIN_KINDS
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.writers import key_of
 
@@ -141,6 +144,8 @@ async def test_a_counter_equals_the_increments_of_many_clients(cluster: LocalClu
 DIES = """
 import asyncio, os, signal, sys
 import nokv
+from nokv.client._async.transactions import commits
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.client.transactions.commit_machine import CommitMachine
 
@@ -214,7 +219,9 @@ class _LossySender:
         self._connection = connection
 
     def send(self, message: bytes) -> bool:
-        self._lossy.ids |= {frame.request_id for frame in split(message) if frame.kind in self._lossy.kinds}
+        self._lossy.ids |= {
+            frame.request_id for frame in split(message) if PLAIN_KINDS.get(frame.kind, frame.kind) in self._lossy.kinds
+        }
         return self._connection.send(message)
 
     def close(self) -> None:
@@ -241,10 +248,22 @@ class _LossyReceiver:
         self._listener.lost(reason, refused_key=refused_key)
 
 
+def make_client_send(kind: Kind, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Choose the protocol. With the newest format, a conditional write decides, and its leader commits the rest."""
+    if kind is Kind.KV_CONDITIONAL_WRITE:
+        with nokv.Client(cluster.url, **TIMEOUTS) as db:
+            db.cluster.raise_data_format()
+    monkeypatch.setattr(commits, "SECONDARIES_FORMAT", 0 if kind is Kind.KV_CONDITIONAL_WRITE else NEWEST_FORMAT + 1)
+
+
+@pytest.mark.pure_python
 @pytest.mark.parametrize("over", ["one region", "all regions"])
-@pytest.mark.parametrize("kind", [Kind.KV_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_COMMIT])
-async def test_a_commit_whose_reply_is_lost_takes_effect_once(cluster: LocalCluster, over: str, kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [Kind.KV_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_COMMIT, Kind.KV_CONDITIONAL_WRITE])
+async def test_a_commit_whose_reply_is_lost_takes_effect_once(
+    cluster: LocalCluster, over: str, kind: Kind, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The client finds the commit in the record of the primary key."""
+    make_client_send(kind, cluster, monkeypatch)
     keys = keys_in_all_regions(cluster, b"lost %d" % kind)
     if over == "one region":
         keys = [keys[0] + b"1", keys[0] + b"2"]
@@ -261,9 +280,14 @@ async def test_a_commit_whose_reply_is_lost_takes_effect_once(cluster: LocalClus
     assert lossy.lost == (over == "all regions" or kind is Kind.KV_ONE_PHASE)
 
 
-async def test_an_unknown_outcome_can_be_found_out_later(cluster: LocalCluster) -> None:
-    keys = keys_in_all_regions(cluster, b"unknown")
-    lossy = LossyConnections({Kind.KV_ONE_PHASE}, 1000)
+@pytest.mark.pure_python
+@pytest.mark.parametrize("kind", [Kind.KV_ONE_PHASE, Kind.KV_CONDITIONAL_WRITE])
+async def test_an_unknown_outcome_can_be_found_out_later(
+    cluster: LocalCluster, kind: Kind, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_client_send(kind, cluster, monkeypatch)
+    keys = keys_in_all_regions(cluster, b"unknown %d" % kind)
+    lossy = LossyConnections({kind}, 1000)
     async with nokv.AsyncClient(cluster.url, dial=lossy, **TIMEOUTS) as db:
         with pytest.raises(nokv.AsyncCommitUnknownError) as caught:
             async with db.begin(timeout=4.0) as tx:

@@ -17,6 +17,7 @@ import pytest
 import nokv
 from nokv.config import HTTP_AUTO_STEP
 from nokv.node.admin import Address
+from nokv.proto.formats import NEWEST_FORMAT
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DATA_DIR, EXIT_FINE, EXIT_PORT, EXIT_UNEXPECTED, EXIT_USAGE
 from nokv.storage.datadir import DataDir, DirectoryKind, lock_directory
 from nokv.testing.cluster import LocalCluster
@@ -299,9 +300,10 @@ def test_data_of_a_newer_format_are_refused_unchanged(eight: Single) -> None:
     wait_until(lambda: "ready    8/8" in eight.node.log_tail(), "ready")
     assert eight.node.stop() == EXIT_FINE
     arguments = ["--workers", "8", "--data-dir", str(eight.data_dir), "--log-format", "text"]
-    for part, line in ((".", "format 3\n"), ("manifest", "format 1\n"), ("worker-03", "format 1\n")):
+    for part in (".", "manifest", "worker-03"):
         stamp = eight.data_dir / part / "VERSION"
         text = stamp.read_text()
+        line = f"format {NEWEST_FORMAT if part == '.' else 1}\n"
         assert line in text
         stamp.write_text(text.replace(line, "format 99\n"))
         before = files_of(eight.data_dir)

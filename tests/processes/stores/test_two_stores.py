@@ -180,7 +180,7 @@ def test_with_one_of_two_stores_down_requests_are_refused_until_it_returns(clust
         node.kill()
         with nokv.deadline(4.0), pytest.raises(nokv.NokvError) as caught:
             db.put(b"alfa", b"lost?")
-        assert isinstance(caught.value, nokv.TimeoutError | nokv.TransientError | nokv.ConnectError)
+        assert isinstance(caught.value, nokv.UnreachableError | nokv.TransientError)
         node.start()
         cluster.wait_ready()
         assert retry(lambda: db.get(b"alfa")) < 20

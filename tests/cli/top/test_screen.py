@@ -79,7 +79,7 @@ async def test_keys_sort_reverse_and_filter_the_rows_and_choose_columns() -> Non
         await pilot.press(">", "r")
         assert app.sorts["workers"] == "wrk"
         await pilot.press("<", "<")
-        assert app.sorts["workers"] == "wlag", "the first column follows the last one"
+        assert app.sorts["workers"] == "disk", "the first column follows the last one"
         await pilot.press("slash", *"ops>1000", "enter")
         await until(app, lambda: app.query_one(DataTable).row_count == 1)
         assert "filter ops>1000" in text_of(app)

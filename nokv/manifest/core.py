@@ -705,7 +705,7 @@ class ManifestCore:
         """Propose commands for which no client waits. If the log accepts no more proposals, a command is deferred.
 
         A lost command is proposed again, because the condition that caused it still holds. `waiter`: a region leader
-        that needs the result. It repeats its request at ticks, which may all meet the same periodic command.
+        that needs the result. Its own retries are not enough, because the log may be full at each tick.
         """
         replica, address = self._replica, waiter.address if waiter else b""
         wanted = self._deferred_commands | {(command, address): waiter for command in commands}

@@ -144,8 +144,6 @@ async def test_a_counter_equals_the_increments_of_many_clients(cluster: LocalClu
 DIES = """
 import asyncio, os, signal, sys
 import nokv
-from nokv.client._async.transactions import commits
-from nokv.proto.formats import NEWEST_FORMAT
 from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.client.transactions.commit_machine import CommitMachine
 

@@ -84,7 +84,7 @@ class AdminError(Exception):
 
 class StalledHandshakeError(AdminError):
     """The connection was accepted, but its handshake has not ended. A node that does not know the users yet treats an
-    unknown key like this."""
+    unknown key like this. At times it closes the connection instead, so an earlier attempt may have set `fault`."""
 
 
 class AdminRequest(Struct, frozen=True):
@@ -139,7 +139,9 @@ class _Connection:
     def timeout(self, timeout_ms: int) -> AdminError:
         """The error for a request whose time is over."""
         kind = StalledHandshakeError if self._last_event == zmq.EVENT_CONNECTED else AdminError
-        return self.failure() or kind(f"no answer from {self.host_port} within {timeout_ms} ms")
+        if failure := self.failure():
+            return kind(failure.reason, fault=failure.fault)
+        return kind(f"no answer from {self.host_port} within {timeout_ms} ms")
 
     def _note(self, event: int, value: int) -> None:
         before, self._last_event = self._last_event, event

@@ -207,7 +207,7 @@ def _refuse_running(plan: Plan, curve_dir: str) -> None:
                 f"store {store.id} seems to be running, because {store.client_addr} accepts connections: stop it, and "
                 "name it as a survivor if its data is sound. If another program listens there, leave out --curve-dir"
             )
-        if isinstance(answer, AdminError) and (answer.detail is not None or answer.is_final):
+        if isinstance(answer, AdminError) and (answer.detail or answer.fault not in (None, ConnectionFault.NO_NAME)):
             click.echo(f"warning: store {store.id} may be running: {answer.reason}", err=True)
 
 

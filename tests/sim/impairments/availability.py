@@ -13,7 +13,7 @@ The run checks, in virtual time:
 - Every region accepts a write within OUTAGE_US after the impairment has begun, and later at least one write in
   each period of PAUSE_US. For impairments in DETECTION_US, this time and HOLD_US are longer.
 - In the last JUDGED_US the median write to each region takes less than SLOW_US. So one slow store does not slow
-  down the cluster for good.
+  down the cluster for good. After a late split, the impairment lasts until the new region has existed for JUDGED_US.
 """
 
 import asyncio
@@ -88,6 +88,7 @@ class Probe:
 
     def __init__(self, region: Region, now_us: int) -> None:
         self.region: Final = region
+        self.began_us: Final = now_us
         self.accepted_us = now_us
         self.took: list[tuple[int, int]] = []
         """(end, duration) of every accepted write."""
@@ -120,7 +121,7 @@ class ImpairedWorld(World):
         end_us = began_us + self._detection_us + HOLD_US
         if rng.random() < 0.8:
             self._administer(end_us - 2 * JUDGED_US)
-        while loop.now_us < end_us:
+        while loop.now_us < max(end_us, *(probe.began_us + JUDGED_US for probe in self._probes.values())):
             loop.run_for(LOOK_US)
             self._probe_all(client)
             for probe in self._probes.values():
@@ -191,8 +192,10 @@ class ImpairedWorld(World):
             )
 
     def _check_pace(self, probe: Probe) -> None:
-        took_us = median(took_us for at_us, took_us in probe.took if at_us > self.loop.now_us - JUDGED_US)
-        if took_us > SLOW_US:
+        recent = [took_us for at_us, took_us in probe.took if at_us > self.loop.now_us - JUDGED_US]
+        if not recent:
+            raise Broken(f"r{probe.region.id} accepts no write with {self._impairment}; last answer: {probe.error}")
+        if (took_us := median(recent)) > SLOW_US:
             raise Broken(f"writes to r{probe.region.id} take {took_us / MS:.0f} ms with {self._impairment}")
 
     def _void(self, operations: int, succeeded: int) -> str:

@@ -11,9 +11,9 @@ from tests.sim.runner import Job, one
 
 SEEDS = 1
 """Seeds for each impairment."""
-FOUND = ((723, "disk-slow"),)
+FOUND = ((723, "disk-slow"), (853159356, "disk-full"))
 """Further seeds that have found a bug. 723: schedulers transferred leaderships to a store with a slow
-disk repeatedly."""
+disk repeatedly. 853159356: a region is split just before the planned end of the impairment."""
 VARIANTS = ("link-cut", "isolated", "disk-nearly-full", "node-paused", "node-down")
 """Only `./run soak` runs these impairments. Every commit runs a similar impairment for each."""
 

@@ -715,7 +715,8 @@ def test_a_killed_process_leaves_exactly_one_checkpoint(tmp_path: Path) -> None:
                 acknowledged = int(writer.stdout.readline())
         finally:
             writer.send_signal(signal.SIGKILL)
-            rest, _ = writer.communicate(timeout=30)
+            with writer:
+                rest = writer.stdout.read()  # communicate() would miss the lines that readline() has buffered
         acknowledged = max([acknowledged, *(int(line) for line in rest.splitlines() if line)])
         engine = LmdbEngine(tmp_path / "db")
         stored = engine.get(CF.META, b"round")

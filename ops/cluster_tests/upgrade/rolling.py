@@ -39,7 +39,7 @@ from ops.cluster_tests.load import POLL_S, SHOWN, WAIT_S, unequal_regions
 from ops.cluster_tests.program import Log, Program, Skipped
 from ops.cluster_tests.upgrade import new_features, redis_collections
 
-LAST_RELEASE: Final = "74f2cbc868dd23819743861f65f6a756c533f58a"
+LAST_RELEASE: Final = "417786654f05b89a43d05520302849a87e26a47b"
 """The commit of version 0.4.0. Each release replaces this commit with its own."""
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")

@@ -41,6 +41,8 @@ class Selected(Struct, frozen=True):
     ranges: list[KeyRange]
     """In ascending order. None is empty."""
     rows: list[Row]
+    has_gaps: bool
+    """Whether other keys may lie in the ranges, because these span partitions."""
 
 
 def selected(order: Order, bounds: Bounds) -> Selected:
@@ -51,18 +53,33 @@ def selected(order: Order, bounds: Bounds) -> Selected:
     """
     equal = bounds.equal
     first = _columns(order, 0, equal[0]) if len(equal) == 1 else equal
-    base = order.prefix + values.encode(first, order.index.descending)
+    encoded, is_local = values.encode(first, order.index.descending), order.index.local
+    base = order.place.key(encoded) if is_local else order.prefix + encoded
+    is_partitioned = is_local or (order.name is None and len(order.index.fields) > 1)
     if bounds.prefix is not None or bounds.start is not None or bounds.end is not None:
         ranges, rows = _limited(order, bounds, first, base)
     elif order.name is not None and order.is_flat and len(equal) == 1:
         if order.types_of(0).is_always_tuple and not isinstance(equal[0], tuple | None):
             raise order.wrong_type(0, equal[0], ["tuple"])
         ranges, rows = [(base + values.END, prefix_end(base + values.END))], [Row(first)]  # without longer tuples
+    elif is_partitioned and not is_local and len(first) == 1:
+        ranges, rows = [(prefix_end(base + values.END), prefix_end(base))], [Row(first)]  # without local entries
     else:
         ranges, rows = [(base, prefix_end(base))], [Row(first)]
+    has_gaps = is_partitioned and not first
+    if has_gaps and is_local and ranges:
+        ranges = [(_in_partition(order, low), _in_partition(order, high)) for low, high in ranges]
+        own = order.place.range_for(ranges[0][0][len(base) :])
+        has_gaps = not own.start <= ranges[0][0] <= ranges[-1][1] <= own.end
     # No key is longer, so these bounds select the same keys.
     size = KEY_BYTES_MAX + 1
-    return Selected(order, base, [KeyRange(a[:size], b[:size]) for a, b in ranges if a[:size] < b[:size]], rows)
+    kept = [KeyRange(a[:size], b[:size]) for a, b in ranges if a[:size] < b[:size]]
+    return Selected(order, base, kept, rows, has_gaps)
+
+
+def _in_partition(order: Order, bound: bytes) -> bytes:
+    """The bound among the keys of a local index, for a bound that consists of the prefix and a value."""
+    return order.place.key(bound[len(order.prefix) :]) if bound.startswith(order.prefix) else bound
 
 
 def _limited(order: Order, bounds: Bounds, first: Columns, base: bytes) -> tuple[list[Range], list[Row]]:

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from nokv.tables import values
+from nokv.tables.placement import Place
 from nokv.tables.results import Difference, DifferenceKind
 from nokv.tables.values import shown
 
@@ -72,11 +73,11 @@ class Details:
             if expire_ms != fact.expire_ms and len(self._faults) < DIFFERENCES_MAX:
                 self._faults.append((fact, "stale" if expire_ms is None else "expiry"))
 
-    def differences(self, index: str, prefix: bytes) -> Iterator[Difference]:
-        """The differences of the index whose entries have this prefix."""
+    def differences(self, index: str, place: Place) -> Iterator[Difference]:
+        """The differences of an index."""
         missing: list[tuple[Fact, DifferenceKind]] = [(Fact(*keys, 0), "missing") for keys in self._expected]
         for (primary, entry, _), kind in (*missing, *self._faults):
-            yield Difference(index, shown(primary), kind, repr(shown(entry[len(prefix) :])) if entry else "")
+            yield Difference(index, shown(primary), kind, repr(shown(place.value(entry))) if entry else "")
 
 
 def agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:

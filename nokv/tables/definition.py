@@ -14,6 +14,7 @@ from msgspec import Struct, structs
 
 from nokv.client.errors import CodecError, UsageError
 from nokv.tables.errors import RecordError, TableError
+from nokv.tables.placement import LocalPlace, Place, RecordPlace
 from nokv.tables.values import shown
 
 TABLES: Final = b"_table/"
@@ -62,6 +63,8 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     """The list field whose elements have entries. True: the function returns a list."""
     where: dict[str, Constant] | bool = False
     """The values of the records that have entries. True: a function decides."""
+    local: bool = False
+    """Whether the entries lie beside the records of their partition; see placement.py."""
 
     @property
     def needs_function(self) -> bool:
@@ -103,7 +106,7 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         fields = [f"{field} descending" if at in self.descending else field for at, field in enumerate(self.fields)]
         where = " and ".join(f"{field} = {value!r}" for field, value in self.constants.items())
         parts = {
-            f"{'unique ' if self.unique else ''}on {', '.join(fields) or 'a function'}": True,
+            f"{'local ' * self.local}{'unique ' * self.unique}on {', '.join(fields) or 'a function'}": True,
             f"descending at {list(self.descending)}": self.descending and not fields,
             f"for each element{f' of {self.each}' if fields else ''}": self.each,
             f"where {where or 'a function is true'}": self.where,
@@ -266,15 +269,22 @@ class Layout:
         self.definition: Final = b"%s%s/" % (TABLES, name.encode())
         """The key of the definition, and the prefix of all other keys."""
         self.records: Final = self.definition + b"r/"
-        """The prefix of the records."""
+        """The prefix of the records, and of the entries of local indexes."""
+        self.record_place: Final = RecordPlace(self.records)
         self.annex: Final = self.definition + b"a"
         self.history: Final = self.definition + b"H"
         self.migration: Final = self.definition + b"m"
         """The key of the BuildPosition of `migrate`."""
 
     def entries(self, index: str) -> bytes:
-        """The prefix of the entries of an index."""
+        """The prefix of the entries of a global index."""
         return b"%si/%s/" % (self.definition, checked_name("an index", index).encode())
+
+    def place(self, name: str | None, index: IndexDefinition) -> Place:
+        """The keys of an index, or with None those of the records."""
+        if name is None:
+            return self.record_place
+        return LocalPlace(self.records, checked_name("an index", name)) if index.local else Place(self.entries(name))
 
     def build_position(self, index: str) -> bytes:
         """The key of the BuildPosition of an index."""

@@ -31,6 +31,7 @@ class Index(Generic[R_contra]):
         Index("address.city", "age", descending="age")
         Index("tags", each="tags", where={"state": "open"})
         Index(lambda user: user.email.lower(), unique=True)
+        Index("shop", "state", local=True)
 
     A function must return the same result for the same record in all programs. A tuple counts as several fields.
 
@@ -41,10 +42,13 @@ class Index(Generic[R_contra]):
         each: a list field. A record has an entry for each element, and the fields in the list are those of the element.
             For a function: True, and it returns a list.
         where: only records with these values of fields, or for which this function is true, have entries.
+        local: store the entries beside the records that have the same first field of the primary key, which must also
+            be the first field of the index. A call for one value of this field then needs only one region. The
+            results are the same as without this option.
 
     Raises:
         TypeError: the arguments are neither names of fields nor one function, or an option has the wrong type.
-        UsageError: an option names a field that the index does not have.
+        UsageError: an option names a field that the index does not have, or the index cannot be local.
     """
 
     @overload
@@ -58,6 +62,7 @@ class Index(Generic[R_contra]):
         descending: bool | str | Sequence[str] = (),
         each: str | None = None,
         where: Mapping[str, object] | Callable[[Any], object] | None = None,
+        local: bool = False,
     ) -> None: ...
     @overload
     def __init__(
@@ -79,6 +84,7 @@ class Index(Generic[R_contra]):
         descending: bool | str | Sequence[str | int] = (),
         each: str | bool | None = None,
         where: Mapping[str, object] | Callable[[Any], object] | None = None,
+        local: bool = False,
     ) -> None:
         self.function: Final[Callable[[R_contra], object] | None] = (
             sources[0] if len(sources) == 1 and callable(sources[0]) else None
@@ -88,7 +94,9 @@ class Index(Generic[R_contra]):
         if type(version) is not int:
             raise TypeError(f"the version of an index must be an int, not {type(version).__name__}")
         options = _positions(descending, fields), _checked_each(each, fields), callable(where) or _constants(where)
-        self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready", *options)
+        self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready", *options, bool(local))
+        if local and (fault := _why_not_local(self.definition)):
+            raise UsageError(f"the index cannot be local, because {fault}")
 
     def __repr__(self) -> str:
         return f"<Index {self.definition.describe()}>"
@@ -129,7 +137,8 @@ class Order:
         self.name: Final = name
         self.index: Final = index
         self.is_flat: Final = index.is_flat
-        self.prefix: Final = layout.records if name is None else layout.entries(name)
+        self.place: Final = layout.place(name, index)
+        self.prefix: Final = self.place.prefix
         self.follow: Final = None if name is None else Follow(layout.records, 1)
         self.declared: Final = {
             (position, kind)
@@ -189,7 +198,7 @@ class Indexer(Generic[R]):
         assert order.name is not None
         self.name: Final[str] = order.name
         self.index: Final = order.index
-        self.prefix: Final = order.prefix
+        self.place: Final = order.place
         self.is_building: Final = order.index.state == "building"
         self._layout = layout
         self._rows = rows
@@ -237,24 +246,25 @@ class Indexer(Generic[R]):
 
     def duplicate(self, entry: bytes, holder: bytes, primary: bytes) -> UniqueError:
         """The error for a record whose entry belongs to the record `holder`."""
-        value, keys = shown(entry[len(self.prefix) :]), (shown(holder), shown(primary))
+        value, keys = shown(self.place.value(entry)), (shown(holder), shown(primary))
         return UniqueError(table=self._layout.name, index=self.name, value=value, keys=keys, key=entry)
 
     def mismatch(self, entry: bytes, primary: bytes) -> TableError:
         """The error for a stored record that lacks an entry which this program computes."""
         text = (
-            f"does not have the record {shown(primary)!r} under the value {shown(entry[len(self.prefix) :])!r} that "
+            f"does not have the record {shown(primary)!r} under the value {shown(self.place.value(entry))!r} that "
             "this program computes. If a function, a migration, or the type or default of a field has changed the "
             "values, replace the index. If check() shows that only this record is damaged, delete it and write it again"
         )
         return TableError(text, table=self._layout.name, index=self.name)
 
     def _rows_and_entries(self, record: Record[R]) -> tuple[Rows, list[bytes]]:
-        index, keys = self.index, []
+        index, place, keys = self.index, self.place, []
         try:
             rows = self._rows(record.typed if self._document is None else self._document(record.raw))
             for row in rows:
-                key = self.prefix + values.encode(row, index.descending) + values.END
+                value = values.encode(row, index.descending) + values.END
+                key = place.key(value) if index.local else place.prefix + value
                 keys.append(key if index.unique and None not in row else key + record.primary)
         except MissingFieldError as error:
             text = f"needs the field {error.args[0]!r}, which the record {shown(record.primary)!r} does not have"
@@ -293,6 +303,32 @@ def checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:
     if not fields or not all(isinstance(field, str) and all(field.split(".")) for field in fields):
         raise TypeError(f"{owner} takes the names of fields, not {fields!r:.80}")
     return cast("tuple[str, ...]", tuple(fields))
+
+
+def check_local(owner: str, fields: Sequence[str], key: Sequence[str]) -> None:
+    """Raises UsageError unless a local index with these fields fits the fields of the primary key."""
+    if len(key) < 2:
+        wanted = (fields[0], key[0]) if fields[0] != key[0] else (key[0], "...")
+        text = f"the primary key has only the field {key[0]!r}: declare the table with key={wanted!r}"
+    elif fields[0] != key[0]:
+        wanted_fields = ", ".join(map(repr, dict.fromkeys((key[0], *fields))))
+        text = f"it does not begin with the first field of the primary key: declare Index({wanted_fields}, ...)"
+    else:
+        return
+    raise UsageError(f"{owner} cannot be local, because {text}, or remove local=True")
+
+
+def _why_not_local(index: IndexDefinition) -> str | None:
+    if not index.fields:
+        return "it is on a function: store the result in a field and index that field, or remove local=True"
+    first = index.fields[0]
+    if 0 in index.descending:
+        return f"its first field {first!r} is descending: name only later fields in descending"
+    if isinstance(index.each, str) and f"{first}.".startswith(f"{index.each}."):
+        return f"each applies to its first field {first!r}: put the first field of the primary key before it"
+    if index.is_flat:
+        return f"its only field is {first!r}: add a second field or a where, or use scan() instead of the index"
+    return None
 
 
 def _positions(descending: bool | str | Sequence[str | int], fields: tuple[str, ...]) -> tuple[int, ...]:

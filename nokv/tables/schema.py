@@ -34,7 +34,8 @@ from nokv.tables.definition import (
     is_name,
 )
 from nokv.tables.errors import IndexNotReadyError, TableError, call_program, subject
-from nokv.tables.indexes import Index, Indexer, NewRecord, Order, Record, checked_fields, not_kept
+from nokv.tables.indexes import Index, Indexer, NewRecord, Order, Record, check_local, checked_fields, not_kept
+from nokv.tables.placement import LocalPlace
 from nokv.tables.records.code import digest, instructions
 from nokv.tables.records.field_types import AS_STORED, all_fields, field_types, lacks, stored_field, validators
 from nokv.tables.records.fields import (
@@ -154,11 +155,16 @@ class Schema(Generic[K, R]):
         self._own_history = History()
         self.hits = 0
         """Reads by primary key that have found their records, since the last one that has not."""
+        self.has_local_entries = any(index.definition.local for index in indexes.values())
+        """Whether a scan of the records should expect entries between them. Its result does not depend on this."""
 
         for fields in (self.key.fields, *(index.definition.used_fields for index in indexes.values())):
             for field in fields:
                 if ".__" in f".{field}" or lacks(self.record_type, field.partition(".")[0]):
                     raise UsageError(f"the record type of {subject(name)} has no field {field!r}")
+        for one, index in indexes.items():
+            if index.definition.local:
+                check_local(subject(name, one), index.definition.fields, self.key.fields)
 
     # ---- the stored definition --------------------------------------------------------------------------------------
 
@@ -638,8 +644,10 @@ def described(key: bytes) -> str | None:
     table, _, rest = key[len(TABLES) :].decode("latin-1").partition("/")
     if not is_name(table):
         return None
-    if key == Layout(table).definition:
+    if key == (layout := Layout(table)).definition:
         return f"the definition of {subject(table)}"
+    if local := layout.record_place.index_of(key):
+        return f"the value {shown(LocalPlace(layout.records, local).value(key))!r} in {subject(table, local)}"
     if rest.startswith("r/"):
         return f"the record {shown(rest[2:].encode('latin-1'))!r} of {subject(table)}"
     index, _, value = rest[2:].partition("/")

@@ -14,6 +14,7 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.results import KV
 from nokv.tables._async.batches import OnProgress, Reached, next_batch, run_batches
+from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import prepare
 from nokv.tables.definition import EXPIRING, PERMANENT
 from nokv.tables.errors import UniqueError
@@ -68,7 +69,7 @@ async def find_duplicates(db: AsyncClient, schema: Schema[Any, R], indexer: Inde
         return None
     error = indexer.duplicate(found[0][0], *found[0][1][:2])
     for entry, keys in found[:DUPLICATES_MAX]:
-        error.duplicates[shown(entry[len(indexer.prefix) :])] = list(map(shown, keys))
+        error.duplicates[shown(indexer.place.value(entry))] = list(map(shown, keys))
     named = [f"{value!r} in the records {keys!r:.200}" for value, keys in error.duplicates.items()][:NAMED_MAX]
     more = f", and {len(found) - NAMED_MAX:,} more" if len(found) > NAMED_MAX else ""
     error.args = (f"{error}. Duplicates: {'; '.join(named)}{more}",)
@@ -79,7 +80,7 @@ async def _all_entries(
     snapshot: AsyncSnapshot, schema: Schema[Any, R], indexer: Indexer[R]
 ) -> AsyncIterator[tuple[bytes, bytes]]:
     prefix = schema.layout.records
-    async for key, raw in snapshot.scan(prefix=prefix):
+    async for key, raw in Walk(snapshot, schema.layout.record_place):
         entries = []
         with suppress(*BAD_RECORD):  # a later build reports it
             entries = indexer.entries(schema.decoded(key[len(prefix) :], raw))

@@ -9,7 +9,7 @@
 
 from collections.abc import Container
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import structs
 
@@ -18,15 +18,18 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
-from nokv.client.routing.key_range import prefix_end, successor
+from nokv.client.lookup import NO_RANGE
+from nokv.client.routing.key_range import KeyRange, prefix_end, successor
 from nokv.tables._async.batches import BATCH_RECORDS, OnProgress, next_batch, run_step
 from nokv.tables._async.builder import build, entries_of, find_duplicates
 from nokv.tables._async.trials import record, try_release
+from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import check_key_types, prepare
 from nokv.tables.declaration import is_dropping, missing_indexes, stored_or_new, unfinished_drops, with_indexes
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, Layout, is_name
 from nokv.tables.errors import TableError, UniqueError
 from nokv.tables.indexes import BAD_RECORD
+from nokv.tables.placement import LocalPlace, Place
 from nokv.tables.releases import Trial
 from nokv.tables.schema import Schema
 
@@ -34,7 +37,15 @@ R = TypeVar("R")
 
 TABLES_END: Final = prefix_end(TABLES)
 DROP_KEYS: Final = 500
-"""Keys that one step of a drop deletes."""
+DROP_PAGES: Final = 16
+"""Keys that one step of a drop deletes, and pages in which it searches for those of a local index."""
+
+
+class DropPosition(NamedTuple):
+    """The keys that a drop has not passed, which counts only while the definition is the one written at `since`."""
+
+    rest: KeyRange
+    since: int | None
 
 
 async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:
@@ -171,22 +182,28 @@ async def _begin_drop(tx: AsyncTxn, layout: Layout, index: str | None) -> bool:
 
 
 async def _finish_drop(db: AsyncClient, layout: Layout, index: str | None) -> None:
-    after: bytes | None = layout.definition
-    while after is not None:
-        after = await run_step(db, _drop_step, layout, index, after, min(DROP_KEYS, db.limits.txn_keys_max))
+    position: DropPosition | None = DropPosition(NO_RANGE, None)
+    while position is not None:
+        position = await run_step(db, _drop_step, layout, index, position, min(DROP_KEYS, db.limits.txn_keys_max))
 
 
-async def _drop_step(tx: AsyncTxn, layout: Layout, index: str | None, after: bytes, size: int) -> bytes | None:
-    """Delete keys above `after`. Returns where the next step begins, or None if the drop is complete."""
+async def _drop_step(
+    tx: AsyncTxn, layout: Layout, index: str | None, position: DropPosition, size: int
+) -> DropPosition | None:
+    """Delete some keys. Returns where the next step begins, or None if the drop is complete."""
     raw = await tx.get(layout.definition, isolation="serializable")
     if raw is None or not is_dropping(definition := layout.decoded(raw), index):
         return None
-    prefix = layout.definition if index is None else layout.entries(index)
-    keys = [key async for key, _ in tx.scan(prefix=prefix, after=after, limit=size, keys_only=True, page=size)]
-    if keys:
-        await tx.delete_many(keys)
-        return keys[-1]
-    if after != layout.definition:
-        return layout.definition  # the name may have been created and dropped again since the first step
+    place = Place(layout.definition) if index is None else layout.place(index, definition.indexes[index])
+    whole, since = place.range.within(successor(layout.definition), b""), await tx.written_at(layout.definition)
+    # After a write of the definition, the name may have been created or restored, and dropped again.
+    rest = position.rest if position.since == since else whole
+    walk = Walk(tx, place, rest, limit=size, pages=DROP_PAGES, keys_only=True)
+    keys = [key async for key, _ in walk]
+    await tx.delete_many(keys)
+    if keys or not walk.rest.is_empty:
+        return DropPosition(walk.rest, since)
+    if rest != whole and not isinstance(place, LocalPlace):
+        return DropPosition(whole, since)  # a last pass, which is cheap here, finds keys that a restore has added
     await tx.write_many({layout.definition: None if index is None else definition.with_index(index, None).encode()})
     return None

@@ -13,6 +13,7 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client.errors import CodecError
 from nokv.client.spaces.codecs import Json, Msgpack, Raw
 from nokv.tables import values
+from nokv.tables._async.walks import Walk
 from nokv.tables.comparison import DIFFERENCES_MAX, FACTS_MAX, Details, Fact, Sums, agrees
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, Layout
 from nokv.tables.errors import RecordError, TableError
@@ -57,6 +58,7 @@ class Check(Generic[R]):
         self._definition = definition
         self._annex = annex
         self._has_type = has_type
+        self._places = {name: schema.layout.place(name, index) for name, index in definition.indexes.items()}
         self._key_of = rows_reader(schema.key.index, {} if has_type else annex.fields)
         self._indexers: dict[str, Indexer[R]] = {}
         self._unknown: dict[str, set[bytes]] = {}
@@ -84,7 +86,7 @@ class Check(Generic[R]):
         if details := {name: Details(buckets) for name in sums if (buckets := sums[name].differing(records))}:
             await self._scan(details)
         for name, found in details.items():
-            for difference in found.differences(name, self._layout.entries(name)):
+            for difference in found.differences(name, self._places[name]):
                 self._report(difference)
                 if trial and difference.kind != "expiry":
                     trial.mismatches.append(difference)
@@ -116,7 +118,7 @@ class Check(Generic[R]):
         """Add the facts of all records and entries to the pass of each index. Returns the number of records."""
         count, prefix, self._other_versions = 0, self._layout.records, 0
         checks_keys = self._has_type or self._are_described(self._definition.key)
-        async for pair in self._snapshot.scan(prefix=prefix, page=PAGE):
+        async for pair in Walk(self._snapshot, self._layout.record_place, page=PAGE):
             count += 1
             primary = pair.key[len(prefix) :]
             if trial:
@@ -128,7 +130,7 @@ class Check(Generic[R]):
                     sink.add_record(Fact(primary, entry, pair.expire_ms))
         for name, sink in passes.items():
             has_values, unknown, self._entries[name] = name in self._indexers, self._unknown.get(name, ()), 0
-            async for pair in self._snapshot.scan(prefix=self._layout.entries(name), page=PAGE):
+            async for pair in Walk(self._snapshot, self._places[name], page=PAGE):
                 self._entries[name] += 1
                 if pair.value[1:] not in unknown:
                     sink.add_entry(Fact(pair.value[1:], pair.key if has_values else b"", pair.expire_ms))
@@ -169,18 +171,16 @@ class Check(Generic[R]):
 
     async def _follow_entries(self, name: str, *, compares: bool) -> int:
         """Find the record of each entry. Returns the number of entries whose value could not be compared with it."""
-        prefix, records, fields = (
-            self._layout.entries(name),
-            self._layout.records,
-            self._definition.indexes[name].fields,
-        )
-        self._entries[name], undecided, last, size = 0, 0, prefix, 4
-        while pairs := [pair async for pair in self._snapshot.scan(prefix=prefix, after=last, limit=size)]:
-            found, last = await self._snapshot.get_many([records + value[1:] for _, value in pairs]), pairs[-1].key
+        place, records, fields = self._places[name], self._layout.records, self._definition.indexes[name].fields
+        self._entries[name], undecided, rest, size = 0, 0, place.range, 4
+        while not rest.is_empty:
+            walk = Walk(self._snapshot, place, rest, limit=size)
+            pairs = [pair async for pair in walk]
+            found, rest = await self._snapshot.get_many([records + value[1:] for _, value in pairs]), walk.rest
             size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
             self._entries[name] += len(pairs)
             for entry, holder in pairs:
-                value, outcome = entry[len(prefix) :], None
+                value, outcome = place.value(entry), None
                 if (raw := found.get(records + holder[1:])) is None:
                     outcome = compares  # the sums show it for an index with one entry for each record
                 elif compares:

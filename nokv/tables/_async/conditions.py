@@ -10,9 +10,9 @@ from typing import Final
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.results import KV
-from nokv.client.routing.key_range import prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
+from nokv.tables._async.walks import sample
 from nokv.tables.bounds import Row, mirrored
 from nokv.tables.indexes import Order
 
@@ -35,7 +35,7 @@ async def check_types(view: AsyncReadable, order: Order, rows: Iterable[Row]) ->
             if given not in _TIMES and (types.is_declared or may_be_absent):
                 continue
             asked.add(use)
-            base = order.prefix + values.encode(row.columns[:position], order.index.descending)
+            base = order.place.key(values.encode(row.columns[:position], order.index.descending))
             stored = await _stored_type(view, base, column, is_descending=position in order.index.descending)
             if stored == given:
                 order.types_found.add(use)
@@ -48,10 +48,9 @@ async def check_declared_types(view: AsyncReadable, order: Order) -> None:
     if order.is_compared:
         return
     if any(order.types_of(position).is_declared for position in range(len(order.index.fields))):
-        prefix = order.prefix
         # None comes first, and says nothing about the type.
-        async for key, _ in _first_key(view, prefix, prefix_end(prefix), reverse=0 not in order.index.descending):
-            for position, column in enumerate(values.columns_of(values.shown(key[len(prefix) :]))):
+        async for key, _ in sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True):
+            for position, column in enumerate(values.columns_of(values.shown(order.place.value(key)))):
                 order.compare_types(position, filter(None, [values.type_name(column)]))
     order.is_compared = True
 
@@ -68,7 +67,7 @@ async def _stored_type(view: AsyncReadable, base: bytes, column: object, *, is_d
     return None
 
 
-def _first_key(view: AsyncReadable, low: bytes, high: bytes, *, reverse: bool = False) -> AsyncIterator[KV]:
+def _first_key(view: AsyncReadable, low: bytes, high: bytes) -> AsyncIterator[KV]:
     if isinstance(view, AsyncTxn):  # the commit must not depend on this read
-        return view.scan(low, high, limit=1, reverse=reverse, keys_only=True, isolation="snapshot")
-    return view.scan(low, high, limit=1, reverse=reverse, keys_only=True)
+        return view.scan(low, high, limit=1, keys_only=True, isolation="snapshot")
+    return view.scan(low, high, limit=1, keys_only=True)

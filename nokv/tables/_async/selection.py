@@ -21,6 +21,7 @@ from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._async.conditions import check_declared_types, check_types
+from nokv.tables._async.walks import Walk
 from nokv.tables.bounds import Bounds, selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import Indexer
@@ -116,7 +117,7 @@ class AsyncSelection(Generic[R]):
             if (indexer := self._selected.order.fallback_indexer) is not None:
                 found = (await self._search(view, indexer, self._selected.ranges, 0)).count
             for one in () if indexer else self._selected.ranges:
-                async for _ in view.scan(one.start, one.end, keys_only=True, page=10_000):
+                async for _ in Walk(view, self._selected.order.place, one, keys_only=True, page=10_000):
                     found += 1
             await self._check_types(view, is_empty=not found)
         return found
@@ -149,18 +150,27 @@ class AsyncSelection(Generic[R]):
         if after is not None:
             rest = (b"", after) if self._reverse else (successor(after), b"")
             ranges = [part for one in ranges if not (part := one.within(*rest)).is_empty]
-        if len(ranges) > 1 and isinstance(target, AsyncClient):
+        walks = used.has_gaps and (used.order.index.local or self._schema.has_local_entries)
+        if (walks or len(ranges) > 1) and isinstance(target, AsyncClient):
             async with target.snapshot() as snapshot:
                 return await self._read(snapshot, after, limit)
         pairs: list[KV] = []
         stored: dict[bytes, bytes | None] = {}
         for one in ranges or [NO_RANGE]:
-            if left := limit - len(pairs):
+            if (left := limit - len(pairs)) and walks:
+                pairs += [pair async for pair in Walk(target, used.order.place, one, limit=left, reverse=self._reverse)]
+            elif left:
                 found = await target.lookup(Query((key,), one, left, self._reverse, used.order.follow, key))
                 pairs += found.pairs
                 stored |= found.values
+        if walks:
+            named = () if used.order.follow is None else used.order.follow.keys_of(pairs)
+            stored = (await target.lookup(Query([*dict.fromkeys(named), key], stable=key))).values
         await self._follow(target, stored[key])
-        if self._selected.ranges != used.ranges:
+        if used.has_gaps and not walks and any(used.order.place.gap(pair.key) for pair in pairs):
+            self._schema.has_local_entries = True
+            return await self._read(target, after, limit)
+        if self._selected is not used and (self._selected.base, self._selected.ranges) != (used.base, used.ranges):
             return await self._read(target, after, limit)
         if (indexer := self._selected.order.fallback_indexer) is not None:
             pairs, stored = (await self._search(target, indexer, ranges, limit)).first()
@@ -170,7 +180,7 @@ class AsyncSelection(Generic[R]):
     async def _search(self, target: Target, indexer: Indexer[R], ranges: Sequence[KeyRange], limit: int) -> Search[R]:
         search = Search(self._schema, indexer, ranges, limit, self._on_error, reverse=self._reverse)
         async with one_snapshot(target) as view:
-            async for key, raw in view.scan(prefix=self._schema.layout.records):
+            async for key, raw in Walk(view, self._schema.layout.record_place):
                 search.add(key, raw)
         return search
 
@@ -205,7 +215,10 @@ class AsyncSelection(Generic[R]):
             await check_declared_types(view, self._selected.order)
 
     def _token(self, key: bytes) -> str:
-        digest = hashlib.sha256(b"%d %d %s" % (self._reverse, len(self._selected.base), key)).digest()[:_DIGEST_BYTES]
+        order = self._selected.order
+        name = str(order.name).encode() if order.index.local else b""  # `base` may be that of the records
+        text = b"%s%d %d %s" % (name, self._reverse, len(self._selected.base), key)
+        digest = hashlib.sha256(text).digest()[:_DIGEST_BYTES]
         return base64.urlsafe_b64encode(digest + key[len(self._selected.base) :]).rstrip(b"=").decode()
 
     def _key_of(self, token: str) -> bytes:

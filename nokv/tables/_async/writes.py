@@ -18,6 +18,7 @@ from nokv.client.lookup import Query
 from nokv.proto.kv import Condition
 from nokv.tables import values
 from nokv.tables._async.expiry import NEVER, Expiry, expiry_in, write_with
+from nokv.tables._async.walks import sample
 from nokv.tables.changes import Plan, Values
 from nokv.tables.definition import DECODE_ERRORS, Definition
 from nokv.tables.errors import ProgramError, RecordError, TableError, UniqueError
@@ -169,8 +170,9 @@ async def _find_entries(
             guesses += indexer.entries(Record(primary, raw, schema.document(raw)))
     stored = {} if indexer.index.each else await tx.get_many(guesses, isolation="snapshot")
     entries = {held[1:]: [entry] for entry, held in stored.items() if held[1:] in records}
-    if wanted := records.keys() - entries.keys():
-        async for entry, held in tx.scan(prefix=indexer.prefix, page=SEARCH_PAGE, isolation="snapshot"):
+    wanted = records.keys() - entries.keys()
+    for keys in dict.fromkeys(map(indexer.place.range_for, sorted(wanted))):
+        async for entry, held in tx.scan(keys.start, keys.end, page=SEARCH_PAGE, isolation="snapshot"):
             if held[1:] in wanted:
                 entries.setdefault(held[1:], []).append(entry)
                 if len(entries) == len(records) and not indexer.index.each:
@@ -205,7 +207,7 @@ async def prepare(
 async def check_key_types(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
     """Raises TableError if this program would write a stored record back under a key of another type."""
     prefix = schema.layout.records
-    async for key, raw in tx.scan(prefix=prefix, limit=1, isolation="snapshot"):
+    async for key, raw in sample(tx, schema.layout.record_place, 1):
         try:
             own = schema.key_of(schema.decoded(primary := key[len(prefix) :], raw).typed)
             names = [list(map(values.type_name, values.columns_of(one))) for one in (values.shown(primary), own)]
@@ -218,12 +220,12 @@ async def check_key_types(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
 
 async def _compare_sample(tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]) -> None:
     prefix = schema.layout.records
-    scan = tx.scan(prefix=indexer.prefix, limit=SAMPLE_ENTRIES, isolation="snapshot")
-    sample = {value[1:]: entry async for entry, value in scan if value[1:] not in ignored}
-    for key, raw in (await tx.get_many([prefix + primary for primary in sample], isolation="snapshot")).items():
+    pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
+    stored = {value[1:]: entry async for entry, value in pairs if value[1:] not in ignored}
+    for key, raw in (await tx.get_many([prefix + primary for primary in stored], isolation="snapshot")).items():
         try:
             entries = indexer.entries(schema.decoded(primary := key[len(prefix) :], raw))
         except BAD_RECORD:  # such a record must not stop the writes of other records
             continue
-        if sample[primary] not in entries:
-            raise indexer.mismatch(entries[0] if entries else sample[primary], primary)
+        if stored[primary] not in entries:
+            raise indexer.mismatch(entries[0] if entries else stored[primary], primary)

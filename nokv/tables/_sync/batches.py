@@ -17,6 +17,8 @@ from nokv.client.errors import LimitError
 from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import low_priority
 from nokv.client.results import KV
+from nokv.client.routing.key_range import KeyRange, successor
+from nokv.tables._sync.walks import Walk
 from nokv.tables.definition import BuildPosition, Layout
 from nokv.tables.results import BuildProgress
 
@@ -65,9 +67,9 @@ def run_batches(
     total = 0
     if on_progress is not None:
         position = BuildPosition.decode(db.get(layout.build_position(index) if index else layout.migration))
-        total, prefix = position.records, layout.records
+        total = position.records
         with low_priority():
-            for _ in db.scan(prefix=prefix, after=prefix + position.last, keys_only=True):
+            for _ in Walk(db, layout.record_place, _after(layout, position), keys_only=True):
                 total += 1
     size, done, is_complete, reported = BATCH_RECORDS, 0, False, None
     while not is_complete:
@@ -91,10 +93,14 @@ def next_batch(tx: Txn, layout: Layout, stored_position: bytes | None, size: int
     size = max(1, size >> (tx.attempt - 1))  # a smaller batch is less likely to have a record that changes or expires
     records: dict[bytes, KV] = {}
     size_bytes, is_last = 0, True
-    for pair in tx.scan(prefix=prefix, after=prefix + position.last, limit=size):
+    for pair in Walk(tx, layout.record_place, _after(layout, position), limit=size):
         records[pair.key[len(prefix) :]] = pair
         size_bytes += len(pair.key) + len(pair.value)
         if len(records) == size or size_bytes >= BATCH_BYTES:
             is_last = False
             break
     return Batch(records, BuildPosition(max(records, default=position.last), position.records + len(records)), is_last)
+
+
+def _after(layout: Layout, position: BuildPosition) -> KeyRange:
+    return layout.record_place.range.within(successor(layout.records + position.last), b"")

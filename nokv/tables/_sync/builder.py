@@ -17,6 +17,7 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
 from nokv.tables._sync.batches import OnProgress, Reached, next_batch, run_batches
+from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import prepare
 from nokv.tables.definition import EXPIRING, PERMANENT
 from nokv.tables.errors import UniqueError
@@ -71,7 +72,7 @@ def find_duplicates(db: Client, schema: Schema[Any, R], indexer: Indexer[R]) -> 
         return None
     error = indexer.duplicate(found[0][0], *found[0][1][:2])
     for entry, keys in found[:DUPLICATES_MAX]:
-        error.duplicates[shown(entry[len(indexer.prefix) :])] = list(map(shown, keys))
+        error.duplicates[shown(indexer.place.value(entry))] = list(map(shown, keys))
     named = [f"{value!r} in the records {keys!r:.200}" for value, keys in error.duplicates.items()][:NAMED_MAX]
     more = f", and {len(found) - NAMED_MAX:,} more" if len(found) > NAMED_MAX else ""
     error.args = (f"{error}. Duplicates: {'; '.join(named)}{more}",)
@@ -82,7 +83,7 @@ def _all_entries(
     snapshot: Snapshot, schema: Schema[Any, R], indexer: Indexer[R]
 ) -> Iterator[tuple[bytes, bytes]]:
     prefix = schema.layout.records
-    for key, raw in snapshot.scan(prefix=prefix):
+    for key, raw in Walk(snapshot, schema.layout.record_place):
         entries = []
         with suppress(*BAD_RECORD):  # a later build reports it
             entries = indexer.entries(schema.decoded(key[len(prefix) :], raw))

@@ -13,9 +13,9 @@ from typing import Final
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
-from nokv.client.routing.key_range import prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
+from nokv.tables._sync.walks import sample
 from nokv.tables.bounds import Row, mirrored
 from nokv.tables.indexes import Order
 
@@ -38,7 +38,7 @@ def check_types(view: Readable, order: Order, rows: Iterable[Row]) -> None:
             if given not in _TIMES and (types.is_declared or may_be_absent):
                 continue
             asked.add(use)
-            base = order.prefix + values.encode(row.columns[:position], order.index.descending)
+            base = order.place.key(values.encode(row.columns[:position], order.index.descending))
             stored = _stored_type(view, base, column, is_descending=position in order.index.descending)
             if stored == given:
                 order.types_found.add(use)
@@ -51,10 +51,9 @@ def check_declared_types(view: Readable, order: Order) -> None:
     if order.is_compared:
         return
     if any(order.types_of(position).is_declared for position in range(len(order.index.fields))):
-        prefix = order.prefix
         # None comes first, and says nothing about the type.
-        for key, _ in _first_key(view, prefix, prefix_end(prefix), reverse=0 not in order.index.descending):
-            for position, column in enumerate(values.columns_of(values.shown(key[len(prefix) :]))):
+        for key, _ in sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True):
+            for position, column in enumerate(values.columns_of(values.shown(order.place.value(key)))):
                 order.compare_types(position, filter(None, [values.type_name(column)]))
     order.is_compared = True
 
@@ -71,7 +70,7 @@ def _stored_type(view: Readable, base: bytes, column: object, *, is_descending: 
     return None
 
 
-def _first_key(view: Readable, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[KV]:
+def _first_key(view: Readable, low: bytes, high: bytes) -> Iterator[KV]:
     if isinstance(view, Txn):  # the commit must not depend on this read
-        return view.scan(low, high, limit=1, reverse=reverse, keys_only=True, isolation="snapshot")
-    return view.scan(low, high, limit=1, reverse=reverse, keys_only=True)
+        return view.scan(low, high, limit=1, keys_only=True, isolation="snapshot")
+    return view.scan(low, high, limit=1, keys_only=True)

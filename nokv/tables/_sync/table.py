@@ -22,9 +22,11 @@ from nokv.client.hooks import observed
 from nokv.client.limits import checked_ttl
 from nokv.client.lookup import Query
 from nokv.client.results import Change
+from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.client.transactions.read_set import Isolation
 from nokv.client.watching.blocking_watch import Watch
+from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._sync import catalog, migration
@@ -39,6 +41,7 @@ from nokv.tables.declaration import check_enforced
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError, TableError
 from nokv.tables.indexes import Index, NewRecord
+from nokv.tables.placement import RecordPlace
 from nokv.tables.records.versions import Migrations
 from nokv.tables.results import BuildProgress, CheckReport, TablePlan
 from nokv.tables.schema import Schema, UnknownFields
@@ -497,12 +500,20 @@ class Table(View, Generic[K, R]):
         check_declared_types(self._target, self._schema.key_order)
 
     def _records(self) -> SpaceCalls[K, R]:
-        return SpaceCalls(self._target, self._schema.layout.records, self._schema.key, self._schema)
+        return _Records(self._target, self._schema.layout.records, self._schema.key, self._schema)
 
     def _client(self, wanted: str) -> Client:
         if not isinstance(self._target, Client):
             raise UsageError(f"{wanted} needs the table of a client, not of a transaction or a snapshot")
         return self._target
+
+
+class _Records(SpaceCalls[K, R]):
+    """The records as a space, whose watches leave out the entries of local indexes."""
+
+    def _change_decoder(self, errors: OnCodecError, bounds: KeyBounds | None) -> Decode:
+        decode, place = super()._change_decoder(errors, bounds), RecordPlace(self.prefix)
+        return lambda change: None if change.kind != "progress" and place.index_of(change.key) else decode(change)
 
 
 def _checked_target(target: Readable) -> Readable:

@@ -1,0 +1,77 @@
+"""Reads the records of a table, or the entries of an index, from a range that may also have other keys (placement.py).
+
+A walk reads pages. If a page ends in a gap, the next page begins after the gap. The size of a page follows the number
+of keys that the last page could not have skipped. So small partitions share requests, and a large gap costs one page.
+"""
+
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+from nokv.client._async.space_calls import AsyncReadable
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.results import KV
+from nokv.client.routing.key_range import KeyRange, successor
+from nokv.client.transactions.read_set import Isolation
+from nokv.tables.placement import Place
+
+PAGE_MIN: Final = 32
+"""Keys in a page after a gap. They cost less than a further request."""
+SAMPLE_PAGES: Final = 4
+"""Pages that a sample reads at most, because a local index may have no entry in many partitions."""
+
+
+class Walk:
+    """The pairs of a place within a range, for one `async for`. On a client, each page has its own snapshot."""
+
+    def __init__(
+        self,
+        view: AsyncReadable,
+        place: Place,
+        keys: KeyRange | None = None,
+        *,
+        limit: int | None = None,
+        pages: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        page: int = 1000,
+        isolation: Isolation | None = None,
+    ) -> None:
+        """It ends after `limit` pairs or `pages` pages. `isolation` applies only to a transaction."""
+        self._view = view
+        self._place = place
+        self._left = limit
+        self._pages = pages
+        self._reverse = reverse
+        self._page = page
+        self._options: dict[str, Any] = {"reverse": reverse, "keys_only": keys_only}
+        if isinstance(view, AsyncTxn):
+            self._options["isolation"] = isolation
+        self.rest = place.range if keys is None else keys
+        """After the walk: the keys that it has not passed."""
+
+    async def __aiter__(self) -> AsyncIterator[KV]:
+        size = min(self._left or self._page, self._page)
+        while not self.rest.is_empty and self._left != 0 and self._pages != 0:
+            gap, count, skippable = None, 0, 0
+            async for pair in self._view.scan(self.rest.start, self.rest.end, limit=size, page=size, **self._options):
+                count += 1
+                if gap is not None and gap.start <= pair.key < gap.end:
+                    skippable += 1
+                    continue
+                gap, skippable = self._place.gap(pair.key), 0
+                if gap is None:
+                    yield pair
+                    self._left = self._left and self._left - 1
+                    if self._left == 0:
+                        break
+            passed = self.rest if count < size and self._left != 0 else gap or KeyRange(pair.key, successor(pair.key))
+            self.rest = self.rest.within(b"", passed.start) if self._reverse else self.rest.within(passed.end, b"")
+            self._pages = self._pages and self._pages - 1
+            size = min(max(PAGE_MIN, 2 * (count - skippable)), self._page)
+
+
+def sample(view: AsyncReadable, place: Place, limit: int, *, reverse: bool = False, keys_only: bool = False) -> Walk:
+    """Some of the first pairs of a place. The commit of a transaction does not depend on them."""
+    return Walk(
+        view, place, limit=limit, pages=SAMPLE_PAGES, reverse=reverse, keys_only=keys_only, isolation="snapshot"
+    )

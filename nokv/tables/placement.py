@@ -1,0 +1,95 @@
+"""Where the records of a table and the entries of each index lie. docs/tables.md describes the stored format.
+
+A *partition* consists of the records whose primary keys have the same first column P, and of their entries in local
+indexes. These entries lie directly before the records, so that one region can answer a call for one partition:
+
+    r/ P 00 INDEX/ further columns 00 [primary key]     an entry of a local index
+    r/ P further columns                                a record
+
+- No column begins with 00. So the form of a key shows whether it is an entry, and a reader needs no definition.
+- The entries of one index have the same order in both placements. Between two partitions, they have *gaps* with other
+  keys.
+"""
+
+import re
+from typing import Final
+
+from nokv.client.routing.key_range import KeyRange, prefix_end, successor
+from nokv.tables import values
+
+_MARK: Final = re.compile(rb"\x00([A-Za-z0-9_.-]{1,64})/")
+
+
+class Place:
+    """The keys of the entries of a global index: a prefix, and then the encoded value."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.prefix: Final = prefix
+        self.range: Final = KeyRange(prefix, prefix_end(prefix))
+
+    def key(self, value: bytes) -> bytes:
+        """The key for an encoded value. The keys have the order of the values, also for bytes that are only bounds."""
+        return self.prefix + value
+
+    def value(self, key: bytes) -> bytes:
+        """The inverse of `key`."""
+        return key[len(self.prefix) :]
+
+    def gap(self, key: bytes) -> KeyRange | None:
+        """For a key in `range` that is not one of these keys: a range around it that has none of them."""
+        return None
+
+    def range_for(self, primary: bytes) -> KeyRange:
+        """A range without gaps that has all entries of a record."""
+        return self.range
+
+
+class RecordPlace(Place):
+    """The keys of the records."""
+
+    def index_of(self, key: bytes) -> str | None:
+        """The name of the local index if a key is one of its entries."""
+        at = len(self.prefix)
+        if not key.startswith(self.prefix) or _MARK.search(key, at) is None:  # faster than finding the column
+            return None
+        mark = _MARK.match(key, end) if (end := values.column_end(key, at)) else None
+        return None if mark is None else mark[1].decode()
+
+    def gap(self, key: bytes) -> KeyRange | None:
+        """See Place."""
+        if self.index_of(key) is None:
+            return None
+        entries = key[: values.column_end(key, len(self.prefix)) + 1]
+        return KeyRange(entries, prefix_end(entries))
+
+
+class LocalPlace(Place):
+    """The keys of the entries of a local index. `prefix` is that of the records."""
+
+    def __init__(self, prefix: bytes, index: str) -> None:
+        super().__init__(prefix)
+        self.mark: Final = b"\x00%s/" % index.encode()
+
+    def key(self, value: bytes) -> bytes:
+        """See Place."""
+        end = values.column_end(value)
+        return self.prefix + value[:end] + self.mark + value[end:] if end else self.prefix + value
+
+    def value(self, key: bytes) -> bytes:
+        """See Place."""
+        end = values.column_end(key, len(self.prefix))
+        return key[len(self.prefix) : end] + key[end + len(self.mark) :]
+
+    def gap(self, key: bytes) -> KeyRange | None:
+        """See Place."""
+        if not (end := values.column_end(key, len(self.prefix))):
+            return KeyRange(key, successor(key))
+        if key.startswith(self.mark, end):
+            return None
+        own = (partition := key[:end]) + self.mark
+        return KeyRange(partition, own) if key < own else KeyRange(prefix_end(own), prefix_end(partition))
+
+    def range_for(self, primary: bytes) -> KeyRange:
+        """See Place."""
+        own = self.prefix + primary[: values.column_end(primary)] + self.mark
+        return KeyRange(own, prefix_end(own))

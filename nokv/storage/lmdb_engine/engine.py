@@ -27,7 +27,7 @@ from contextlib import suppress
 from operator import add, ne
 from pathlib import Path
 from threading import Event
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import lmdb
 
@@ -91,6 +91,7 @@ class LmdbSnapshot(LmdbReads):
     """A read transaction. It uses a reader slot and prevents the reuse of old pages, so it must be short."""
 
     __slots__ = ("_engine", "_expired")
+    _copies: ClassVar[bool] = True
 
     def __init__(self, engine: "LmdbEngine", txn: Any, dbs: tuple[Any, ...]) -> None:
         super().__init__(dbs, engine._ahead)
@@ -377,7 +378,7 @@ class LmdbEngine(LmdbReads):
         keys: list[bytes] = []
         sizes: list[int] = []
         has_short_values = cf is _WRITE
-        self._ahead.switch(on=True)
+        self._ahead.begin_bulk()
         try:
             cursor, before = self._cursors[cf], self._txn.stat(self._dbs[cf])
             cursor.set_range(start)
@@ -463,7 +464,7 @@ class LmdbEngine(LmdbReads):
         """The sizes of the first records of a range, and the next key."""
         sizes: list[tuple[bytes, int]] = []
         cursor, left_bytes = self._cursors[cf], cost * SCAN_COST_BYTES
-        self._ahead.switch(on=True)
+        self._ahead.begin_bulk()
         try:
             # Look at the key first: iterating reads the value, which may be long.
             if cursor.set_range(start) and (not end or cursor.key() < end):
@@ -609,7 +610,7 @@ class LmdbEngine(LmdbReads):
         """Take one short step, and return the new file."""
         self._assert_open()
         assert self.copy is not None
-        self._ahead.switch(on=True)
+        self._ahead.begin_bulk()
         self.copy.step(self._cursors)
         return self.copy
 

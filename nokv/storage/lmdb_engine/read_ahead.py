@@ -1,19 +1,32 @@
 """Decides what the kernel reads when a page of the data file is not in memory. By default it also reads hundreds of
 adjacent pages. That makes scans several times as fast, but lets point reads evict the working set.
 
-Read-ahead is on only during a *run* of reads, which reads.py counts. Each request looks for the locks of its keys
-first, so a read of LOCK ends the run. Read-ahead never changes a result, so its failures are ignored.
+- Read-ahead grows with the bytes that a *run* of reads has used, which reads.py counts. It is on only while the run has
+  read less than READ_FACTOR times these bytes from the disk.
+- Each request looks for the locks of its keys first, so a read of LOCK ends the run. A scan that begins where a run has
+  ended continues that run, so the pages of a long scan count together.
+- Read-ahead never changes a result, so its failures are ignored.
 """
 
 import ctypes
 import mmap
 import os
 import resource
+import sys
 from contextlib import suppress
 from typing import Final
 
-RUN_RECORDS: Final = 128
-"""Length of a run from which the kernel reads ahead. Fewer records fill only a few pages."""
+from nokv.storage.keys import TS_BYTES
+
+RUN_BYTES: Final = 16 << 10
+"""A run is examined after each this many bytes. Fewer bytes fill only a few pages."""
+STEP_BYTES: Final = 4 << 10
+"""The same while read-ahead is on, because each page may then read a whole window."""
+WINDOW_BYTES: Final = 1 << 20
+"""What one missing page is assumed to read while read-ahead is on. The true size depends on the device."""
+READ_FACTOR: Final = 8
+PAUSED_MAX: Final = 256
+"""Number of the latest runs that a scan can continue."""
 LONG_VALUE_BYTES: Final = 16 << 10
 QUIET_CHECKS: Final = 64
 """After this many checks without a read from the disk, values are expected in memory."""
@@ -24,7 +37,13 @@ class ReadAhead:
     """The read-ahead of one mapping of a file. It is on at first. Without a mapping, it stays on."""
 
     def __init__(self, fd: int = -1, map_bytes: int = 0) -> None:
-        self.is_on, self.records_left = True, 0
+        self.is_on = self.is_running = True
+        self.bytes_left = self._step_bytes = sys.maxsize
+        """Bytes that the run may use before `step` is due."""
+        self.last_key = b""
+        self.paused: dict[bytes, tuple[int, int]] = {}
+        """The used and the read bytes of ended runs, by the encoded key that they have read last."""
+        self._used_bytes = self._read_bytes = self._run_blocks = 0
         self.cold_checks, self._blocks = QUIET_CHECKS, 0
         self._ranges: list[tuple[int, int]] = []
         with suppress(OSError), open("/proc/self/maps", "rb") as maps:  # LMDB does not tell the address
@@ -33,10 +52,48 @@ class ReadAhead:
                 if 0 <= int(high, 16) - int(low, 16) - map_bytes < mmap.PAGESIZE:
                     self._ranges.append((int(low, 16), map_bytes))
 
-    def switch(self, *, on: bool) -> None:
-        """Switch read-ahead on or off. The time does not depend on the size of the mapping."""
-        self.is_on = on
-        for start, size in self._ranges:
+    def step(self) -> None:
+        """Switch read-ahead according to what the run has used and read."""
+        self._count()
+        self._switch(on=0 < self._read_bytes <= READ_FACTOR * self._used_bytes - WINDOW_BYTES)
+        self.bytes_left = self._step_bytes = STEP_BYTES if self.is_on else RUN_BYTES
+
+    def begin_bulk(self) -> None:
+        """Read ahead without a limit until the run ends, for work that goes through whole regions."""
+        self._switch(on=True)
+        self.bytes_left = self._step_bytes = sys.maxsize
+        self.is_running = True
+
+    def end_run(self) -> None:
+        """Switch read-ahead off, and remember the run for a scan that continues it."""
+        if self._step_bytes < sys.maxsize:
+            self._count()
+        if self._read_bytes:
+            self.paused[self.last_key[:-TS_BYTES]] = self._used_bytes, self._read_bytes
+            if len(self.paused) > PAUSED_MAX:
+                del self.paused[next(iter(self.paused))]
+        self._switch(on=False)
+        self._used_bytes = self._read_bytes = 0
+        self._step_bytes, self.is_running = RUN_BYTES, False
+
+    def resume(self, key: bytes) -> None:
+        """Continue the run that has ended at a key of `paused`."""
+        self._used_bytes, self._read_bytes = self.paused.pop(key)
+        self.bytes_left = self._step_bytes
+        self.step()
+
+    def _count(self) -> None:
+        """Add what was used and read since the last step. The reads before the first step are not known."""
+        blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+        if self.is_running:
+            self._read_bytes += (blocks - self._run_blocks) * 512
+        self._used_bytes += self._step_bytes - self.bytes_left
+        self._run_blocks, self.is_running = blocks, True
+
+    def _switch(self, *, on: bool) -> None:
+        """The time does not depend on the size of the mapping."""
+        was_on, self.is_on = self.is_on, on
+        for start, size in self._ranges if on != was_on else ():
             _LIBC.madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_NORMAL if on else mmap.MADV_RANDOM)
 
     def check(self) -> None:

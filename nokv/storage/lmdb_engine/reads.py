@@ -7,16 +7,18 @@ Stored value = value u32(crc32c of u8(column family) u16(length of key) key valu
 
 from collections.abc import Iterator, Sequence
 from struct import Struct as Layout
-from typing import Any, Final, NoReturn
+from typing import Any, ClassVar, Final, NoReturn
 
 import lmdb
 from google_crc32c import extend
 
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, StorageError
-from nokv.storage.keys import ENGINE_KEY_BYTES_MAX
-from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_RECORDS, ReadAhead
+from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
+from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_BYTES, ReadAhead
 
 CHECKSUM_BYTES: Final = 4
+UNREAD_RECORD_BYTES: Final = 512
+"""What a record adds to a run of reads if only its key is read."""
 
 _DEFAULT: Final = ColumnFamily.DEFAULT
 _LOCK: Final = ColumnFamily.LOCK
@@ -79,6 +81,8 @@ class LmdbReads:
     __slots__ = ("_ahead", "_cursors", "_dbs", "_empty", "_txn")
     _txn: Any
     _cursors: list[Any]
+    _copies: ClassVar[bool] = False
+    """Whether each scan is a chunk of a copy of a whole region."""
 
     def __init__(self, dbs: tuple[Any, ...], ahead: ReadAhead) -> None:
         self._dbs, self._ahead = dbs, ahead
@@ -110,9 +114,9 @@ class LmdbReads:
         """The value of `key`, or None."""
         ahead = self._ahead
         if cf is _LOCK:
-            ahead.records_left = RUN_RECORDS
-            if ahead.is_on:
-                ahead.switch(on=False)
+            if ahead.is_running:
+                ahead.end_run()
+            ahead.bytes_left = RUN_BYTES
         if self._empty[cf]:
             return None
         try:
@@ -120,7 +124,7 @@ class LmdbReads:
                 self._prefetch(cf, key)
             stored = self._txn.get(key, None, self._dbs[cf])
             if stored is not None and cf is not _LOCK:
-                ahead.records_left -= 4 + (size_bytes := len(stored)) // 1024  # a value counts as several records
+                ahead.bytes_left -= (size_bytes := len(stored))
                 if size_bytes >= LONG_VALUE_BYTES:
                     ahead.check()
             return None if stored is None else unseal(cf, key, stored)
@@ -132,14 +136,14 @@ class LmdbReads:
         if self._empty[cf]:
             return None
         ahead = self._ahead
-        ahead.records_left -= 1
-        if ahead.records_left < 0 and not ahead.is_on:
-            ahead.switch(on=True)
+        if ahead.bytes_left < 0:
+            ahead.step()
         try:
             cursor = self._cursors[cf]
             if not cursor.set_range(key):
                 return None
             found, stored = cursor.item()
+            ahead.bytes_left -= len(found) + len(stored)
             return found, unseal(cf, found, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
@@ -153,6 +157,7 @@ class LmdbReads:
             if not cursor.set_range(key):
                 return None
             found: bytes = cursor.key()
+            self._ahead.bytes_left -= UNREAD_RECORD_BYTES
         except lmdb.Error as error:
             raise self._failed(error) from None
         return found
@@ -164,6 +169,9 @@ class LmdbReads:
             if not _place_before(cursor, key):
                 return None
             found, stored = cursor.item()
+            self._ahead.last_key = found
+            if found[:-TS_BYTES] in self._ahead.paused:
+                self._ahead.resume(found[:-TS_BYTES])
             return found, unseal(cf, found, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
@@ -174,11 +182,13 @@ class LmdbReads:
         """Pairs with start <= key < end (b"" as end: no bound), in key order or its reverse."""
         ahead = self._ahead
         if cf is _LOCK or reverse:  # garbage collection reads the versions of scattered keys in reverse
-            ahead.records_left = RUN_RECORDS
-            if ahead.is_on:
-                ahead.switch(on=False)
-        elif cf is _DEFAULT:  # a copy, whose chunks may have few records
-            ahead.switch(on=True)
+            if ahead.is_running:
+                ahead.end_run()
+            ahead.bytes_left = RUN_BYTES
+        elif cf is _DEFAULT or self._copies:  # a copy or a hash, whose chunks may have few records
+            ahead.begin_bulk()
+        elif start in ahead.paused:
+            ahead.resume(start)
         if self._empty[cf]:
             return
         try:
@@ -188,9 +198,10 @@ class LmdbReads:
             for key, stored in cursor.iterprev() if reverse else cursor.iternext():
                 if key < start if reverse else end and key >= end:
                     return
-                ahead.records_left -= 1
-                if ahead.records_left < 0 and not ahead.is_on:
-                    ahead.switch(on=True)
+                ahead.last_key = key
+                ahead.bytes_left -= len(key) + len(stored)
+                if ahead.bytes_left < 0:
+                    ahead.step()
                 yield key, unseal(cf, key, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None

@@ -15,6 +15,7 @@ from nokv.mvcc.reader import get
 from nokv.mvcc.records import encode_put, encode_value_record
 from nokv.mvcc.scan import scan
 from nokv.proto.ids import LATEST, Ts
+from nokv.proto.kv import ScanReply
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import encode_key, encode_ts
 from nokv.storage.lmdb_engine.engine import DATA_FILE, MIB, LmdbEngine
@@ -88,6 +89,29 @@ def test_point_accesses_read_only_their_pages(cold: LmdbEngine, tmp_path: Path, 
         assert cost_of(partial(get, cold, KEYS[at], LATEST))[0] <= 8
         assert cost_of(partial(put, cold, KEYS[at + 200]))[0] <= 8
         assert cost_of(partial(page, cold, KEYS[at + 400], 10))[0] <= 12
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("rows", [50, 150, 400, 1000])
+def test_a_scan_reads_a_small_multiple_of_what_it_uses(cold: LmdbEngine, rows: int, reverse: bool) -> None:
+    start, end = KEYS[3000], KEYS[3000 + rows]
+    read = partial(scan, cold, start, end, LATEST, rows, bytes_max=16 * MIB, visited_max=100_000, reverse=reverse)
+    pages, _faults = cost_of(read)
+    assert pages * PAGE_BYTES < 16 * rows * 600
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_short_pages_of_a_long_scan_read_ahead_beside_other_reads(cold: LmdbEngine, reverse: bool) -> None:
+    def read_pages() -> None:
+        start, end = b"", b"a"
+        for _ in range(len(KEYS) // 50):
+            found = scan(cold, start, end, LATEST, 50, bytes_max=MIB, visited_max=1000, reverse=reverse)
+            assert isinstance(found, ScanReply)
+            start, end = (start, found.resume) if reverse else (found.resume, end)
+            get(cold, KEYS[0], LATEST)
+
+    pages, faults = cost_of(read_pages)
+    assert pages > 4 * faults
 
 
 def test_garbage_collection_of_scattered_keys_does_not_read_ahead(cold: LmdbEngine) -> None:

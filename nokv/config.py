@@ -518,6 +518,10 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     in seconds."""
     split_keys: int = 4_000_000
     """Keys of a region that `schedule.split_by_size` allows, however small they are."""
+    structure_bytes: int = 1024 * MIB
+    """Keys and values, without old versions, that a partition, a queue or a whole table may have before
+    `schedule.split_by_size` cuts it. `schedule.split_keys` grows by the same factor. If `schedule.split_bytes` or
+    `schedule.split_keys` is set, the default is `schedule.split_bytes`."""
     split_by_load: bool = True
     """Split a region of an overloaded worker if another worker has room. Each part gets half of the requests."""
     split_requests_per_s: float = 0.0

@@ -92,6 +92,7 @@ ALLOWED: dict[str, frozenset[str]] = {
         {
             "proto",
             "region.route_table",
+            "region.structures",
             "runtime.topology",
             "config",
             "settings.units",
@@ -108,7 +109,9 @@ ALLOWED: dict[str, frozenset[str]] = {
     "gateway": frozenset({"client", "proto", "access", "router.refusals", "runtime.ports", "status"}),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
     "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
-    "backup": frozenset({"access", "client", "proto", "runtime", "settings", "status", "tables.definition"}),
+    "backup": frozenset(
+        {"access", "client", "proto", "region.structures", "runtime", "settings", "status", "tables.definition"}
+    ),
     "redis_copy": frozenset({"gateway.databases", "proto", "runtime.exit_codes"}),
     "cli": OUTSIDE | {"backup", "recipes", "redis_copy", "tables"},
 }

@@ -1,11 +1,13 @@
 """Has the cluster create and place the regions of a restore before anything is written.
 
 A region of the cluster that would get more data than the cluster wants in one region is divided into equal parts, as
-few as possible. The preparation is only an optimisation: after an error, the restore uses the existing regions.
+few as possible. A border avoids the inside of a partition, a queue or a table that fits into one region. The
+preparation is only an optimisation: after an error, the restore uses the existing regions.
 """
 
 import asyncio
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import groupby
@@ -15,6 +17,7 @@ from typing import Final
 import nokv
 from nokv.backup.dump import Pair
 from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, PrepareLoadReply
+from nokv.region.structures import StructureKind, structures_cut_by
 
 SAMPLES_PER_REGION: Final = 64
 """Keys that are candidates for a border, for each region's worth of data."""
@@ -60,8 +63,15 @@ def region_starts(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: Prepar
     starts: list[bytes] = []
     samples = _samples(pairs, borders, sizes)
     for after, inside in groupby(samples, key=lambda sample: bisect_right(borders, sample[0])):
-        starts += _divide(borders[after - 1], list(inside))
+        starts += _between_structures(_divide(borders[after - 1], list(inside)), sizes.structure_regions)
     return starts[:: ceil(len(starts) / LOAD_STARTS_MAX) or 1]
+
+
+def _between_structures(starts: Sequence[bytes], structure_regions: int) -> list[bytes]:
+    """Move the new borders of one region to the start of the largest structure around them that can stay whole."""
+    cuts = Counter(one for key in starts[1:] for one in structures_cut_by(key) if one.start >= starts[0])
+    whole = {one for one, count in cuts.items() if count < structure_regions + (one.kind is StructureKind.PARTITION)}
+    return sorted({next((one.start for one in structures_cut_by(key) if one in whole), key) for key in starts})
 
 
 def _samples(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> Iterator[Sample]:

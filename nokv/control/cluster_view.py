@@ -147,6 +147,11 @@ class RegionView(Struct, frozen=True, gc=False):
         return 0 if self.load is None else self.load.keys
 
     @property
+    def live(self) -> tuple[int, int]:
+        """The bytes and the keys, without old versions if the leader has reported that (RegionLoad.live)."""
+        return (self.load and self.load.live) or (self.size_bytes, self.keys)
+
+    @property
     def requests_per_s(self) -> float:
         """Reads and writes that arrive at the leader."""
         return 0.0 if self.load is None else self.load.reads_per_s + self.load.writes_per_s
@@ -166,6 +171,8 @@ class ClusterView(Struct, frozen=True, dict=True):
     unsplittable: frozenset[Structure] = frozenset()
     harmful_borders: frozenset[bytes] = frozenset()
     """The structures that must not be split by load, and the splits that have not helped (see split_trials)."""
+    on_trial: frozenset[Structure] = frozenset()
+    """The structures whose splits may still be undone."""
 
     @cached_property
     def leader_counts(self) -> Mapping[StoreId, int]:

@@ -1,4 +1,4 @@
-"""Checks whether splitting a table, queue, lock or collection by load has helped, and has the splits undone if not.
+"""Checks whether splitting a table, partition, lock or collection by load has helped, and has the splits undone if not.
 
 Calls across a border need more requests, so more workers can serve fewer calls than one. The first split is the most
 expensive, and may pay only after further splits. So a *trial* has all splits of a structure until its regions rest.
@@ -19,7 +19,7 @@ from nokv.control.cluster_view import ClusterView
 from nokv.control.operations import OperationPlan
 from nokv.control.steps import SplitAt
 from nokv.control.work import Work
-from nokv.region.structures import Structure, structure_cut_by
+from nokv.region.structures import Structure, structures_cut_by
 
 GAIN_MIN: Final = 1.05
 COST_MAX: Final = 1.1
@@ -85,8 +85,8 @@ class SplitTrials:
     def record(self, plan: OperationPlan, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[None]:
         """Begin or extend a trial if the plan cuts a structure to relieve a worker."""
         step, by_load = plan.steps[0], plan.scheduler == "split-by-load" and not settings.split_requests_per_s
-        if by_load and isinstance(step, SplitAt) and (structure := structure_cut_by(step.keys[0])):
-            if structure not in self.running:
+        if by_load and isinstance(step, SplitAt) and (cut := structures_cut_by(step.keys[0])):
+            if (structure := cut[-1]) not in self.running:
                 regions = view.between(structure.start, structure.end)
                 start, end = regions[0].description.start, regions[-1].description.end
                 before, _layout = yield from _measure(view, start, end)
@@ -95,7 +95,7 @@ class SplitTrials:
             self.running[structure].layout = 0
 
     def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
-        """Judge the trials that have ended, and return the view with `unsplittable` and `harmful_borders`."""
+        """Judge the trials that have ended, and return the view with the state of all trials."""
         cooldown_ms, workers = (
             max(settings.cooldown_ms, settings.interval_ms),
             sum(one.workers for one in view.stores.values()),
@@ -125,7 +125,10 @@ class SplitTrials:
                 usage, _layout = yield from _measure(view, trial.start, trial.end)
                 if trial.borders or (workers <= workers_max and usage[0] <= COST_MAX * cost_us):
                     unsplittable.add(structure)
-        return replace(view, unsplittable=frozenset(unsplittable), harmful_borders=frozenset(harmful))
+        on_trial = frozenset([*self.running, *(one for one, last in self._failures.items() if last.trial.borders)])
+        return replace(
+            view, unsplittable=frozenset(unsplittable), harmful_borders=frozenset(harmful), on_trial=on_trial
+        )
 
 
 def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, int]]:

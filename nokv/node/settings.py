@@ -39,7 +39,14 @@ from nokv.proto.labels import NO_LABELS, label_doubts
 from nokv.proto.region import PeerRole
 from nokv.runtime.text_files import NotTextError, bare, decode_text
 from nokv.runtime.topology import REPLICAS_DEFAULT, Topology, TopologyError, parse
-from nokv.settings.dependent_defaults import RULES, defaults_of_switches, following, refuse_large_values, switch_doubts
+from nokv.settings.dependent_defaults import (
+    RULES,
+    defaults_of_switches,
+    following,
+    refuse_large_values,
+    switch_doubts,
+    with_rules,
+)
 from nokv.settings.useful_ranges import doubt
 from nokv.settings.values import (
     DEFAULT_ORIGIN,
@@ -378,6 +385,8 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
     for path, rule in RULES.items():
         if not is_chosen[path] and (value := rule(values, defaults[path])) != defaults[path]:
             values[path], origins[path] = value, DEPENDENT_ORIGIN
+    if is_chosen["schedule.split_bytes"] and not is_chosen[path := "schedule.structure_bytes"]:
+        values[path], origins[path] = values["schedule.split_bytes"], DEPENDENT_ORIGIN  # also if that is the default
     return config_from(values), origins
 
 
@@ -387,7 +396,8 @@ def with_changes(config: NodeConfig, changes: Mapping[str, object]) -> NodeConfi
     values = flatten(config)
     follows = following(values) & CHANGEABLE
     kept = {path: value for path, value in values.items() if path not in follows}
-    return merge([flag_layer({**kept, **changes}, ())])[0]
+    merged = merge([flag_layer({**kept, **changes}, ())])[0]
+    return config_from(with_rules(flatten(merged), follows - changes.keys()))  # the kept values are no choices
 
 
 def _read(path: Path) -> str:

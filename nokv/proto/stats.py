@@ -353,6 +353,8 @@ class HotKey(Struct, array_like=True, frozen=True):
     writes_per_s: float = 0.0
     old_bytes: int = 0
     """Above 0: the entry has no rates, and reports the space that old versions of the key take."""
+    is_partition: bool = False
+    """Whether the rates are those of the partition of a table that begins at the key."""
 
     @property
     def requests_per_s(self) -> float:

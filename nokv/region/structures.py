@@ -4,18 +4,21 @@ A call on such a *structure* is cheapest if all its keys lie in one region. A no
 them only by the form of their keys (nokv.tables.definition, nokv.recipes.queue_layout, nokv.recipes._async.lock,
 nokv.gateway.data.layout).
 
-- A split key inside a structure moves to an end of the structure, if this still divides the region usefully.
+- A table contains further structures, its *partitions*: the records whose primary keys begin with the same column, and
+  their entries in local indexes (nokv.tables.values).
+- A split key inside a structure moves to an end of the structure, if this still divides the region usefully. The ends
+  of a table come before those of a partition.
 - Otherwise the structure has most of the region's bytes or requests, and the key stays.
 - These rules only choose among valid split keys. If they take other keys for a structure, no result changes.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from nokv.proto.gateway_keys import COUNTS, GENERATION_BYTES, MARK, NODE_NUMBER_BYTES, SWEEPS
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.region import KEY_BYTES_MAX, Region
 
 GATEWAY_RECORD_BYTES_MAX: Final = 1800
 METADATA_BYTES_MAX: Final = 24 << 10
@@ -23,6 +26,13 @@ METADATA_BYTES_MAX: Final = 24 << 10
 a node 1,300. Metadata has up to 8 KiB for a long name, and 14 KiB for the runs of a list."""
 
 _TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
+_COLUMN_PART: Final = re.compile(
+    rb"[\x00\x01\x10\x12\x14\x50]|\x13...*?[%s]|\x11...*?[%s]|[\x20\x21](?:[^\x00]|\x00\xff)*\x00\x01|[\x30-\x34].{8}|\x40.{16}"
+    % (re.escape(bytes(range(0, 256, 16))), re.escape(bytes(range(15, 256, 16)))),
+    re.DOTALL,
+)
+"""A constant, an end of a tuple, a positive or a negative number, bytes or a text, a time, or a UUID."""
+_TUPLE_DEPTH: Final = {b"\x50": 1, b"\x00": -1}
 _LOCK_SUFFIX: Final = b"\0nokv:"
 _QUEUE_PREFIX: Final = re.compile(
     rb".+(?=intake:|(?:claim|dead-job|dead-reason|held|idle-worker|(?<!dead-)job):(?:0[0-9a-f]{15}|0?\Z))", re.DOTALL
@@ -37,20 +47,50 @@ class StructureKind(Enum):
     QUEUE = auto()
     LOCK = auto()
     COLLECTION = auto()
+    PARTITION = auto()
 
 
 class Structure(NamedTuple):
-    """A table, queue, lock or collection, whose keys are `start <= key < end`."""
+    """A table, partition, queue, lock or collection, whose keys are `start <= key < end`."""
 
     kind: StructureKind
     start: bytes
     end: bytes
+
+    def lies_in(self, region: Region) -> bool:
+        """Whether a region has all keys of the structure."""
+        return region.start <= self.start and (not region.end or self.end <= region.end)
 
 
 def structure_cut_by(key: bytes) -> Structure | None:
     """The structure that a split at one of its own keys would cut. None for its first key, and for all other keys."""
     found = _structure_of(key)
     return found if found is not None and found.start < key else None
+
+
+def structures_cut_by(key: bytes) -> list[Structure]:
+    """All structures that a split at a key would cut: a table comes before its partition."""
+    return [one for one in (_structure_of(key), partition_of(key)) if one is not None and one.start < key]
+
+
+def partition_of(key: bytes) -> Structure | None:
+    """The partition that has a key, or None."""
+    table = _TABLE.match(key)
+    if table is None or not key.startswith(b"r/", table.end()):
+        return None
+    at, depth = table.end() + 2, 0
+    while depth >= 0 and (part := _COLUMN_PART.match(key, at)):
+        at, depth = part.end(), depth + _TUPLE_DEPTH.get(part[0], 0)
+        if not depth:
+            end = key[:at] + b"\x80"  # above the tags of all columns
+            return Structure(StructureKind.PARTITION, key[:at], end) if key < end and at < KEY_BYTES_MAX else None
+    return None
+
+
+def is_costly_cut(key: bytes, region: Region) -> bool:
+    """Whether a split of a region at a key would cut a partition, a queue, or another structure that is still whole."""
+    kinds = StructureKind.PARTITION, StructureKind.QUEUE
+    return any(one.kind in kinds or one.lies_in(region) for one in structures_cut_by(key))
 
 
 def defines_table(key: bytes) -> bool:
@@ -69,13 +109,14 @@ def tracks_collection(key: bytes, value: bytes) -> bool:
     return len(value) <= GATEWAY_RECORD_BYTES_MAX and (is_counts or key.startswith(SWEEPS))
 
 
-def most_even(shares: Mapping[bytes, float], share_min: float) -> bytes:
-    """The key that divides a region most evenly, or b"" if each key leaves one part less than `share_min`.
-
-    `shares`: for each key, the share of the smaller part after a split there.
-    """
-    share, key = max(((share, key) for key, share in shares.items()), default=(0.0, b""))
-    return key if share >= share_min else b""
+def nearest_end(key: bytes, share_at: Callable[[bytes], float], share_min: float) -> bytes:
+    """The end of a structure around `key` that divides a region most evenly, or `key` if each end leaves one part less
+    than `share_min`. `share_at` returns the share of the smaller part after a split at a key."""
+    for structure in structures_cut_by(key):
+        share, end = max((share_at(end), end) for end in (structure.start, structure.end))
+        if share >= share_min:
+            return end
+    return key
 
 
 def _structure_of(key: bytes) -> Structure | None:

@@ -10,7 +10,15 @@ keeps these rules, unless it also has the setting that chooses between the rules
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from nokv.config import ENTRY_BYTES_PER_KEY, ENVELOPE_BYTES, MIB, ConfigError, LimitsSection, NodeConfig
+from nokv.config import (
+    ENTRY_BYTES_PER_KEY,
+    ENVELOPE_BYTES,
+    MIB,
+    ConfigError,
+    LimitsSection,
+    NodeConfig,
+    ScheduleSection,
+)
 from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.settings.values import DEPENDENT_ORIGIN, flatten
@@ -129,6 +137,15 @@ def _merge_requests(values: Values, default: float) -> float:
     return min(default, split_per_s / 2) if split_per_s else default
 
 
+def _structure_bytes(values: Values, default: int) -> int:
+    usual, split_bytes = ScheduleSection(), int(values["schedule.split_bytes"])
+    return (
+        default
+        if (split_bytes, values["schedule.split_keys"]) == (usual.split_bytes, usual.split_keys)
+        else split_bytes
+    )
+
+
 def _at_least(path: str) -> Rule:
     return lambda values, default: max(default, values[path])
 
@@ -159,6 +176,7 @@ RULES: Final[Mapping[str, Rule]] = {
     "storage.free_bytes_resume": _free_bytes_resume,
     "manifest.down_after_ms": _above("manifest.heartbeat_ms", 3),
     "schedule.merge_bytes": lambda values, default: min(default, max(1, values["schedule.split_bytes"] // 2)),
+    "schedule.structure_bytes": _structure_bytes,
     "schedule.merge_requests_per_s": _merge_requests,
 }
 """The rule of each dependent setting. A rule comes after those of the settings whose result it needs."""

@@ -39,6 +39,7 @@ _RANGES: Final[Mapping[str, tuple[str, str]]] = {
     "schedule.worker_busy_min": ("0.01", "2"),
     "schedule.store_gone_s": ("1min", "7d"),
     "schedule.split_bytes": ("1M", "64G"),
+    "schedule.structure_bytes": ("1M", "64G"),
     "schedule.split_keys": ("10000", "1e9"),
     "schedule.merge_bytes": ("64K", "32G"),
     "schedule.merge_requests_per_s": ("1", "1e6"),

@@ -243,6 +243,7 @@ def _with_schedulers(seed: int, config: NodeConfig) -> NodeConfig:
         merge_after_s=2.0,
         merge_fixed=True,
     )
+    schedule = msgspec.structs.replace(schedule, structure_bytes=schedule.split_bytes)
     config = msgspec.structs.replace(config, schedule=schedule)
     check(config)
     return config

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.cli.common.reach import reported_sizes
+from nokv.proto import key_text
 from nokv.proto.control import RegionRoute, RegionStatus, StatusReply, StoreInfo
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region, printable
@@ -30,6 +31,7 @@ from nokv.proto.stats import (
 from nokv.status.answers import Unasked, reply_of
 from nokv.status.buckets import percentile_us
 from nokv.status.health import DOWN, UNKNOWN, ClusterHealth, assess_health, has_quorum, liveness_of, routers_down
+from nokv.tables.values import shown
 
 
 class ClusterSample(Struct, frozen=True):
@@ -453,12 +455,20 @@ def _with_load(row: RegionRow, skew: str, load: RegionLoad | None) -> RegionRow:
 
 
 def _hottest(after: ClusterSample) -> dict[int, str]:
-    """The key with the most old versions and the busiest key as text, by region id."""
+    """The key with the most old versions, the busiest key and the hot partition as text, by region id."""
     keys = [key for summary in after.summaries().values() for key in summary.hot]
     keys.sort(key=attrgetter("requests_per_s", "old_bytes"))
+    parts = {one.region_id: f"{_partition(one.key)} {one.requests_per_s:,.0f}/s" for one in keys if one.is_partition}
+    keys = [key for key in keys if not key.is_partition]
     busy = {key.region_id: f"{key.key} {key.requests_per_s:,.0f}/s" for key in keys if not key.old_bytes}
     old = {key.region_id: f"{key.key} {key.old_bytes >> 20:,} {OLD_VERSIONS}" for key in keys if key.old_bytes}
-    return {id_: ", ".join(texts[id_] for texts in (old, busy) if id_ in texts) for id_ in busy | old}
+    return {id_: ", ".join(texts[id_] for texts in (old, busy, parts) if id_ in texts) for id_ in busy | old | parts}
+
+
+def _partition(start: str) -> str:
+    """The name of the partition that begins at a key in readable form."""
+    _prefix, table, _records, column = key_text.decode(start.strip('"')).split(b"/", 3)
+    return f"partition {shown(column)!r} of {table.decode()}"
 
 
 def _busy(traffic: RegionTraffic) -> bool:

@@ -5,6 +5,7 @@ region moves for nearly nothing. The loader and `nokv import` call `before_writi
 
 - Keys in another order cause no split here. The total size is unknown, so a split by size is the earliest one that is
   certainly needed.
+- A region begins at the start of a table, a partition or a queue, unless that exceeds the size for one region.
 - The preparation is only an optimisation. Its errors are logged, and the stream waits only briefly.
 """
 
@@ -17,6 +18,7 @@ from nokv.client.deadline import deadline
 from nokv.client.errors import NokvError
 from nokv.client.routing.retry import net_log
 from nokv.proto.placement.scheduling import PrepareLoadReply
+from nokv.region.structures import StructureKind, structures_cut_by
 
 SMALL_BYTES: Final = 256 << 10
 """A load of at most this size sends no request for its preparation."""
@@ -75,14 +77,24 @@ class SplitAhead:
         return bool(self._batches) and self._share + next_share > 1
 
     async def _begin_region(self, key: bytes, next_share: float) -> None:
-        """Have a region begin at `key`, unless the load has passed another border meanwhile."""
+        """Have a region begin at or before `key`, unless the load has passed another border meanwhile."""
         with deadline(REQUEST_S):
             starts = [route.region.start for route in await self._cluster.regions()]
-        self._forget_before(max((start for start in starts if start <= key), default=b""))
-        if self._is_full(next_share):
-            self._forget_before(None)
+        self._forget_before(last := max((start for start in starts if start <= key), default=b""))
+        if self._is_full(next_share) and (border := self._border_before(key, last, next_share)):
+            self._forget_before(border)
             with deadline(WAIT_S + REQUEST_S):
-                self._sizes = await self._cluster.prepare_load(key, patience=WAIT_S)
+                self._sizes = await self._cluster.prepare_load(border, patience=WAIT_S)
+
+    def _border_before(self, key: bytes, last_border: bytes, next_share: float) -> bytes:
+        """The border for a full region whose next key is `key`. b"": a structure fills the region, and may grow."""
+        for structure in structures_cut_by(key):
+            if structure.start > self._batches[0].first_key:
+                return structure.start
+            is_kept = structure.kind is StructureKind.PARTITION or structure.start >= last_border
+            if is_kept and self._share + next_share <= self._sizes.structure_regions:
+                return b""
+        return key
 
     def _forget_before(self, border: bytes | None) -> None:
         """Forget the batches that begin before `border`. None: all batches."""

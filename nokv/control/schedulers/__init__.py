@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView
 from nokv.control.operations import OperationPlan
+from nokv.control.schedulers.common import is_large
 from nokv.control.schedulers.leader_balance import balance_leaders, limit_leaders, spread_leaders
 from nokv.control.schedulers.merges import merge_small
 from nokv.control.schedulers.repair import repair
@@ -94,10 +95,7 @@ def needs_attention(loads: Iterable[RegionLoad], settings: ScheduleSection) -> b
     """Whether a replica is so busy or large that the schedulers must look at it without delay."""
     cool, most_per_s = cool_us_per_s(settings), settings.split_requests_per_s or inf
     return any(
-        load.cost_us_per_s >= cool
-        or load.size_bytes > settings.split_bytes
-        or load.keys > settings.split_keys
-        or load.reads_per_s + load.writes_per_s > most_per_s
+        load.cost_us_per_s >= cool or is_large(load, settings) or load.reads_per_s + load.writes_per_s > most_per_s
         for load in loads
     )
 

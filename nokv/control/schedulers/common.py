@@ -7,8 +7,9 @@ from nokv.control.cluster_view import FRESH_MS, ClusterView, RegionView, StoreVi
 from nokv.control.operations import TIMEOUT_MS
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
-from nokv.proto.placement.scheduling import OperationKind
+from nokv.proto.placement.scheduling import OperationKind, RegionLoad
 from nokv.region.spread import Spread
+from nokv.region.structures import structure_cut_by
 
 BATCH: Final = 8
 """Maximum number of plans that a scheduler returns at once: about as many as the queue starts in one or two ticks."""
@@ -159,6 +160,26 @@ def voters_possible(view: ClusterView, settings: ScheduleSection) -> int:
 def voters_wanted(stores: int, replicas: int) -> int:
     """How many voters a region should have if `stores` stores are available."""
     return replicas if stores >= replicas else stores - 1 + stores % 2
+
+
+def size_limits(settings: ScheduleSection, *, of_structure: bool) -> tuple[int, int]:
+    """The bytes and the keys above which a region is split. `of_structure`: the split would cut a structure."""
+    most_bytes = max(settings.split_bytes, settings.structure_bytes if of_structure else 0)
+    return most_bytes, settings.split_keys * most_bytes // settings.split_bytes
+
+
+def cuts_structure(load: RegionLoad) -> bool:
+    """Whether a split at the middle key would cut a partition, a queue, or a table that is still whole."""
+    return load.live is not None and structure_cut_by(load.middle_key) is not None
+
+
+def is_large(load: RegionLoad, settings: ScheduleSection, *, is_on_trial: bool = False) -> bool:
+    """Whether a region exceeds the limits for a split at its middle key."""
+    if load.size_bytes <= settings.split_bytes and load.keys <= settings.split_keys:
+        return False
+    most_bytes, most_keys = size_limits(settings, of_structure=is_on_trial or cuts_structure(load))
+    size_bytes, keys = load.live or (load.size_bytes, load.keys)
+    return size_bytes > most_bytes or keys > most_keys
 
 
 def evens_bytes(size_bytes: int, source_bytes: int, target_bytes: int) -> bool:

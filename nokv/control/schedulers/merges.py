@@ -9,7 +9,7 @@ Every region costs heartbeats, memory and an entry in each table, even if it is 
 - all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
 A border whose split has not helped (nokv.control.split_trials) is removed at once and under any load, unless the result
-would be split by size.
+would be split by size. So is a border inside a queue, as soon as both parts fit into half of that limit.
 
 The smaller region is merged into the larger one. Before that, its replicas move to the stores and workers of the larger
 one, because a merge happens inside one process. If the smaller region is spread better over failure domains, the larger
@@ -33,6 +33,7 @@ from nokv.control.schedulers.common import (
     is_settled,
     may_change_worker,
     pending_copies,
+    size_limits,
     spread_of,
 )
 from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, Step, worker_of
@@ -42,6 +43,7 @@ from nokv.proto.placement.scheduling import OperationKind
 from nokv.proto.region import RegionState
 from nokv.region.merge import merge_fault, touches
 from nokv.region.spread import Spread
+from nokv.region.structures import StructureKind, structure_cut_by
 
 MERGE_COST_MAX: Final = 1 / 3
 """Share of `schedule.worker_busy_min` that the leaders of two regions may have used lately, together."""
@@ -61,7 +63,7 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
         yield
         if len(plans) >= BATCH:
             break
-        is_harmful = right.description.start in view.harmful_borders
+        is_harmful = bool(_harm(right, view, settings))
         if left.id in taken or (
             min(left.epoch_age_ms, right.epoch_age_ms) < settings.merge_after_s * 1000 and not is_harmful
         ):
@@ -75,7 +77,7 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
         if (copies and copies_left <= 0) or (steps := _steps_to_join(source, target, view, spread)) is None:
             continue
         why = f"{left.size_bytes + right.size_bytes} bytes together with region {target.id}"
-        why = f"the split from region {target.id} has not helped" if is_harmful else why
+        why = f"the split from region {target.id} {_harm(right, view, settings)}" if is_harmful else why
         merge = MergeInto(target.id, even_if_fixed=settings.merge_fixed)
         plans.append(OperationPlan(OperationKind.MERGE, source.id, (*steps, merge), "merge-small", why))
         taken |= {left.id, right.id}
@@ -108,10 +110,10 @@ def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, setting
         return False
     if min(left.size_bytes, right.size_bytes) < 0:
         return False
-    if right.description.start in view.harmful_borders:
-        return (
-            left.size_bytes + right.size_bytes <= settings.split_bytes and left.keys + right.keys <= settings.split_keys
-        )
+    if _harm(right, view, settings):
+        parts = 1 if right.description.start in view.harmful_borders else 2
+        sizes = zip(left.live, right.live, size_limits(settings, of_structure=True), strict=True)
+        return all(lower + upper <= limit // parts for lower, upper, limit in sizes)
     if left.size_bytes + right.size_bytes > settings.merge_bytes:
         return False
     if left.keys + right.keys > settings.split_keys // 2:
@@ -121,6 +123,15 @@ def _is_unneeded(left: RegionView, right: RegionView, view: ClusterView, setting
     if not settings.split_by_load or settings.split_requests_per_s:
         return True
     return left.peak_us_per_s + right.peak_us_per_s <= MERGE_COST_MAX * settings.worker_busy_min * US_PER_S
+
+
+def _harm(right: RegionView, view: ClusterView, settings: ScheduleSection) -> str:
+    """Why the border at which a region begins is removed under any load, or ""."""
+    if right.description.start in view.harmful_borders:
+        return "has not helped"
+    is_free = right.automatic_start and not settings.split_requests_per_s
+    structure = structure_cut_by(right.description.start) if is_free else None
+    return "cuts a queue" if structure is not None and structure.kind is StructureKind.QUEUE else ""
 
 
 def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView, spread: Spread) -> list[Step] | None:

@@ -5,10 +5,12 @@ cost, and the same writes need more entries in more regions. So a region is spli
 overloaded, no whole replica can move instead, and another worker has room for a part.
 
 - A region is split only at a key that its leader has measured: in the middle of the data or of the requests, or at an
-  end of the table, queue or lock that lies there (nokv.region.structures). If one key gets most requests, or the
-  requests move on to ever new keys, there is no key for the load (nokv.workers.metrics.key_samples).
-- A structure is cut only if other workers have room for the CPU time that the cut adds. nokv.control.split_trials
-  checks the result.
+  end of the table, partition, queue or lock that lies there (nokv.region.structures). If one key gets most requests, or
+  the requests move on to ever new keys, there is no key for the load (nokv.workers.metrics.key_samples).
+- A structure is cut for its size only above `structure_bytes`, and its old versions do not count.
+- A structure is cut for its load only if other workers have room for the CPU time that the cut adds.
+  nokv.control.split_trials checks the result. A hot partition first gets a region of its own. A queue stays whole,
+  because all its calls meet at its head and its tail.
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
@@ -18,14 +20,23 @@ from typing import Final
 from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView, Worker
 from nokv.control.operations import OperationPlan
-from nokv.control.schedulers.common import BATCH, US_PER_S, format_cores, is_upgrading, may_split
+from nokv.control.schedulers.common import (
+    BATCH,
+    US_PER_S,
+    cuts_structure,
+    format_cores,
+    is_large,
+    is_upgrading,
+    may_split,
+    size_limits,
+)
 from nokv.control.schedulers.worker_balance import useful_shifts
 from nokv.control.schedulers.worker_loads import Shift, WorkerLoads
 from nokv.control.steps import SplitAt
 from nokv.control.work import Work, ranked, select
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
-from nokv.region.structures import StructureKind, structure_cut_by
+from nokv.region.structures import StructureKind, partition_of, structure_cut_by, structures_cut_by
 
 SPLIT_COST_MIN: Final = 0.75
 """A region is split by load only if its leader uses this share of `schedule.worker_busy_min`. That is more than twice
@@ -37,21 +48,24 @@ OTHER_NODE_FACTOR: Final = 3
 writes as it is, so they relieve a worker less than another worker of its node does."""
 TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
-"""For the first split inside a table, and inside another structure: the multiple of `schedule.worker_busy_min` that the
-worker must use, and the factor by which calls with several keys get more expensive. That of a table is for two workers
-(ops/bench/scaling/split_costs.py). The other is an estimate, since one request becomes a transaction with conflicts."""
+"""For the first split inside a table or a partition, and inside another structure: the multiple of
+`schedule.worker_busy_min` that the worker must use, and the factor by which calls with several keys get more expensive.
+That of a table is for two workers (ops/bench/scaling.py). The other is an estimate, since one request becomes a
+transaction with conflicts."""
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
     """Split regions of more than `split_bytes` or `split_keys`, the largest first."""
-    most_bytes, most_keys = settings.split_bytes, settings.split_keys
-    large = yield from select(view.regions.values(), lambda one: one.size_bytes > most_bytes or one.keys > most_keys)
+    large = yield from select(view.regions.values(), lambda one: one.load is not None and is_large(one.load, settings))
     plans = []
     for region in (yield from ranked(large, lambda region: (-region.size_bytes, region.id))):
         yield
-        key = b"" if region.load is None else region.load.middle_key
-        if _cuts(region, key) and may_split(region, view):
-            why = f"{region.size_bytes} bytes in {region.keys} keys, the limits are {most_bytes} and {most_keys}"
+        assert region.load is not None
+        key, (size_bytes, keys) = region.load.middle_key, region.live
+        is_on_trial = structure_cut_by(key) in view.on_trial
+        if _cuts(region, key) and may_split(region, view) and is_large(region.load, settings, is_on_trial=is_on_trial):
+            limits = size_limits(settings, of_structure=cuts_structure(region.load))
+            why = f"{size_bytes} bytes in {keys} keys, the limits are {limits[0]} and {limits[1]}"
             plans.append(OperationPlan(OperationKind.SPLIT, region.id, (SplitAt((key,)),), "split-by-size", why))
             if len(plans) == BATCH:
                 break
@@ -78,10 +92,10 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
             continue
         shifts = _shifts_of_parts(source, view, loads, taken, settings)
         shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
-        if shift is not None and shift.region.load is not None:
+        if shift is not None:
             ours, theirs = format_cores(loads.costs[source]), format_cores(loads.costs[shift.target])
             why = f"{source.describe()} uses {ours}, {shift.target.describe()} {theirs}"
-            step = SplitAt((shift.region.load.load_key,))
+            step = SplitAt(_load_keys(shift.region))
             plans.append(OperationPlan(OperationKind.SPLIT, shift.region.id, (step,), "split-by-load", why))
             loads.apply(shift)  # the room of the target is taken
             taken.add(shift.region.id)
@@ -104,8 +118,7 @@ def _shifts_of_parts(
     """The shifts that would relieve a worker if one of its regions were split."""
     busy, cost = settings.worker_busy_min * US_PER_S, loads.costs[source]
     for region, load in loads.replicas(source):
-        key = b"" if region.load is None else region.load.load_key
-        if region.id in taken or not _cuts(region, key) or region.peak_us_per_s < SPLIT_COST_MIN * busy:
+        if region.id in taken or not _load_keys(region) or region.peak_us_per_s < SPLIT_COST_MIN * busy:
             continue
         if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
             continue
@@ -143,18 +156,30 @@ def _cuts(region: RegionView, key: bytes) -> bool:
     return bool(key) and region.description.start < key and region.description.covers(key)
 
 
+def _load_keys(region: RegionView) -> tuple[bytes, ...]:
+    """The keys at which a region is split for its load: the ends of its hot partition, or else its key for the load."""
+    if region.load is None:
+        return ()
+    partition, key = partition_of(region.load.hot_partition), region.load.load_key
+    ends = () if partition is None else tuple(end for end in (partition.start, partition.end) if _cuts(region, end))
+    return ends or ((key,) if _cuts(region, key) else ())
+
+
 def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: WorkerLoads, busy: float) -> bool:
     """Whether the structure at the region's key for the load may be cut. True for ordinary keys."""
-    if region.load is None or (structure := structure_cut_by(region.load.load_key)) is None:
+    if region.load is None or not (cut := structures_cut_by(_load_keys(region)[0])):
         return True
-    if structure in view.unsplittable:
+    structure, percent = cut[-1], region.load.multi_key_percent
+    if structure.kind is StructureKind.QUEUE or not view.unsplittable.isdisjoint(cut):
         return False
-    if structure.start < region.description.start or b"" < region.description.end < structure.end:
+    if not structure.lies_in(region.description):
         return True  # the calls cross a border already
-    is_table, cost = structure.kind is StructureKind.TABLE, loads.costs[source]
+    if structure.kind is StructureKind.TABLE:
+        percent = min(percent, region.load.multi_partition_percent)
+    is_table, cost = cut[0].kind is StructureKind.TABLE, loads.costs[source]
     busy_factor, cost_factor = TABLE_CUT if is_table else OTHER_CUT
     replicas = (store.loads[region.id] for store in view.stores.values() if region.id in store.loads)
-    added = sum(load.cost_us_per_s for load in replicas) * (cost_factor - 1) * region.load.multi_key_percent / 100
+    added = sum(load.cost_us_per_s for load in replicas) * (cost_factor - 1) * percent / 100
     free = [max(0.0, (1 - SPLIT_GAIN_MIN) * cost - other) for other in loads.costs.values()]
     # The parts of a table can use all workers. The calls of the other structures meet at a few keys.
     return cost >= busy_factor * busy and added <= (sum(free) if is_table else max(free))

@@ -15,6 +15,7 @@ from nokv.config import ScheduleSection
 from nokv.control.cluster_view import ClusterView, RegionView
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.bulk_loads import EMPTY_SHARE, filled_bytes, filled_keys, prepare_loads
+from nokv.control.schedulers.common import size_limits
 from nokv.control.work import Work
 from nokv.proto import errors
 from nokv.proto.placement.scheduling import (
@@ -82,7 +83,8 @@ class BulkLoads:
         accepted = (key for key in request.starts if key in new or key in self._until_ms)
         self._until_ms.update(dict.fromkeys(accepted, now_ms + LOAD_HOLD_MS))
         pending = len(self._pending.intersection(request.starts))
-        return PrepareLoadReply(filled_bytes(settings), filled_keys(settings), pending)
+        structure_regions = size_limits(settings, of_structure=True)[0] // filled_bytes(settings)
+        return PrepareLoadReply(filled_bytes(settings), filled_keys(settings), pending, structure_regions)
 
     def _unfilled(self, user: Caller, settings: ScheduleSection) -> int:
         """The number that OF_USER_MAX limits. Regions that an administrator has split off do not count."""

@@ -45,6 +45,13 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     """Keys read, ranges read, and commits. Unlike requests, they do not grow if a region is split. (): unknown."""
     multi_key_percent: int = 0
     """The share of the calls that need several keys, which a split could separate."""
+    multi_partition_percent: int = 100
+    """The same for a split between two partitions of a table."""
+    hot_partition: bytes = b""
+    """The first key of a partition that gets most of the requests, but not all; b"": there is none."""
+    live: tuple[int, int] | None = None
+    """An estimate of `size_bytes` and `keys` without old versions and deleted keys. None unless a partition, a queue
+    or a whole table fills the region."""
 
 
 class OperationKind(IntEnum):
@@ -197,11 +204,13 @@ class PrepareLoadRequest(Struct, array_like=True, frozen=True):
 
 class PrepareLoadReply(Struct, array_like=True, frozen=True):
     """How much a load should write into one region; 0: the cluster does not split regions. `pending`: number of the
-    requested regions that do not exist yet, or may still move."""
+    requested regions that do not exist yet, or may still move. `structure_regions`: the amounts of this size that a
+    partition, a queue or a whole table may have in one region."""
 
     region_bytes: int = 0
     region_keys: int = 0
     pending: int = 0
+    structure_regions: int = 1
 
     def share_of(self, keys: int, key_bytes: int, value_bytes: int) -> float:
         """The share of a region that pairs fill, by the size of their keys and values. 0 if regions are not split."""

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.storage.engine import COUNTED_FAMILIES, SCAN_COST_BYTES, Bucket, ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, after_versions, decode_own_key, encode_bounds, has_timestamp
-from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of, is_large
+from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of, is_large, joined
 
 SCAN_COST_MAX: Final = 2000
 """Limit of one scan of one column family (see Engine.record_sizes), which takes 1 to 2 ms. It is just below half of
@@ -37,11 +37,13 @@ halved."""
 
 class RangeSize(NamedTuple):
     """The size of a key range. `size_bytes`: the stored keys and values of all versions. `keys`: keys with at least one
-    commit record. `middle_key`: about half of the bytes are below this key; b"" if there is no such key."""
+    commit record. `middle_key`: about half of the bytes are below this key; b"" if there is no such key. `live`: see
+    RegionLoad."""
 
     size_bytes: int = UNKNOWN_BYTES
     keys: int = 0
     middle_key: bytes = b""
+    live: tuple[int, int] | None = None
 
 
 class Budget:
@@ -121,6 +123,19 @@ class SizeMap:
         around = items[buckets.index(border)]
         below = self._bytes_between(low, border) - (around.size_bytes if around.start != border else 0)
         return min(below, above) / max(total, 1)
+
+    def parts(self, start: bytes, end: bytes, part_bytes: int) -> list[tuple[Bucket, bytes]]:
+        """Divide a range into parts of at least `part_bytes`, except for the last one. Each part has the counts of all
+        its buckets, and the start and the end of its largest bucket. REQUIRES: as for `smaller_share`."""
+        buckets, parts = self._buckets, list[tuple[Bucket, bytes]]()
+        first, last = buckets.span(*encode_bounds(start, end))
+        while first < last:
+            total, largest = Bucket(b""), first
+            while first < last and total.size_bytes <= part_bytes:
+                largest = first if buckets.items[first].size_bytes > buckets.items[largest].size_bytes else largest
+                total, first = joined(total, buckets.items[first]), first + 1
+            parts.append((joined(Bucket(buckets.items[largest].start), total), buckets.end(largest)))
+        return parts
 
     def _bytes_between(self, low: bytes, high: bytes) -> int:
         """The bytes of the buckets that begin in a range of encoded keys."""

@@ -4,7 +4,7 @@ which a split divides the load, or the reason why there is none.
 A split helps only if both parts keep their share of the requests. So the key must divide the oldest samples as well as
 the newest ones. With keys that only grow, such as timestamps or counters, no key does.
 
-The key avoids the inside of a table, a queue or a lock (nokv.region.structures).
+The key avoids the inside of a table, a partition, a queue or a lock (nokv.region.structures).
 """
 
 from bisect import bisect_left, bisect_right
@@ -19,7 +19,7 @@ from msgspec import Struct
 from nokv.mvcc.footprint import Footprint
 from nokv.proto import kv
 from nokv.proto.stats import Skew
-from nokv.region.structures import defines_table, most_even, structure_cut_by
+from nokv.region.structures import defines_table, nearest_end, partition_of
 
 PERIODS: Final = 9
 """Number of periods whose samples are kept. A period is one measurement of the load, about a second."""
@@ -35,6 +35,8 @@ HOT_SHARE_MIN: Final = 0.1
 HOT_SAMPLES_MIN: Final = 4
 """A key is hot if it gets a tenth of its region's requests, in several samples. Random variation alone does not reach
 this."""
+HOT_PARTITION_MIN: Final = 0.5
+"""A partition is hot if it gets this share of its region's requests."""
 KEYS_EXAMINED_MAX: Final = 16
 
 _COMMITS: Final = kv.OnePhaseRequest, kv.SequenceRequest, kv.AtomicRequest
@@ -77,14 +79,29 @@ class KeySamples:
         at = min(before, behind, key=lambda border: abs(2 * below[border] - total))
         if not PART_MIN <= below[at] / total <= 1 - PART_MIN:
             return b"", Skew.HOT_KEY
-        key, third = samples[at][0], len(periods) // 3
-        if (structure := structure_cut_by(key)) is not None:
-            shares = {end: _share_below(end, samples) for end in (structure.start, structure.end)}
-            key = most_even({end: min(share, 1 - share) for end, share in shares.items()}, PART_MIN) or key
+
+        def share_at(end: bytes) -> float:
+            return 0.5 - abs(0.5 - below[bisect_left(samples, end, key=_key_of)] / total)
+
+        key, third = nearest_end(samples[at][0], share_at, PART_MIN), len(periods) // 3
         for part in (islice(periods, third), islice(reversed(periods), third)):
             if not PART_MIN / 2 <= _share_below(key, list(chain.from_iterable(part))) <= 1 - PART_MIN / 2:
                 return b"", Skew.MOVING_KEYS
         return key, Skew.NONE
+
+    def hot_partition(self) -> tuple[bytes, float, float]:
+        """The first key of the hot partition, with the shares of all requests that read it and that write it. The
+        shares add up to 1 if no other key is used, except for definitions. Without a hot partition, the key is b""."""
+        samples = sorted(chain.from_iterable(self._periods), key=_key_of)
+        partition = partition_of(samples[len(samples) // 2][0]) if len(samples) >= SAMPLES_MIN else None
+        if partition is None:
+            return b"", 0.0, 0.0
+        first = bisect_right(samples, partition.start, key=_key_of)  # the first key is a record without a partition
+        inside = samples[first : bisect_left(samples, partition.end, key=_key_of)]
+        total = _weight(inside) + _weight([one for one in samples[:first] if not defines_table(one[0])])
+        total += _weight(samples[first + len(inside) :])
+        share, writes = _weight(inside) / total, _weight([one for one in inside if one[1]]) / total
+        return (partition.start, share - writes, writes) if share >= HOT_PARTITION_MIN else (b"", 0.0, 0.0)
 
     def hot_keys(self) -> list[tuple[bytes, float, float]]:
         """The hot keys, each with the shares of all requests that read it and that write it."""
@@ -108,15 +125,20 @@ class CallSamples(Struct, gc=False):
     ranges: float = 0.0
     commits: float = 0.0
     multi_key: float = 0.0
+    multi_partition: float = 0.0
 
     def add(self, footprint: Footprint, *, is_write: bool) -> None:
         """Add a request."""
         request, calls = footprint.request, footprint.calls
         named = islice(chain(footprint.keys, map(_key_of, footprint.spans)), KEYS_EXAMINED_MAX)
-        keys = len({key for key in named if not defines_table(key)})  # clients lease a definition in another region
+        used = {key for key in named if not defines_table(key)}  # clients lease a definition in another region
+        keys = len(used)
         separate = 1 if is_write and footprint.has_snapshot else calls  # the keys of a transaction are one call
         if keys > separate or (isinstance(request, kv.LookupRequest) and request.follow is not None):
             self.multi_key += calls
+            used.update(footprint.bounds[:1] if footprint.bounds else ())
+            partition = partition_of(min(used, default=b""))
+            self.multi_partition += calls * (partition is None or max(used) >= partition.end)
         if is_write:
             has_primary = isinstance(request, kv.PrewriteRequest) and request.primary in footprint.keys
             self.writes += calls

@@ -10,6 +10,7 @@ the sizes from SizeWatch together with the loads.
 """
 
 from heapq import nlargest
+from math import isclose
 from operator import attrgetter
 from random import Random
 from typing import Final, NamedTuple
@@ -79,8 +80,8 @@ class _Known:
     """The measurements of one replica, since it has had its present range and role."""
 
     __slots__ = (
-        "calls", "cost_us_per_s", "counts", "leads", "load", "measured_ms", "quiet_ms", "reads_per_s", "samples",
-        "skew", "version", "writes_per_s",
+        "calls", "cost_us_per_s", "counts", "hot_partition", "leads", "load", "measured_ms", "quiet_ms", "reads_per_s",
+        "samples", "skew", "version", "writes_per_s",
     )  # fmt: skip
 
     def __init__(self, replica: Replica) -> None:
@@ -93,6 +94,7 @@ class _Known:
         self.measured_ms = self.quiet_ms = 0
         self.cost_us_per_s = self.reads_per_s = self.writes_per_s = 0.0
         self.skew = Skew.NONE
+        self.hot_partition = b"", 0.0, 0.0
         self.load: RegionLoad | None = None
 
     def describes(self, replica: Replica) -> bool:
@@ -161,12 +163,17 @@ class LoadWatch:
         self._load_changed[region_id] = replica
 
     def hot(self) -> tuple[HotKey, ...]:
-        """The keys with the most requests, the busiest first. Rates of keys are estimated from the samples."""
+        """The keys and partitions with the most requests, the busiest first. The rates are estimated from samples."""
         found = [
             HotKey(printable(key), region_id, round(reads * rate, 1), round(writes * rate, 1))
             for rate, region_id in self._busiest()
             for key, reads, writes in self._known[region_id].samples.hot_keys()
         ]
+        for rate, region_id in self._busiest():
+            key, reads, writes = self._known[region_id].hot_partition
+            if key:
+                rates = round(reads * rate, 1), round(writes * rate, 1)
+                found.append(HotKey(printable(key), region_id, *rates, is_partition=True))
         return tuple(nlargest(HOT_KEYS_MAX, found, key=attrgetter("requests_per_s")))
 
     def skewed(self) -> tuple[tuple[RegionId, Skew], ...]:
@@ -294,6 +301,7 @@ class LoadWatch:
             return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s)
         size, calls = self._sizes.size_of(replica), known.calls
         load_key, known.skew = known.samples.division()
+        partition, reads, writes = known.hot_partition = known.samples.hot_partition()
         return RegionLoad(
             replica.region_id,
             self._worker_id,
@@ -308,6 +316,9 @@ class LoadWatch:
             role_bytes=self._sizes.roles.of(replica.region),
             served_per_s=calls.served(known.reads_per_s, known.writes_per_s),
             multi_key_percent=round(100 * calls.multi_key / (calls.reads + calls.writes or 1)),
+            multi_partition_percent=round(100 * calls.multi_partition / (calls.reads + calls.writes or 1)),
+            hot_partition=b"" if isclose(reads + writes, 1) else partition,
+            live=size.live,
         )
 
 

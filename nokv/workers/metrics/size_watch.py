@@ -6,7 +6,8 @@ work, short scans, a limited share of the worker's time:
 - A replica is visited after it has applied entries, and while its size is an estimate. Idle replicas cost nothing.
 - Steps take at most a tenth of the time, also if they wait for the disk, and usually 1 to 2 ms each.
 - A size that is needed now, as after a split, is found at once from a separate budget.
-- The middle key avoids the inside of a table, a queue or a lock (nokv.region.structures).
+- The middle key avoids the inside of a table, a partition, a queue or a lock (nokv.region.structures). If it cannot,
+  the leader also reports the size without old versions (live_sizes.py).
 """
 
 from collections.abc import Callable, Iterable
@@ -16,13 +17,14 @@ from typing import Final, NamedTuple
 from nokv.proto.access import Role
 from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.region import Region
-from nokv.region.structures import most_even, structure_cut_by
+from nokv.region.structures import is_costly_cut, nearest_end
 from nokv.storage.engine import Engine
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
 from nokv.storage.sizes.size_map import PART_MIN, SCAN_COST_MAX, Budget, RangeSize, SizeMap
 from nokv.workers.change_tracker import Change
 from nokv.workers.effects import Effects
 from nokv.workers.jobs import Job
+from nokv.workers.metrics.live_sizes import LiveSize
 from nokv.workers.metrics.role_sizes import RoleSizes
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
@@ -64,7 +66,9 @@ class SizeWatch(Job):
         self._meter: Final = host.meter
         self._jobs: Final = host.jobs
         self._clock_ms: Final = clock_ms
+        self._engine: Final = engine
         self._map: Final = SizeMap(engine)
+        self._live: Final[dict[RegionId, LiveSize]] = {}
         self.roles: Final = RoleSizes(self._map, engine)
         self._used: Final = host.tracker.subscribe(Change.VISITED)
         self._visits: Final[dict[RegionId, _Visit]] = {}
@@ -88,7 +92,7 @@ class SizeWatch(Job):
         """The current size of a replica. It is unknown only while a new border waits for a scan."""
         region = replica.region
         budget = Budget(0) if self._checkpoint.blocks_engine else self._report_budget
-        size = self._measure(region, budget)
+        size = self._measure(replica, budget)
         if budget.spent and size.size_bytes and not size.middle_key:
             self._waiting[region.id] = self._changed[region.id] = replica  # the next report gets a better answer
         return size
@@ -146,14 +150,17 @@ class SizeWatch(Job):
             for region_id in [region_id for region_id in self._visits if region_id not in self._replicas]:
                 self._forget(region_id)
                 self.roles.forget(region_id)
+                self._live.pop(region_id, None)
 
     def _visit(self, replica: Replica, budget: Budget) -> None:
         """Maintain the buckets of a replica. If the budget does not suffice, the replica waits for another turn."""
         region, last = replica.region, self._visits.get(replica.region_id)
         self._map.maintain(region.start, region.end, budget)
-        size = self._measure(region, budget)
+        size = self._measure(replica, budget)
         if budget.spent:
             self._waiting[region.id] = replica
+        elif size.live is not None and self._live[region.id].is_outdated:
+            self._written[region.id] = replica
         budget.cost -= VISIT_COST
         self.roles.note_change(region)
         if last is None or last.size != size:
@@ -163,20 +170,30 @@ class SizeWatch(Job):
         self._meter.data_bytes += max(size.size_bytes, 0)
         self._meter.data_keys += size.keys
 
-    def _measure(self, region: Region, budget: Budget) -> RangeSize:
-        """The size of a region. The middle key is missing while the budget does not suffice to choose it."""
-        size = self._map.measure(region.start, region.end, budget)
-        structure = structure_cut_by(size.middle_key)
-        if structure is None:
-            return size
-        shares: dict[bytes, float] = {}
-        for key in (structure.start, structure.end):
-            if region.start < key and region.covers(key):
-                share = self._map.smaller_share(region.start, key, region.end, budget)
-                if share is None:
-                    return RangeSize(size.size_bytes, size.keys)
-                shares[key] = share
-        return RangeSize(size.size_bytes, size.keys, most_even(shares, PART_MIN) or size.middle_key)
+    def _measure(self, replica: Replica, budget: Budget) -> RangeSize:
+        """The size of a replica. The middle key is missing while the budget does not suffice to choose it."""
+        region, shares = replica.region, dict[bytes, float | None]()
+        size_bytes, keys, middle_key, _live = self._map.measure(region.start, region.end, budget)
+
+        def share_at(key: bytes) -> float:
+            if key not in shares and region.start < key and region.covers(key):
+                shares[key] = self._map.smaller_share(region.start, key, region.end, budget)
+            return shares.get(key) or 0.0
+
+        key, live = nearest_end(middle_key, share_at, PART_MIN), None
+        if replica.leads and is_costly_cut(key, region):
+            if (live := self._live_size(replica, size_bytes, budget)) is None:
+                return RangeSize(size_bytes, keys)
+            # The old versions of a structure must not hide its neighbours.
+            key = nearest_end(middle_key, share_at, PART_MIN * max(1, live[0]) / size_bytes)
+        return RangeSize(size_bytes, keys, b"" if None in shares.values() else key, live)
+
+    def _live_size(self, replica: Replica, size_bytes: int, budget: Budget) -> tuple[int, int] | None:
+        live = self._live.get(replica.region_id)
+        if live is None or not live.describes(replica):
+            live = self._live[replica.region_id] = LiveSize(replica, self._map, self._engine)
+        live.advance(size_bytes, budget, self._clock_ms())
+        return live.found
 
     def _forget(self, region_id: RegionId) -> None:
         last = self._visits.pop(region_id, None)

@@ -16,8 +16,10 @@ from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.placement.scheduling import LOAD_STARTS_MAX, PrepareLoadReply, stored_bytes
 from nokv.proto.region import FIRST_EPOCH
+from nokv.region.structures import structures_cut_by
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.snapshot import FAMILIES
+from nokv.tables.values import encode
 from nokv.testing import AsyncMemoryClient
 
 BY_KEYS = PrepareLoadReply(region_bytes=1 << 30, region_keys=1000)
@@ -55,6 +57,23 @@ def test_the_estimated_size_of_a_pair_is_close_to_that_of_its_records(key_bytes:
 def test_existing_borders_are_used() -> None:
     borders = [b"", key(100), key(1000), key(2800), b"z"]
     assert region_starts(pairs(2900), borders, BY_KEYS) == [key(100), key(1000), key(1900)]
+
+
+@pytest.mark.parametrize(
+    ("shops", "orders", "inner_starts", "regions"),
+    [
+        pytest.param(30, 100, 0, 2, id="a table that fits into one region"),
+        pytest.param(30, 310, 0, 10, id="small partitions"),
+        pytest.param(3, 3000, 0, 4, id="partitions that fit into one region"),
+        pytest.param(1, 9000, 8, 9, id="a partition that does not fit"),
+    ],
+)
+def test_borders_lie_inside_a_partition_only_if_it_is_too_large(
+    shops: int, orders: int, inner_starts: int, regions: int
+) -> None:
+    keys = [b"_table/t/r/" + encode((shop, number)) for shop in range(shops) for number in range(orders)]
+    starts = region_starts([(one, b"", 0) for one in keys], [b""], PrepareLoadReply(1 << 30, 1000, 0, 5))
+    assert (sum(len(structures_cut_by(start)) == 2 for start in starts), len(starts)) == (inner_starts, regions)
 
 
 def test_the_number_of_announced_regions_is_limited() -> None:

@@ -25,8 +25,9 @@ from nokv.cli.top.views import REGIONS as REGION_VIEW
 from nokv.proto.control import RegionRoute
 from nokv.proto.ids import PeerId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
-from nokv.proto.region import Peer, PeerRole, RegionEpoch
+from nokv.proto.region import Peer, PeerRole, RegionEpoch, printable
 from nokv.proto.stats import Event, Histogram, HotKey, NodeSummary, RegionTraffic, Skew, UserLoad, WorkerSummary
+from nokv.tables.values import encode
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.writers import key_of
 from tests.cli.top.sample_maker import REGIONS, node, replica, sample, worker
@@ -166,6 +167,14 @@ def test_a_region_is_shown_with_its_busiest_key() -> None:
     board = compare(sample(0.0, node(1)), sample(1.0, node(1, summary=told(1, hot=keys))))
     assert [row.hot for row in board.regions] == ['"b" 1,234/s', "", "", '"z" 1/s']
     assert 'its busiest key: "b" 1,234/s' in describe(board.regions[0], board)
+
+
+@pytest.mark.parametrize("shop", ["a/cme", 7, (1, "a")])
+def test_a_region_is_shown_with_its_hot_partition(shop: object) -> None:
+    start = printable(b"_table/orders/r/" + encode((shop,)))
+    keys = HotKey(start, REGIONS[0].id, 500, 100, is_partition=True), HotKey('"a"', REGIONS[0].id, 5, 2)
+    board = compare(sample(0.0, node(1)), sample(1.0, node(1, summary=told(1, hot=keys))))
+    assert board.regions[0].hot == f'"a" 7/s, partition {shop!r} of orders 600/s'
 
 
 def test_a_region_is_shown_with_the_key_that_has_the_most_old_versions() -> None:

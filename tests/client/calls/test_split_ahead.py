@@ -12,10 +12,11 @@ from nokv.config import MIB
 from nokv.proto import errors
 from nokv.proto.frame import Kind
 from nokv.proto.placement.scheduling import PrepareLoadReply, PrepareLoadRequest
+from nokv.tables.values import encode
 from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import Simulation
 
-SIZES = PrepareLoadReply(region_bytes=10 * MIB + 1000, region_keys=1_000_000)
+SIZES = PrepareLoadReply(region_bytes=10 * MIB + 1000, region_keys=1_000_000, structure_regions=3)
 
 
 def key(number: int) -> bytes:
@@ -65,6 +66,27 @@ def test_a_new_region_begins_at_the_first_batch_that_does_not_fit() -> None:
     sim, announced = cluster_that_answers(SIZES)
     follow(sim, ascending(30))
     assert announced == [key(100), key(200)]
+
+
+@pytest.mark.parametrize(
+    ("batches_per_shop", "expected"),
+    [(7, [(4,), (5,), (6,)]), (20, [(1,), (2,)]), (50, [(0, 30)])],
+)
+def test_a_region_begins_at_a_partition_once_the_table_is_too_large(
+    batches_per_shop: int, expected: list[tuple[int, ...]]
+) -> None:
+    sim, announced = cluster_that_answers(SIZES)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            ahead = SplitAhead(db.cluster)
+            for number in range(50):
+                await ahead.before_writing([b"_table/t/r/" + encode(divmod(number, batches_per_shop))], MIB)
+                if announced and announced[-1] not in [route.region.start for route in await db.cluster.regions()]:
+                    await db.cluster.split(announced[-1])
+
+    sim.run(scenario())
+    assert announced == [b"_table/t/r/" + encode(columns) for columns in expected]
 
 
 def test_only_the_batches_after_the_last_border_count() -> None:

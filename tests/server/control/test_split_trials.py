@@ -109,8 +109,9 @@ def test_a_split_of_ordinary_keys_stays() -> None:
     assert [node.plans(1), node.plans(2)] == [SPLIT, []]
 
 
-def test_a_split_stays_if_the_parts_have_outgrown_one_region() -> None:
+@pytest.mark.parametrize(("part_mib", "plans"), [(400, MERGE), (520, [])])
+def test_a_split_stays_if_the_parts_have_outgrown_one_region(part_mib: int, plans: list[str]) -> None:
     node = Node()
     assert node.plans(1) == SPLIT
-    node.size_bytes = 130 * MIB
-    assert node.plans(2) == []
+    node.size_bytes = part_mib * MIB
+    assert node.plans(2) == plans

@@ -405,6 +405,22 @@ def test_defaults_that_a_file_lists_unchanged_follow_too() -> None:
     assert config.limits.scan_page_bytes == (4 << 20) + 400
 
 
+@pytest.mark.parametrize(
+    ("given", "structure_mib"),
+    [
+        ({}, 1024),
+        ({"schedule.split_bytes": "8MiB"}, 8),
+        ({"schedule.split_bytes": "256MiB"}, 256),
+        ({"schedule.split_keys": "50000"}, 256),
+        ({"schedule.split_bytes": "8MiB", "schedule.structure_bytes": "64MiB"}, 64),
+    ],
+)
+def test_an_own_limit_of_regions_also_applies_to_structures(given: dict[str, str], structure_mib: int) -> None:
+    config, _origins = merge([flag_layer(given, ())])
+    assert config.schedule.structure_bytes == structure_mib << 20
+    assert with_changes(config, {"log.level": "debug"}).schedule == config.schedule
+
+
 def test_defaults_follow_changes_of_a_running_node_and_chosen_values_stay() -> None:
     config = with_changes(NodeConfig(), {"schedule.split_bytes": "8MiB"})
     assert with_changes(config, {"schedule.split_bytes": "2MiB"}).schedule.merge_bytes == 1 << 20

@@ -2,6 +2,11 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import IntEnum
+from random import Random
+from uuid import UUID
 
 import pytest
 
@@ -11,8 +16,9 @@ from nokv.proto.region import KEY_BYTES_MAX
 from nokv.recipes import Lock, Queue
 from nokv.recipes.lock_layout import SUFFIX
 from nokv.recipes.queue_layout import QueueKeys, job_id_at
-from nokv.region.structures import StructureKind, structure_cut_by
+from nokv.region.structures import StructureKind, partition_of, structure_cut_by
 from nokv.tables.definition import Layout
+from nokv.tables.values import encode
 from nokv.testing import MemoryClient
 
 
@@ -54,6 +60,44 @@ def test_the_keys_of_a_table_are_one_structure(db: MemoryClient, name: str) -> N
     users.insert(User(1, "job:0123456789abcdef\0nokv:"))
     keys = [*stored_keys(db), Layout(name).build_position("email")]
     assert_one_structure(keys, StructureKind.TABLE, [Layout(name + more).definition for more in ".0"])
+
+
+class Level(IntEnum):
+    ONE = 1
+
+
+RECORDS = b"_table/orders/r/"
+SCALARS = [
+    *(None, 0, 1, 10, 256, -1, -16, 0.5, -1e-300, 2**70, Decimal("1.0625"), float("inf"), float("-inf")),
+    *("", "a", "a\0", "a\0\1", "\0\0", "a\nb/", b"", b"\0\xff", b"\0\1P", UUID(int=0), UUID(int=2**127)),
+    *(date(2030, 1, 1), datetime(1970, 1, 1, tzinfo=UTC), datetime(1, 1, 1), time(), timedelta(-1)),
+]
+
+
+def column(rng: Random) -> object:
+    if rng.random() < 0.3:
+        return tuple(column(rng) for _ in range(rng.randrange(3)))
+    return rng.choice([*SCALARS, rng.randrange(-(10**9), 10**9), rng.uniform(-1, 1), rng.randbytes(3)])
+
+
+def test_a_partition_has_exactly_the_records_and_entries_with_one_first_column() -> None:
+    rng = Random(1)
+    for _ in range(2000):
+        first, other, rest = (encode((column(rng),)) for _ in range(3))
+        partition = partition_of(RECORDS + first + rest)
+        assert partition is not None and partition.start == RECORDS + first
+        assert partition_of(RECORDS + first) == partition_of(RECORDS + first + b"\0state/" + rest) == partition
+        assert (partition.start <= RECORDS + other + rest < partition.end) == (other == first)
+        assert partition_of(partition.end) is None
+
+
+def test_equal_numbers_of_all_types_are_one_partition() -> None:
+    assert len({partition_of(RECORDS + encode((one, "id"))) for one in (1, 1.0, True, Level.ONE, Decimal(1))}) == 1
+
+
+@pytest.mark.parametrize("rest", [b"", b"i/name/\x12", b"r/", b"r/\0", b"r/!open", b"r/P\x12", b"r/\x99", b"r/0short"])
+def test_other_keys_of_a_table_are_in_no_partition(rest: bytes) -> None:
+    assert partition_of(b"_table/orders/" + rest) is None
 
 
 @pytest.mark.parametrize("prefix", [b"q", b"queue:mail:", b"job:", b"queue:intake:", b"\xff\n"])

@@ -1,6 +1,7 @@
 """The key that divides the requests of a region, and the reasons why there may be none."""
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 
 import pytest
@@ -10,6 +11,8 @@ from nokv.proto import kv
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Skew
+from nokv.region.structures import StructureKind, structures_cut_by
+from nokv.tables.values import encode
 from nokv.workers.metrics.key_samples import PERIOD_SAMPLES_MAX, PERIODS, PERIODS_MIN, CallSamples, KeySamples
 
 
@@ -24,13 +27,17 @@ def sampled(key_at: Callable[[int], int], periods: int = PERIODS) -> KeySamples:
 
 
 def division_of(*calls: tuple[int, Callable[[int], bytes]]) -> tuple[bytes, Skew]:
-    """The division of a load. Each kind of call has a weight, and makes its key from a random number below 1000."""
+    return samples_of(*calls).division()
+
+
+def samples_of(*calls: tuple[int, Callable[[int], bytes]]) -> KeySamples:
+    """The samples of a load. Each kind of call has a weight, and makes its key from a random number below 1000."""
     rng, samples = Random(1), KeySamples()
     for _ in range(PERIODS):
         for _weight, key_of in rng.choices(calls, [weight for weight, _key_of in calls], k=PERIOD_SAMPLES_MAX):
             samples.add(key_of(rng.randrange(1000)), is_write=True)
         samples.end_period()
-    return samples.division()
+    return samples
 
 
 def table(number: int) -> bytes:
@@ -121,6 +128,46 @@ def test_a_structure_in_the_middle_is_separated_from_its_busier_neighbour(
 def test_a_structure_with_nearly_all_requests_is_divided_inside(structure: Callable[[int], bytes]) -> None:
     key, skew = division_of((5, low), (90, structure), (5, high))
     assert key in sorted(map(structure, range(1000)))[400:600] and skew is Skew.NONE
+
+
+def order(shop: int, number: int = 0) -> bytes:
+    return b"_table/orders/r/" + encode((shop, number))
+
+
+def any_shop(number: int) -> bytes:
+    return order(number % 20, number)
+
+
+def test_the_load_of_a_table_is_divided_between_two_partitions() -> None:
+    samples = samples_of((1, any_shop))
+    key, skew = samples.division()
+    assert order(8) < key < order(12) and skew is Skew.NONE
+    assert [one.kind for one in structures_cut_by(key)] == [StructureKind.TABLE]
+    assert samples.hot_partition() == (b"", 0, 0)
+
+
+@pytest.mark.parametrize(("others", "share"), [(any_shop, 0.62), (lambda _number: b"_table/orders/", 1.0)])
+def test_a_partition_with_most_requests_is_hot(others: Callable[[int], bytes], share: float) -> None:
+    start, _reads, writes = samples_of((60, partial(order, 7)), (40, others)).hot_partition()
+    assert (start, writes) == (b"_table/orders/r/" + encode((7,)), pytest.approx(share, abs=0.06))
+
+
+def test_a_hot_record_is_no_hot_partition() -> None:
+    assert samples_of((1, lambda _number: b"_table/users/r/" + encode((7,)))).hot_partition() == (b"", 0, 0)
+
+
+def test_several_queues_are_divided_between_two_queues() -> None:
+    key, skew = division_of(*[(1, lambda number, name=name: b"%d" % name + queue(number)) for name in range(4)])
+    assert b"1q:" < key < b"3q:" and skew is Skew.NONE and not structures_cut_by(key)
+
+
+@pytest.mark.parametrize(("other", "spans"), [(order(7, 2), 0), (order(8), 1), (b"_table/orders/i/number/1", 1)])
+def test_only_calls_with_keys_outside_one_partition_span_partitions(other: bytes, spans: int) -> None:
+    puts = tuple(kv.Mutation(kv.MutationOp.PUT, key, b"v") for key in (order(7, 1), other))
+    write = calls_of(kv.OnePhaseRequest(FIRST_EPOCH, puts, Ts(1)), is_write=True)
+    assert (write.multi_key, write.multi_partition) == (write.writes, spans * write.writes)
+    find = kv.LookupRequest(FIRST_EPOCH, (b"_table/orders/",), LATEST, other, other + b"1", 1, follow=kv.Follow(b"r/"))
+    assert calls_of(find, is_write=False).multi_partition == (b"/i/" in other)
 
 
 def calls_of(*requests: kv.KvRequest, is_write: bool) -> CallSamples:

@@ -1,11 +1,15 @@
 """The sizes that workers know for the schedulers, with real worker cores on virtual time."""
 
+from collections.abc import Callable
+from functools import partial
+from itertools import count, product
 from random import Random
 
 import msgspec
 import pytest
 
 from nokv.config import NodeConfig, RaftSection
+from nokv.mvcc.records import CommitRecord, WriteKind, encode_commit, encode_put, encode_value_record
 from nokv.proto import kv
 from nokv.proto.access import Role
 from nokv.proto.control import SafePoints, WorkerHeartbeat
@@ -15,7 +19,7 @@ from nokv.proto.placement.scheduling import RegionLoad
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
 from nokv.storage.sizes.buckets import buckets_of
-from nokv.storage.sizes.size_map import Budget, SizeMap
+from nokv.storage.sizes.size_map import Budget, RangeSize, SizeMap
 from nokv.workers.effects import Effects
 from nokv.workers.metrics import role_sizes, size_watch
 from nokv.workers.metrics.size_watch import PAUSE_FACTOR, SizeWatch
@@ -156,18 +160,21 @@ def test_a_step_reads_few_long_values_and_a_slow_step_delays_the_next() -> None:
 
 
 TABLE, CLAIM, JOB = b"_table/t/r/%016x", b"q:claim:%016x", b"q:job:%016x"
+SHOP_A, SHOP_B, SHOP_C = (b"_table/t/r/!%s\0\1!%%016x" % name for name in (b"a", b"b", b"c"))
 LOW, HIGH = b"A%016x", b"z%016x"
 
 
-def watch_of(counts: dict[bytes, int]) -> tuple[SizeWatch, Replica, ReadEngine]:
+def watch_of(
+    counts: dict[bytes, int], clock_ms: Callable[[], int] = lambda: 0
+) -> tuple[SizeWatch, Replica, ReadEngine]:
     """A region with so many equally large values for each form of keys."""
     cluster, engine = Cluster(region(stores=1), stores=1), ReadEngine()
     host = cluster.core(cluster.leader()).host
-    watch = SizeWatch(host, engine, lambda: 0)
-    for form, count in counts.items():
-        for number in range(count):
-            engine.put(ColumnFamily.DEFAULT, versioned_key(form % number, Ts(1)), bytes(1000))
-            engine.put(ColumnFamily.WRITE, versioned_key(form % number, Ts(2)), bytes(9))
+    watch = SizeWatch(host, engine, clock_ms)
+    for form, values in counts.items():
+        for number in range(values):
+            engine.put(ColumnFamily.DEFAULT, versioned_key(form % number, Ts(1)), encode_value_record(bytes(1000)))
+            engine.put(ColumnFamily.WRITE, versioned_key(form % number, Ts(2)), encode_put(Ts(1), None))
     return watch, host.replicas[ONE], engine
 
 
@@ -179,6 +186,8 @@ def watch_of(counts: dict[bytes, int]) -> tuple[SizeWatch, Replica, ReadEngine]:
         pytest.param({LOW: 5, TABLE: 90, HIGH: 5}, TABLE % 40, TABLE % 50, id="inside a large table"),
         pytest.param({LOW: 30, CLAIM: 30, JOB: 40}, b"q:claim:", b"q:claim:", id="before a queue"),
         pytest.param({CLAIM: 10, JOB: 90}, JOB % 35, JOB % 45, id="inside a large queue"),
+        pytest.param({SHOP_A: 30, SHOP_B: 60, SHOP_C: 10}, SHOP_B[:-6], SHOP_B[:-6], id="before a partition"),
+        pytest.param({SHOP_A: 5, SHOP_B: 90, SHOP_C: 5}, SHOP_B % 40, SHOP_B % 50, id="inside a large partition"),
     ],
 )
 def test_the_middle_key_cuts_a_structure_only_if_it_fills_the_region(
@@ -186,6 +195,41 @@ def test_the_middle_key_cuts_a_structure_only_if_it_fills_the_region(
 ) -> None:
     watch, replica, _engine = watch_of(counts)
     assert lowest <= watch.size_of(replica).middle_key <= highest
+
+
+def measured(watch: SizeWatch, replica: Replica) -> RangeSize:
+    for step in range(1, 50):
+        watch.step(Effects({}), 1000 * step)
+        size = watch.size_of(replica)
+    return size
+
+
+@pytest.mark.parametrize(("backlog", "neighbours"), [(0, 0), (16, 0), (7000, 0), (20_000, 0), (16, 2100)])
+def test_finished_jobs_are_no_part_of_the_live_size_of_a_queue(
+    monkeypatch: pytest.MonkeyPatch, backlog: int, neighbours: int
+) -> None:
+    monkeypatch.setattr("nokv.storage.sizes.buckets.BUCKET_BYTES_MAX", 1 << 20)
+    watch, replica, engine = watch_of({JOB: 20_000, LOW: neighbours}, partial(next, count(0, 100)))
+    for number in range(20_000 - backlog):
+        deletion = encode_commit(CommitRecord(WriteKind.DELETE, Ts(3)))
+        engine.put(ColumnFamily.WRITE, versioned_key(JOB % number, Ts(4)), deletion)
+    size = measured(watch, replica)
+    assert size.live is not None and size.size_bytes > 20_000_000
+    assert size.live[0] == pytest.approx(1100 * (backlog + neighbours), abs=size.size_bytes / 10)
+    assert size.live[1] == pytest.approx(backlog + neighbours, abs=2200)
+    assert (size.middle_key == b"q:claim:") == bool(neighbours)
+
+
+def test_overwritten_records_are_no_part_of_the_live_size_of_a_table() -> None:
+    watch, replica, engine = watch_of({TABLE: 1000})
+    for number, ts in product(range(1000), range(3, 17, 2)):
+        engine.put(ColumnFamily.DEFAULT, versioned_key(TABLE % number, Ts(ts)), encode_value_record(bytes(1000)))
+        engine.put(ColumnFamily.WRITE, versioned_key(TABLE % number, Ts(ts + 1)), encode_put(Ts(ts), None))
+    assert measured(watch, replica).live == pytest.approx((1_100_000, 1000), rel=0.3)
+
+
+def test_plain_keys_have_no_live_size() -> None:
+    assert measured(*watch_of({LOW: 100})[:2]).live is None
 
 
 def test_the_ends_of_a_structure_are_not_scanned_for_each_report() -> None:

@@ -315,6 +315,7 @@ PURE = [
     "tables.comparison",
     "tables.definition",
     "tables.indexes",
+    "tables.placement",
     "tables.schema",
     "tables.values",
     "node.supervision.log_relay",

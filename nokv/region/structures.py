@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from nokv.proto.gateway_keys import COUNTS, GENERATION_BYTES, MARK, NODE_NUMBER_BYTES, SWEEPS
 from nokv.proto.region import KEY_BYTES_MAX, Region
+from nokv.proto.table_keys import column_end
 
 GATEWAY_RECORD_BYTES_MAX: Final = 1800
 METADATA_BYTES_MAX: Final = 24 << 10
@@ -26,13 +27,6 @@ METADATA_BYTES_MAX: Final = 24 << 10
 a node 1,300. Metadata has up to 8 KiB for a long name, and 14 KiB for the runs of a list."""
 
 _TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
-_COLUMN_PART: Final = re.compile(
-    rb"[\x00\x01\x10\x12\x14\x50]|\x13...*?[%s]|\x11...*?[%s]|[\x20\x21](?:[^\x00]|\x00\xff)*\x00\x01|[\x30-\x34].{8}|\x40.{16}"
-    % (re.escape(bytes(range(0, 256, 16))), re.escape(bytes(range(15, 256, 16)))),
-    re.DOTALL,
-)
-"""A constant, an end of a tuple, a positive or a negative number, bytes or a text, a time, or a UUID."""
-_TUPLE_DEPTH: Final = {b"\x50": 1, b"\x00": -1}
 _LOCK_SUFFIX: Final = b"\0nokv:"
 _QUEUE_PREFIX: Final = re.compile(
     rb".+(?=intake:|(?:claim|dead-job|dead-reason|held|idle-worker|(?<!dead-)job):(?:0[0-9a-f]{15}|0?\Z))", re.DOTALL
@@ -78,13 +72,9 @@ def partition_of(key: bytes) -> Structure | None:
     table = _TABLE.match(key)
     if table is None or not key.startswith(b"r/", table.end()):
         return None
-    at, depth = table.end() + 2, 0
-    while depth >= 0 and (part := _COLUMN_PART.match(key, at)):
-        at, depth = part.end(), depth + _TUPLE_DEPTH.get(part[0], 0)
-        if not depth:
-            end = key[:at] + b"\x80"  # above the tags of all columns
-            return Structure(StructureKind.PARTITION, key[:at], end) if key < end and at < KEY_BYTES_MAX else None
-    return None
+    at = column_end(key, table.end() + 2)
+    end = key[:at] + b"\x80"  # above the tags of all columns
+    return Structure(StructureKind.PARTITION, key[:at], end) if 0 < at < KEY_BYTES_MAX and key < end else None
 
 
 def is_costly_cut(key: bytes, region: Region) -> bool:

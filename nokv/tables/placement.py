@@ -15,7 +15,7 @@ import re
 from typing import Final
 
 from nokv.client.routing.key_range import KeyRange, prefix_end, successor
-from nokv.tables import values
+from nokv.proto.table_keys import column_end
 
 _MARK: Final = re.compile(rb"\x00([A-Za-z0-9_.-]{1,64})/")
 
@@ -52,14 +52,14 @@ class RecordPlace(Place):
         at = len(self.prefix)
         if not key.startswith(self.prefix) or _MARK.search(key, at) is None:  # faster than finding the column
             return None
-        mark = _MARK.match(key, end) if (end := values.column_end(key, at)) else None
+        mark = _MARK.match(key, end) if (end := column_end(key, at)) else None
         return None if mark is None else mark[1].decode()
 
     def gap(self, key: bytes) -> KeyRange | None:
         """See Place."""
         if self.index_of(key) is None:
             return None
-        entries = key[: values.column_end(key, len(self.prefix)) + 1]
+        entries = key[: column_end(key, len(self.prefix)) + 1]
         return KeyRange(entries, prefix_end(entries))
 
 
@@ -72,17 +72,17 @@ class LocalPlace(Place):
 
     def key(self, value: bytes) -> bytes:
         """See Place."""
-        end = values.column_end(value)
+        end = column_end(value)
         return self.prefix + value[:end] + self.mark + value[end:] if end else self.prefix + value
 
     def value(self, key: bytes) -> bytes:
         """See Place."""
-        end = values.column_end(key, len(self.prefix))
+        end = column_end(key, len(self.prefix))
         return key[len(self.prefix) : end] + key[end + len(self.mark) :]
 
     def gap(self, key: bytes) -> KeyRange | None:
         """See Place."""
-        if not (end := values.column_end(key, len(self.prefix))):
+        if not (end := column_end(key, len(self.prefix))):
             return KeyRange(key, successor(key))
         if key.startswith(self.mark, end):
             return None
@@ -91,5 +91,5 @@ class LocalPlace(Place):
 
     def range_for(self, primary: bytes) -> KeyRange:
         """See Place."""
-        own = self.prefix + primary[: values.column_end(primary)] + self.mark
+        own = self.prefix + primary[: column_end(primary)] + self.mark
         return KeyRange(own, prefix_end(own))

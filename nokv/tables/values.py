@@ -6,10 +6,10 @@ A key or an index value is a row of *columns*: the elements of a tuple, or one o
 - No encoded column is a prefix of another one. So the rows that begin with given columns form a range of keys.
 - Numbers of all types share one encoding, because `1 == 1.0 == True`. An Enum is encoded as its value.
 - A descending column has all its bits inverted. No tag has the highest bit, so decoding recognises such a column.
+- Nodes find the end of a column too, so a new type also belongs in `nokv.proto.table_keys`.
 """
 
 import math
-import re
 from binascii import unhexlify
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta
@@ -78,12 +78,6 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NAIVE_EPOCH: Final = _EPOCH.replace(tzinfo=None)
 _INT: Final = Int()
-_SCALAR: Final = re.compile(
-    rb"[\x20\x21].*?\x00\x01|\x13...*?[%s]|\x11...*?[%s]|[\x30-\x34].{8}|\x40.{16}|[\x01\x10\x12\x14]"
-    % (re.escape(bytes(range(0, 256, 16))), re.escape(bytes(range(15, 256, 16)))),
-    re.DOTALL,
-)
-"""An ascending column that is not a tuple. The last four bits of a number are zero, or inverted if it is negative."""
 
 
 def columns_of(value: object) -> tuple[object, ...]:
@@ -159,20 +153,6 @@ def bound_columns(columns: Iterable[object], before: bytes = b"") -> Iterator[tu
         if isinstance(column, tuple):
             yield from bound_columns(column, before + _TUPLE)
         before += encode((column,))
-
-
-def column_end(data: bytes, at: int = 0) -> int:
-    """The position after the ascending column that begins at `at`. 0: the bytes have no complete column there."""
-    depth = 0
-    while True:
-        if (scalar := _SCALAR.match(data, at)) is not None:
-            at = scalar.end()
-        elif (tag := data[at : at + 1]) == _TUPLE or (depth and tag == END):
-            at, depth = at + 1, depth + (1 if tag == _TUPLE else -1)
-        else:
-            return 0
-        if not depth:
-            return at
 
 
 def decode(data: bytes) -> tuple[object, ...]:

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
+from nokv.proto.table_keys import column_end
 from nokv.tables.values import decode, encode
 
 NUMBERS = st.integers() | st.integers(-20, 20) | st.floats(allow_nan=False) | st.booleans()
@@ -45,6 +46,13 @@ def test_rows_have_the_order_of_their_values_and_are_decoded_again(
     one, other = data.draw(st.tuples(st.tuples(kind, kind), st.tuples(kind, kind)))
     assert (encode(one) < encode(other), encode(one) == encode(other)) == (one < other, one == other)
     assert encode(decode(encode(one))) == encode(one)
+
+
+@given(st.recursive(st.one_of(st.none(), *KINDS), lambda inner: st.tuples(inner, inner), max_leaves=3), st.binary())
+def test_the_end_of_a_column_is_found_without_decoding_it(value: object, rest: bytes) -> None:
+    column = encode([value])
+    assert column_end(b"r/" + column + rest, 2) == 2 + len(column)
+    assert not any(column_end(column[:size]) for size in range(len(column)))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,28 @@
+"""Finds the end of a column in a key of a table without decoding it. Clients use this to tell local index entries from
+records, and nodes to split regions between partitions. `nokv.tables.values` has the encoding."""
+
+import re
+from typing import Final
+
+_SCALAR: Final = re.compile(
+    rb"[\x20\x21].*?\x00\x01|\x13...*?[%s]|\x11...*?[%s]|[\x30-\x34].{8}|\x40.{16}|[\x01\x10\x12\x14]"
+    % (re.escape(bytes(range(0, 256, 16))), re.escape(bytes(range(15, 256, 16)))),
+    re.DOTALL,
+)
+"""Bytes or a text, a positive or a negative number, a time, a UUID, or a constant."""
+_TUPLE: Final = b"\x50"
+_TUPLE_END: Final = b"\x00"
+
+
+def column_end(data: bytes, at: int = 0) -> int:
+    """The position after the ascending column that begins at `at`. 0: the bytes have no complete column there."""
+    depth = 0
+    while True:
+        if (scalar := _SCALAR.match(data, at)) is not None:
+            at = scalar.end()
+        elif (tag := data[at : at + 1]) == _TUPLE or (depth and tag == _TUPLE_END):
+            at, depth = at + 1, depth + (1 if tag == _TUPLE else -1)
+        else:
+            return 0
+        if not depth:
+            return at

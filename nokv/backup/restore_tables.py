@@ -39,7 +39,9 @@ class TableMerge:
         now, then = layout.decoded(present), layout.decoded(restored)
         self._definitions: Final = now, then
         self._records_fit = _records_fit(now, then, dropped=now.indexes)  # until the annex is known
-        self._indexes: Final = tuple(map(layout.entries, then.indexes))
+        self._global: Final = tuple(layout.entries(name) for name, one in then.indexes.items() if not one.local)
+        self._local: Final = {name for name, one in then.indexes.items() if one.local}
+        self._derived: Final = layout.definition + b"i/", layout.build_position(""), layout.migration
         self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
         self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
 
@@ -54,17 +56,18 @@ class TableMerge:
 
     def stale_keys(self, key: bytes, present: bytes, restored: bytes | None) -> list[bytes]:
         """Take the cluster's next key, and return keys to delete. Raises BackupRefusedError."""
+        local = self._layout.record_place.index_of(key)
         if key == self._layout.annex:
             with suppress(nokv.TableError):
                 self._records_fit = _records_fit(*self._definitions, self._layout.decoded_annex(present).dropped)
-        elif key.startswith(self._indexes):  # entries sort before records
+        elif key.startswith(self._global) or local in self._local:  # entries sort before records
             if restored is None:
                 self._newer_entries.setdefault(self._layout.records + present[1:], []).append(key)
             elif restored[1:] != present[1:]:
                 self._displaced.add(self._layout.records + present[1:])
         elif restored is not None:
             return self._newer_entries.pop(key, [])
-        elif key.startswith((self._layout.definition + b"i/", self._layout.build_position(""), self._layout.migration)):
+        elif local or key.startswith(self._derived):
             return [key]
         elif key in self._displaced or (key.startswith(self._layout.records) and not self._records_fit):
             fault = "a restored record has its unique value" if self._records_fit else "the definition has changed"

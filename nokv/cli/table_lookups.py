@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 from uuid import UUID
 
@@ -16,11 +16,13 @@ import nokv
 from nokv.cli.common.entry import CommandError, unread
 from nokv.cli.common.output import emit_json, write_line
 from nokv.cli.table_reports import stored_definition
+from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.proto import key_text
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.runtime.exit_codes import EXIT_DEGRADED
 from nokv.tables import values
-from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, IndexDefinition, Layout
+from nokv.tables._sync.walks import Walk
+from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, IndexDefinition, Layout, checked_name
 from nokv.tables.errors import subject
 from nokv.tables.records.versions import Versions
 
@@ -34,17 +36,21 @@ def print_records(
 ) -> None:
     """Print the records with these first values in an index, or with this primary key. Raises CommandError if none."""
     layout, count = Layout(name), 0
-    definition, base = stored_definition(snapshot, layout), layout.records if index is None else layout.entries(index)
+    definition = stored_definition(snapshot, layout)
+    if index is not None:
+        checked_name("an index", index)
     order = IndexDefinition(definition.key, True, 0, "ready") if index is None else definition.indexes.get(index)
     if order is None or order.state != "ready" or definition.state != "ready":
         fault = "does not exist" if order is None else "is not ready"
         raise CommandError(f"{subject(name, index)} {fault}: see nokv table show {name}", EXIT_DEGRADED)
-    prefixes = [base]
+    place, rows = layout.place(index, order), [b""]
     for at, text in enumerate(texts):
         columns = sorted({values.inverted(one) if at in order.descending else one for one in _columns(text)})
-        longer = [prefix + one for prefix in prefixes for one in columns if len(prefix + one) <= KEY_BYTES_MAX]
-        prefixes = [prefix for prefix in longer if list(snapshot.scan(prefix=prefix, limit=1, keys_only=True))]
-    pairs = (pair for prefix in prefixes for pair in snapshot.scan(prefix=prefix, keys_only=index is None))
+        longer = [row + one for row in rows for one in columns if len(place.key(row + one)) <= KEY_BYTES_MAX]
+        rows = [row for row in longer if list(snapshot.scan(prefix=place.key(row), limit=1, keys_only=True))]
+    prefixes = list(map(place.key, rows))
+    walks = (Walk(snapshot, place, KeyRange(one, prefix_end(one)), keys_only=index is None) for one in prefixes)
+    pairs = chain.from_iterable(walks)
     found = (key if index is None else layout.records + value[1:] for key, value in pairs)
     keys = islice(prefixes if index is None and texts else found, limit)
     while not unread() and (chunk := list(islice(keys, CHUNK))):

@@ -15,6 +15,7 @@ from nokv.proto.key_text import escaped
 from nokv.runtime.exit_codes import EXIT_DEGRADED
 from nokv.tables._sync.catalog import TABLES_END, definitions, drop
 from nokv.tables._sync.check import check
+from nokv.tables._sync.walks import Walk
 from nokv.tables.comparison import DIFFERENCES_MAX
 from nokv.tables.definition import TABLES, BuildPosition, Definition, Layout, checked_name
 from nokv.tables.errors import subject
@@ -50,16 +51,18 @@ def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
     """Print the definition of a table and its number of records."""
     layout = Layout(name)
     definition = stored_definition(snapshot, layout)
-    records = sum(1 for _ in snapshot.scan(prefix=layout.records, keys_only=True, page=10_000))
+    records = sum(1 for _ in Walk(snapshot, layout.record_place, keys_only=True, page=10_000))
     built = {
         index: BuildPosition.decode(snapshot.get(layout.build_position(index))).records
         for index, stored in definition.indexes.items()
         if stored.state == "building"
     }
+    spanning = [
+        index for index, stored in definition.indexes.items() if not stored.local and stored.state != "dropping"
+    ]
     if as_json:
-        emit_json(
-            "nokv.table.show.v1", {"table": name, **structs.asdict(definition), "records": records, "built": built}
-        )
+        counts = {"records": records, "built": built, "global_indexes": spanning}
+        emit_json("nokv.table.show.v1", {"table": name, **structs.asdict(definition), **counts})
         return
     click.echo(f"table    {_with_state(name, definition.state)}")
     click.echo(f"key      {_harmless(', '.join(definition.key))}")
@@ -68,6 +71,9 @@ def print_table(snapshot: nokv.Snapshot, name: str, *, as_json: bool) -> None:
         older = f", with records from version {definition.oldest} until migrate() has completed"
         click.echo(f"version  {definition.version}{older if definition.oldest < definition.version else ''}")
     click.echo(f"records  {records:,}")
+    if len(definition.key) > 1 and definition.indexes:
+        kept = f"not local, because of the global {'index' if len(spanning) == 1 else 'indexes'} {', '.join(spanning)}"
+        click.echo(_harmless(f"writes   {kept if spanning else f'local to each {definition.key[0]}'}"))
     rows = []
     for index, stored in definition.indexes.items():
         state = f"building, {built[index]:,} records done" if index in built else stored.state

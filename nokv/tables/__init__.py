@@ -16,11 +16,14 @@ Invariants
 5. An entry of a unique index has no primary key in its key. So two transactions that take the same value conflict.
 6. No record is written in a version below that of the table. All versions of a record have the same entries,
    except in a replaced index, which has those of the table's version.
+7. The entries of local indexes lie under the prefix of the records. So a range that spans partitions is read with a
+   `Walk`, never with a plain scan.
 
 Modules
 -------
 values       the encoding of primary keys and index values, which keeps their order
 definition   the keys of a table, and the definition that is stored in the cluster
+placement    where the records and the entries of global and local indexes lie
 schema       what a program declares, and how it reads and writes records under the stored definition
 declaration  the next definition, from what a program declares
 releases     the trial of a release on all records, and what the history remembers of it
@@ -33,6 +36,6 @@ comparison   the comparison of indexes with records
 results      pages, progress and reports
 errors       the exceptions
 _async/      the calls: `table`, lookups in `selection` and `conditions`, `writes` and `expiry`, `catalog` (create,
-             drop), `batches` for `builder` and `migration`, `trials` and `check`
+             drop), `batches` for `builder` and `migration`, `trials` and `check`; all read ranges through `walks`
 _sync/       the same for threads, generated from _async by `ops/unasync.py`
 """

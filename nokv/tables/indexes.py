@@ -44,11 +44,11 @@ class Index(Generic[R_contra]):
         where: only records with these values of fields, or for which this function is true, have entries.
         local: store the entries beside the records that have the same first field of the primary key, which must also
             be the first field of the index. A call for one value of this field then needs only one region. The
-            results are the same as without this option.
+            results are the same as without this option. `Table` raises UsageError if the index cannot be local.
 
     Raises:
         TypeError: the arguments are neither names of fields nor one function, or an option has the wrong type.
-        UsageError: an option names a field that the index does not have, or the index cannot be local.
+        UsageError: an option names a field that the index does not have.
     """
 
     @overload
@@ -95,8 +95,6 @@ class Index(Generic[R_contra]):
             raise TypeError(f"the version of an index must be an int, not {type(version).__name__}")
         options = _positions(descending, fields), _checked_each(each, fields), callable(where) or _constants(where)
         self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready", *options, bool(local))
-        if local and (fault := _why_not_local(self.definition)):
-            raise UsageError(f"the index cannot be local, because {fault}")
 
     def __repr__(self) -> str:
         return f"<Index {self.definition.describe()}>"
@@ -134,6 +132,7 @@ class Order:
     """The keys of an index, or with the name None the keys of the records, and what a program knows of their types."""
 
     def __init__(self, layout: Layout, name: str | None, index: IndexDefinition, types: Sequence[FieldTypes]) -> None:
+        self.layout: Final = layout
         self.name: Final = name
         self.index: Final = index
         self.is_flat: Final = index.is_flat
@@ -154,7 +153,6 @@ class Order:
         """Whether the stored keys were compared with the declared types."""
         self.fallback_indexer: Indexer[Any] | None = None
         """Computes the entries for a lookup, if the stored entries cannot be used."""
-        self._table = layout.name
         self._types = types
 
     def types_of(self, position: int) -> FieldTypes:
@@ -172,7 +170,7 @@ class Order:
         """The error for a lookup whose `column` has none of the `expected` types."""
         field = f"the field {self.index.fields[position]!r}" if position < len(self._types) else "the value"
         return TypeError(
-            f"{subject(self._table, self.name)}: {field} has the type {' or '.join(sorted(expected))}, "
+            f"{subject(self.layout.name, self.name)}: {field} has the type {' or '.join(sorted(expected))}, "
             f"but {column!r:.80} has the type {values.type_name(column)}"
         )
 
@@ -185,7 +183,7 @@ class Order:
                 f"has the field {self.index.fields[position]!r} as {' or '.join(stored)}, but the record type of this "
                 f"program declares {' or '.join(sorted(types.names))}: keep the type, or {remedy}"
             )
-            raise TableError(text, table=self._table, index=self.name)
+            raise TableError(text, table=self.layout.name, index=self.name)
 
 
 class Indexer(Generic[R]):
@@ -305,30 +303,22 @@ def checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:
     return cast("tuple[str, ...]", tuple(fields))
 
 
-def check_local(owner: str, fields: Sequence[str], key: Sequence[str]) -> None:
-    """Raises UsageError unless a local index with these fields fits the fields of the primary key."""
-    if len(key) < 2:
-        wanted = (fields[0], key[0]) if fields[0] != key[0] else (key[0], "...")
-        text = f"the primary key has only the field {key[0]!r}: declare the table with key={wanted!r}"
-    elif fields[0] != key[0]:
-        wanted_fields = ", ".join(map(repr, dict.fromkeys((key[0], *fields))))
-        text = f"it does not begin with the first field of the primary key: declare Index({wanted_fields}, ...)"
-    else:
-        return
-    raise UsageError(f"{owner} cannot be local, because {text}, or remove local=True")
-
-
-def _why_not_local(index: IndexDefinition) -> str | None:
+def why_not_local(index: IndexDefinition, key: Sequence[str]) -> str | None:
+    """Why an index cannot be local in a table with these fields of the primary key, and the correction."""
     if not index.fields:
-        return "it is on a function: store the result in a field and index that field, or remove local=True"
+        return "it is on a function: store the result in a field and index that field"
     first = index.fields[0]
+    if len(key) < 2:
+        remedy = "add a second field to the key" if first == key[0] else f"declare the table with key={(first, *key)!r}"
+        return f"the primary key has only the field {key[0]!r}: {remedy}"
+    if first != key[0]:
+        wanted = ", ".join(map(repr, dict.fromkeys((key[0], *index.fields))))
+        return f"it does not begin with the first field of the primary key: declare Index({wanted}, ...)"
     if 0 in index.descending:
         return f"its first field {first!r} is descending: name only later fields in descending"
     if isinstance(index.each, str) and f"{first}.".startswith(f"{index.each}."):
-        return f"each applies to its first field {first!r}: put the first field of the primary key before it"
-    if index.is_flat:
-        return f"its only field is {first!r}: add a second field or a where, or use scan() instead of the index"
-    return None
+        return f"each applies to its first field {first!r}: name a later field in each"
+    return f"its only field is {first!r}: add a second field or a where, use scan()" if index.is_flat else None
 
 
 def _positions(descending: bool | str | Sequence[str | int], fields: tuple[str, ...]) -> tuple[int, ...]:

@@ -181,8 +181,11 @@ class Trial(Generic[R]):
             found += [f"the field {path!r} {text}" for text in _field_obstacles(path, older, own)]
         for name in sorted({one.index for one in self.mismatches} & self._doubtful - self.schema.indexes.keys()):
             found.append(f"this release computes other entries for the index {name!r}, which it does not declare")
+        has_local = any(index.local for index in self.definition.indexes.values())
         for name in self.added if self.definition.created_ts else ():
             index = self.schema.indexes[name].definition
+            if index.local and not has_local:
+                found.append(f"programs with NoKV 0.5 or older cannot use a table with the local index {name!r}")
             if index.needs_function:
                 found.append(f"older writers lack the function of the index {name!r}")
             for field, each in index.used_fields.items() if own and (last is None or older) else ():

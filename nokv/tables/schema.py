@@ -34,7 +34,7 @@ from nokv.tables.definition import (
     is_name,
 )
 from nokv.tables.errors import IndexNotReadyError, TableError, call_program, subject
-from nokv.tables.indexes import Index, Indexer, NewRecord, Order, Record, check_local, checked_fields, not_kept
+from nokv.tables.indexes import Index, Indexer, NewRecord, Order, Record, checked_fields, not_kept, why_not_local
 from nokv.tables.placement import LocalPlace
 from nokv.tables.records.code import digest, instructions
 from nokv.tables.records.field_types import AS_STORED, all_fields, field_types, lacks, stored_field, validators
@@ -105,6 +105,8 @@ class Prepared(NamedTuple, Generic[R]):
     pinned: list[tuple[list[str], dict[int, Any]]]
     """The steps and defaults of the fields that each write stores."""
     removed: set[str]
+    may_assume: bool
+    """Whether only damage can make a write fail that takes no new unique value."""
 
 
 class Schema(Generic[K, R]):
@@ -163,8 +165,8 @@ class Schema(Generic[K, R]):
                 if ".__" in f".{field}" or lacks(self.record_type, field.partition(".")[0]):
                     raise UsageError(f"the record type of {subject(name)} has no field {field!r}")
         for one, index in indexes.items():
-            if index.definition.local:
-                check_local(subject(name, one), index.definition.fields, self.key.fields)
+            if index.definition.local and (fault := why_not_local(index.definition, self.key.fields)):
+                raise UsageError(f"{subject(name, one)} cannot be local, because {fault}, or remove local=True")
 
     # ---- the stored definition --------------------------------------------------------------------------------------
 
@@ -441,7 +443,10 @@ class Schema(Generic[K, R]):
         fields = self._indexed(definition, annex) if history.pinned else ()
         pinned = [(steps, own.defaults) for name, steps, own, _ in fields if name in history.pinned]
         doubtful = [one for one in indexers if one.name in names]
-        return Prepared(definition, indexers, False, doubtful, shared, pinned, {*history.removed_by(self.stored_type)})
+        removed = {*history.removed_by(self.stored_type)}
+        may_fail = any(one.index.needs_function or one.index.unique for one in doubtful)
+        may_assume = definition.oldest == self.versions.newest and not may_fail
+        return Prepared(definition, indexers, False, doubtful, shared, pinned, removed, may_assume)
 
     def indexers(self, definition: Definition, annex: Annex) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""

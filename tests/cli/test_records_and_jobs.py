@@ -88,6 +88,28 @@ def test_get_needs_the_whole_key_and_find_the_first_values(db, command):
     assert ids(command("table", "find", "t", "--limit", "2")) == [0, 2]
 
 
+def test_the_commands_tell_local_entries_from_records(db, command, tmp_path):
+    indexes = {"state": nokv.Index("shop", "state", local=True), "payment": nokv.Index("payment", unique=True)}
+    records = [{"shop": "ab"[number % 2], "id": number, "state": -number, "payment": number} for number in range(4)]
+    table = filled(db, records, key=("shop", "id"), indexes=indexes)
+
+    assert ids(command("table", "find", "t")) == [0, 2, 1, 3]
+    assert ids(command("table", "find", "t", "state")) == [2, 0, 3, 1]
+    assert ids(command("table", "find", "t", "state", "b")) == [3, 1]
+    assert ids(command("table", "find", "t", "state", "--", "b", "-1")) == ids(command("table", "get", "t", "b", "1"))
+    assert command("table", "check") == (0, "t: 4 records, no differences\n")
+    shown = json.loads(command("table", "show", "t", "--json")[1])
+    assert (shown["records"], shown["global_indexes"], shown["indexes"]["state"]["local"]) == (4, ["payment"], True)
+    assert "writes   not local, because of the global index payment\n" in command("table", "show", "t")[1]
+
+    before = dict(db.scan())
+    command("export", str(path := tmp_path / "t.csv"), "--table", "t", "--records")
+    table.drop()
+    assert command("import", str(path))[0] == 0 and dict(db.scan()) == before
+    command("table", "drop", "t", "--index", "payment", "--yes")
+    assert "writes   local to each shop\n" in command("table", "show", "t")[1]
+
+
 def test_a_missing_or_incomplete_index_is_refused(db, command):
     filled(db, [{"id": 1}])
     assert "does not exist" in command("table", "find", "t", "new", "1")[1]

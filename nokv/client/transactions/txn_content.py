@@ -1,7 +1,7 @@
 """What one transaction has read and written, and how it has ended. `_async/transactions/txn.py` sends its requests."""
 
-from collections.abc import Mapping, Sequence
-from typing import Literal
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple
 
 from nokv.client.transactions.read_set import (
     WRITTEN_READS_MAX,
@@ -17,6 +17,19 @@ from nokv.proto.kv import Condition, Mutation
 
 TxnState = Literal["open", "committed", "rolled_back", "unknown"]
 
+ASSUMED_KEYS_MAX: Final = 256
+"""Keys whose values a transaction assumes at a time. Their conditions must fit into the log entry of the commit."""
+
+
+class Assumption(NamedTuple):
+    """Writes that are right only if keys have certain stored values, which the transaction has not read."""
+
+    values: Mapping[bytes, bytes | None]
+    written: Sequence[bytes]
+    """The keys whose writes are taken back if a value is wrong."""
+    repair: Callable[[], Any]
+    """Reads the values, and makes the right writes. In the asynchronous client, it is a coroutine function."""
+
 
 class TxnContent:
     """The reads, the writes and the outcome of a transaction."""
@@ -31,6 +44,8 @@ class TxnContent:
         self._locked: set[bytes] = set()
         self._checked_keys: list[bytes] = []
         self._conditions: list[Condition] = []
+        self.assumptions: list[Assumption] = []
+        """Those that are not confirmed yet. The commit sends their values as conditions."""
         self._write: Write | None = None
         """What the commit has sent."""
         self._commit_ts = 0
@@ -66,6 +81,11 @@ class TxnContent:
         """What its commit has sent."""
         return self._write.mutations if self._write else ()
 
+    def may_assume(self, keys: Collection[bytes]) -> bool:
+        """Whether a new `Assumption` may concern these keys. Only keys without a mutation can be taken back."""
+        count = len(keys) + sum([len(one.values) for one in self.assumptions])
+        return count <= ASSUMED_KEYS_MAX and not any(map(self._buffer.keys().__contains__, keys))
+
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
         """The set for a read with this level. None: the commit does not depend on the read."""
         if isolation is None:
@@ -88,4 +108,7 @@ class TxnContent:
         reads = read_spans(sets, self._buffer.keys())
         if self._checked_keys:
             reads = reads.with_keys(self._checked_keys)
-        return self._conditions, reads, list(stable.values())
+        conditions = self._conditions.copy()
+        for assumption in self.assumptions:
+            conditions += map(Condition, assumption.values, assumption.values.values())
+        return conditions, reads, list(stable.values())

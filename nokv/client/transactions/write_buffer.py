@@ -5,7 +5,7 @@
 - The limits of a transaction hold after every call. A call that would exceed one changes nothing.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -83,6 +83,14 @@ class WriteBuffer:
         if self._in_order is not None:
             self._in_order.update([mutation.key for mutation in mutations if mutation.key not in self._by_key])
         self._by_key.update({mutation.key: mutation for mutation in mutations})
+
+    def discard(self, keys: Iterable[bytes]) -> None:
+        """Remove the mutations of these keys."""
+        for key in keys:
+            if (old := self._by_key.pop(key, None)) is not None:
+                self.size_bytes -= len(key) + len(old.value)
+                if self._in_order is not None:
+                    self._in_order.remove(key)
 
     def update(self, key: bytes, step: Step, limits: Limits) -> None:
         """Add an atomic operation. After a put or delete of the key, the operation is evaluated at once.

@@ -49,10 +49,23 @@ async def check_declared_types(view: AsyncReadable, order: Order) -> None:
         return
     if any(order.types_of(position).is_declared for position in range(len(order.index.fields))):
         # None comes first, and says nothing about the type.
-        async for key, _ in sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True):
+        walk = sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True)
+        keys = [key async for key, _ in walk]
+        for key in keys:
             for position, column in enumerate(values.columns_of(values.shown(order.place.value(key)))):
                 order.compare_types(position, filter(None, [values.type_name(column)]))
+        if not keys and not walk.rest.is_empty and order.name is not None:  # a local index with few entries
+            await _compare_annex(view, order, order.name)
     order.is_compared = True
+
+
+async def _compare_annex(view: AsyncReadable, order: Order, name: str) -> None:
+    layout, keys = order.layout, [order.layout.definition, order.layout.annex]
+    found = await (view.get_many(keys, isolation="snapshot") if isinstance(view, AsyncTxn) else view.get_many(keys))
+    index = layout.usable(found.get(layout.definition)).indexes.get(name)
+    described = layout.decoded_annex(found.get(layout.annex)).fields
+    for position, field in enumerate(index.fields if index else ()):
+        order.compare_types(position, described[field].types if field in described else ())
 
 
 async def _stored_type(view: AsyncReadable, base: bytes, column: object, *, is_descending: bool) -> str | None:

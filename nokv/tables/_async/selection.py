@@ -112,6 +112,8 @@ class AsyncSelection(Generic[R]):
     async def count(self) -> int:
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
         found = 0
+        if self._index is not None and isinstance(self._target, AsyncTxn):
+            await self._target.confirm(self._schema.layout.definition)
         async with one_snapshot(self._target) as view:
             await self._follow(view, await view.get(self._schema.layout.definition))
             if (indexer := self._selected.order.fallback_indexer) is not None:
@@ -146,6 +148,8 @@ class AsyncSelection(Generic[R]):
         The same round trip reads the definition, which must allow the lookup.
         """
         used, key = self._selected, self._schema.layout.definition
+        if self._index is not None and isinstance(target, AsyncTxn) and target.assumptions:
+            await target.confirm(key)
         ranges = used.ranges[::-1] if self._reverse else used.ranges
         if after is not None:
             rest = (b"", after) if self._reverse else (successor(after), b"")

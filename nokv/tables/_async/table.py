@@ -32,7 +32,7 @@ from nokv.tables._async.conditions import check_declared_types, check_types
 from nokv.tables._async.expiry import expiry_of
 from nokv.tables._async.selection import AsyncSelection, Target
 from nokv.tables._async.trials import try_release
-from nokv.tables._async.writes import Mode, try_insert, write
+from nokv.tables._async.writes import Guess, Mode, try_insert, write
 from nokv.tables.bounds import Bounds, Row
 from nokv.tables.declaration import check_enforced
 from nokv.tables.definition import IndexState, checked_name
@@ -420,9 +420,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
             if new.primary != primary:
                 text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
                 raise UsageError(f"the function of update {text}")
-            await write(
-                tx, schema, {primary: new}, (), None, "keep_ttl", may_expect=tx is not self._target and tx.attempt == 1
-            )
+            guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
+            await write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)
             return new.given
 
         if isinstance(self._target, AsyncTxn):
@@ -447,12 +446,12 @@ class AsyncTable(AsyncView, Generic[K, R]):
         if keys:
             await self._check_keys(keys)
         if isinstance(self._target, AsyncTxn):
-            return await write(self._target, schema, puts, deletes, ttl, mode)
+            return await write(self._target, schema, puts, deletes, ttl, mode, guess="assume")
         attempts = self._attempts()
         if mode == "insert" and await try_insert(attempts, schema, puts, ttl):
             return 0
         return await attempts.run_expecting(
-            lambda tx: write(tx, schema, puts, deletes, ttl, mode, may_expect=tx.attempt == 1)
+            lambda tx: write(tx, schema, puts, deletes, ttl, mode, guess="expect" if tx.attempt == 1 else "never")
         )
 
     def _attempts(self) -> AsyncAttempts:

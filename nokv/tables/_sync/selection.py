@@ -115,6 +115,8 @@ class Selection(Generic[R]):
     def count(self) -> int:
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
         found = 0
+        if self._index is not None and isinstance(self._target, Txn):
+            self._target.confirm(self._schema.layout.definition)
         with one_snapshot(self._target) as view:
             self._follow(view, view.get(self._schema.layout.definition))
             if (indexer := self._selected.order.fallback_indexer) is not None:
@@ -149,6 +151,8 @@ class Selection(Generic[R]):
         The same round trip reads the definition, which must allow the lookup.
         """
         used, key = self._selected, self._schema.layout.definition
+        if self._index is not None and isinstance(target, Txn) and target.assumptions:
+            target.confirm(key)
         ranges = used.ranges[::-1] if self._reverse else used.ranges
         if after is not None:
             rest = (b"", after) if self._reverse else (successor(after), b"")

@@ -35,7 +35,7 @@ from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.expiry import expiry_of
 from nokv.tables._sync.selection import Selection, Target
 from nokv.tables._sync.trials import try_release
-from nokv.tables._sync.writes import Mode, try_insert, write
+from nokv.tables._sync.writes import Guess, Mode, try_insert, write
 from nokv.tables.bounds import Bounds, Row
 from nokv.tables.declaration import check_enforced
 from nokv.tables.definition import IndexState, checked_name
@@ -423,9 +423,8 @@ class Table(View, Generic[K, R]):
             if new.primary != primary:
                 text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
                 raise UsageError(f"the function of update {text}")
-            write(
-                tx, schema, {primary: new}, (), None, "keep_ttl", may_expect=tx is not self._target and tx.attempt == 1
-            )
+            guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
+            write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)
             return new.given
 
         if isinstance(self._target, Txn):
@@ -450,12 +449,12 @@ class Table(View, Generic[K, R]):
         if keys:
             self._check_keys(keys)
         if isinstance(self._target, Txn):
-            return write(self._target, schema, puts, deletes, ttl, mode)
+            return write(self._target, schema, puts, deletes, ttl, mode, guess="assume")
         attempts = self._attempts()
         if mode == "insert" and try_insert(attempts, schema, puts, ttl):
             return 0
         return attempts.run_expecting(
-            lambda tx: write(tx, schema, puts, deletes, ttl, mode, may_expect=tx.attempt == 1)
+            lambda tx: write(tx, schema, puts, deletes, ttl, mode, guess="expect" if tx.attempt == 1 else "never")
         )
 
     def _attempts(self) -> Attempts:

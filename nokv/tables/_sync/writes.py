@@ -6,18 +6,21 @@
 A write depends on the definition, the old records and their entries.
 
 - In a program's transaction, it reads all these keys. It changes the transaction only after all checks, in one step.
-  So a caller that catches an error can still commit.
+  So a caller that catches an error can still commit. A write that takes no new unique value *assumes* its entries
+  instead, if they lie in the region of the record. If they are damaged, the commit repairs them and is sent again.
 - On a client, the first attempt reads only old records, so an insert reads nothing. The expected values of the other
   keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
 """
 
 from collections.abc import Collection, Container, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.lookup import Query
+from nokv.client.transactions.txn_content import Assumption
 from nokv.proto.kv import Condition
 from nokv.tables import values
 from nokv.tables._sync.expiry import NEVER, Expiry, expiry_in, write_with
@@ -39,6 +42,8 @@ CONDITIONS_MAX: Final = 256
 
 Mode = Literal["put", "insert", "keep_ttl"]
 """What happens to an existing record: it is replaced, the write fails, or the only record keeps its expiry."""
+Guess = Literal["never", "expect", "assume"]
+"""What a write does with the probable values of entries. "expect": the commit may raise ConditionError."""
 
 
 def try_insert(
@@ -61,11 +66,11 @@ def write(
     ttl: float | None,
     mode: Mode,
     *,
-    may_expect: bool = False,
+    guess: Guess = "never",
 ) -> int:
     """Put and delete records. Returns the number of those that existed.
 
-    `puts` has the records by their encoded primary keys. `may_expect`: the commit may raise ConditionError.
+    `puts` has the records by their encoded primary keys.
 
     Raises:
         UniqueError, TableError, CodecError, LimitError: the transaction has not changed.
@@ -73,6 +78,8 @@ def write(
     layout = schema.layout
     keys = {layout.records + primary: primary for primary in (*puts, *deletes)}
     plan = _draft(schema, puts)[1] if mode == "insert" else None
+    if tx.assumptions and mode == "insert":
+        tx.confirm(layout.definition)
     query = Query([*keys, *(plan.expected() if plan else ()), layout.definition], stable=layout.definition)
     found = tx.lookup(query, isolation="serializable")
     prepared = prepare(tx, schema, schema.definition(found.values[layout.definition]), puts)
@@ -84,12 +91,18 @@ def write(
     if mode == "keep_ttl" and old:
         (kept,) = keys
         expiry = expiry_in(tx, found, kept) or expiry
-    stored, positions = found.values, []
+    stored, positions, is_assumed = found.values, [], False
     if plan is None or plan.prepared is not prepared:
         plan = _plan(schema, prepared, puts, old)
-        if may_expect and _is_predictable(plan) and len(stored := plan.expected(found.expiries)) <= CONDITIONS_MAX:
+        may_guess = guess != "never" and _is_predictable(plan)
+        stored = plan.expected(found.expiries) if may_guess else {}
+        if may_guess and guess == "expect" and len(stored) <= CONDITIONS_MAX:
             tx.expect(stored, isolation="snapshot")
+        elif stored and guess == "assume" and prepared.may_assume and _may_assume(tx, plan, stored):
+            is_assumed = True
         else:
+            if tx.assumptions:
+                tx.confirm(layout.definition)
             stored = _read_entries(tx, schema, plan, old, puts)
             positions = [layout.build_position(indexer.name) for indexer in plan.unknown if indexer.is_building]
     try:
@@ -100,7 +113,28 @@ def write(
     if positions or locks:
         tx.lock(*positions, *locks)
     write_with(tx, writes, keys, expiry)
+    if is_assumed:
+        repair = partial(_repair, tx, schema, plan, old, puts, expiry)
+        tx.assumptions.append(Assumption(stored, [key for key in writes if key not in keys], repair))
     return len(old)
+
+
+def _may_assume(tx: Txn, plan: Plan[R], expected: Values) -> bool:
+    return None not in expected.values() and tx.may_assume({entry for entry, _ in (*plan.old, *plan.new)})
+
+
+def _repair(
+    tx: Txn,
+    schema: Schema[Any, R],
+    plan: Plan[R],
+    old: Mapping[bytes, bytes],
+    puts: Container[bytes],
+    expiry: Expiry,
+) -> None:
+    """Repeat a write with the stored entries. It keeps its plan, because the program may have changed the objects."""
+    writes, locks = plan.changes(_read_entries(tx, schema, plan, old, puts), expires=expiry != NEVER)
+    tx.lock(*locks)
+    write_with(tx, writes, plan.records, expiry)
 
 
 def _plan(

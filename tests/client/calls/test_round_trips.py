@@ -14,7 +14,7 @@ from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import LATENCY_S, Simulation
 
 CALLS = ("get", "find", "page", "insert", "update", "order", "job", "lock")
-IN_ONE_REGION = dict(zip(CALLS, (1, 1, 1, 1, 4, 4, 3, 2), strict=True))
+IN_ONE_REGION = dict(zip(CALLS, (1, 1, 1, 1, 3, 4, 3, 2), strict=True))
 IN_VERSION_0_3 = dict(zip(CALLS, (1, 3, 3, 7, 8, 8, 11, 9), strict=True))
 """With the regions of CUTS."""
 CUTS = (b"_table/orders/", b"_table/users/", b"_table/users/\0", b"_table/users/r", b"jobs:h", b"lock:7\0", b"stock")

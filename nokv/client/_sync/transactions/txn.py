@@ -31,10 +31,10 @@ from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import lock_ttl_ms
 from nokv.client.transactions.read_set import Isolation, ReadSet, range_with
 from nokv.client.transactions.txn_content import TxnContent
-from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, Progress, Write
+from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, ConditionError, Progress, Write
 from nokv.client.transactions.write_buffer import mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
-from nokv.proto.ids import physical_ms
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
@@ -80,6 +80,8 @@ class Txn(TxnContent):
 
         # Volatile
         self._is_committing = False
+        self._failure: BaseException | None = None
+        """The error that has left the writes incomplete."""
         self._before_commit: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
@@ -464,6 +466,29 @@ class Txn(TxnContent):
             for key in values:
                 reads.add_key(key, 0)
 
+    def confirm(self, prefix: bytes = b"") -> None:
+        """Read the values of the assumptions if one of their keys has the prefix, and repair the writes if necessary.
+
+        Call it before any other use of keys that a repair may change.
+
+        Raises:
+            NokvError: a request has failed. After an error of a repair, the commit raises the same error.
+        """
+        assumptions, values = self.assumptions, [pair for one in self.assumptions for pair in one.values.items()]
+        if not any(key.startswith(prefix) for key, _ in values):
+            return
+        found = self._view.read("lookup", Query(list(dict(values))), None)
+        self.assumptions = []
+        if all(found.values[key] == value for key, value in values):
+            return
+        try:
+            self._buffer.discard(key for one in assumptions for key in one.written)
+            for assumption in assumptions:
+                assumption.repair()
+        except BaseException as error:
+            self._failure = error
+            raise
+
     def expect_unchanged(self, keys: Iterable[BytesLike]) -> None:
         """Let the commit depend on any number of keys as after serializable reads. Raises as `start`."""
         self.start()
@@ -556,9 +581,12 @@ class Txn(TxnContent):
                 "gather() starts other tasks, and so does wait_for() in Python 3.11: use get_many() or nokv.deadline()"
             )
 
-    def _commit(self) -> None:
+    def _commit(self, *, is_repeated: bool = False) -> None:
         self._check_usable()
         try:
+            if is_repeated:
+                self.confirm()
+                self._view.ts = Ts(self._view.ts - 1)  # the refusal has rolled back the start timestamp; see Commits
             self._write = write = self._complete()
             ctx = self._parts.begin("commit", self._deadline) if write is not None else None
         except BaseException:
@@ -571,6 +599,10 @@ class Txn(TxnContent):
         try:
             self._prepare_commit(ctx)
             self._parts.commits.commit_transaction(ctx, write, self._check_age if write.snapshot_ts else None)
+            return
+        except ConditionError:
+            if not self.assumptions:
+                raise
         except ConflictError as error:
             if scanned := range_with(write.reads.ranges(), error.key):
                 error.in_range(*scanned)
@@ -579,12 +611,16 @@ class Txn(TxnContent):
             self._is_committing, self._commit_ts, self._outcome = False, write.progress.commit_ts, write.progress.state
             if write.progress.start_ts == self._view.ts - 1:  # the same snapshot, after the end of a lease
                 self._view.ts = write.progress.start_ts
+        self._outcome = "open"
+        self._commit(is_repeated=True)
 
     def _complete(self) -> Write | None:
         """Do all that must precede the commit, and return what it sends. None: the transaction has written nothing."""
         view, buffer = self._view, self._buffer
         while self._before_commit:
             self._before_commit.pop(0)()
+        if self._failure is not None:
+            raise self._failure
         if self._buffer.has_updates:
             for update in self._read_updates():
                 self._own_value(update, self._reads)

@@ -26,7 +26,7 @@ from nokv.testing.workloads.serializable.running import split_at, until_done
 from nokv.testing.workloads.site import Site, Workload
 from tests.sim.clients import OPERATOR
 from tests.sim.environment.loop import US_PER_S
-from tests.sim.layers.table import BORDERS, NAME, Records
+from tests.sim.layers.table import NAME, Records
 from tests.sim.options import STRICT, Options, make_workload
 from tests.sim.short import ShortWorld, draw_short
 
@@ -142,7 +142,7 @@ class _Spread:
     async def prepare(self, site: Site) -> None:
         await self._workload.prepare(site)
         if isinstance(self._workload, Records):
-            borders = sorted(site.random.sample(BORDERS, 3))
+            borders = sorted(site.random.sample(self._workload.borders, 3))
             await split_at(site, [b"_table/%s/%s" % (NAME.encode(), border) for border in borders])
         for at, route in enumerate(await site.db.cluster.regions()):
             for store, workers in enumerate(self._options.workers, 1):

@@ -1,7 +1,8 @@
 """Two versions of a program share a table, which is compared with SQLite.
 
 The second version renames a field and adds one. SQLite has the records with the names of the second version. It
-evaluates each index as a query, which also decides which writes and builds fail.
+evaluates each index as a query, which also decides which writes and builds fail. The primary key may begin with a
+shop, and the indexes that begin with it may then be local.
 """
 
 import json
@@ -38,7 +39,9 @@ VALUES: dict[Any, list[Any]] = {
     tuple[int, ...]: [(), (1,), (1, 2), (2,)],
 }
 TAGS = ["x", "y", "z"]
-OLD_NAMES = {"id": "id", "b": "a", "c": "c", "tags": "tags"}
+SHOPS = ["", "s", "s", "s", "s\1", "s\1"]
+"""By the id of the record."""
+OLD_NAMES = {"id": "id", "b": "a", "c": "c", "tags": "tags", "shop": "shop"}
 """The fields that the first version has, by their names in the second one."""
 
 
@@ -49,6 +52,7 @@ class Spec(NamedTuple):
     unique: bool
     descending: tuple[str, ...]
     only_state: int | None
+    local: bool = False
 
     def declared(self, names: dict[str, str]) -> nokv.Index[Any]:
         return nokv.Index(
@@ -57,6 +61,7 @@ class Spec(NamedTuple):
             descending=[names.get(field, field) for field in self.descending],
             each="tags" if "tags" in self.fields else None,
             where=None if self.only_state is None else {"state": self.only_state},
+            local=self.local,
         )
 
     @property
@@ -72,7 +77,9 @@ class Spec(NamedTuple):
 def specs(draw: st.DrawFn) -> Spec:
     fields = tuple(draw(st.lists(st.sampled_from(["b", "c", "tags", "state"]), min_size=1, max_size=2, unique=True)))
     descending = tuple(field for field in fields if draw(st.booleans()))
-    return Spec(fields, draw(st.sampled_from([False, False, True])), descending, draw(st.sampled_from([None, None, 1])))
+    unique, only_state = draw(st.sampled_from([False, False, True])), draw(st.sampled_from([None, None, 1]))
+    local = draw(st.booleans())
+    return Spec(("shop", *fields) if local else fields, unique, descending, only_state, local)
 
 
 def in_sql(value: Any) -> Any:
@@ -89,17 +96,19 @@ class TableAsSqlite(RuleBasedStateMachine):
         types=st.tuples(*[st.sampled_from(list(VALUES))] * 2),
         codec=st.sampled_from([nokv.Json, nokv.Msgpack]),
         make=st.sampled_from([msgspec.defstruct, make_dataclass]),
-        splits=st.sampled_from([(), (b"_table/t/i/", b"_table/t/r/")]),
+        splits=st.sampled_from([(), (b"_table/t/i/", b"_table/t/r/"), (b"_table/t/r/\x21s\0\1\1",)]),
+        key=st.sampled_from([("shop", "id"), ("shop", "id"), ("id",)]),
         first=specs(),
         data=st.data(),
     )
-    def begin(self, types: Any, codec: Any, make: Any, splits: Any, first: Spec, data: st.DataObject) -> None:
+    def begin(self, types: Any, codec: Any, make: Any, splits: Any, key: Any, first: Spec, data: st.DataObject) -> None:
         self.clock, self.sql = ManualClock(), sqlite3.connect(":memory:", isolation_level=None)
         self.db = MemoryClient(splits=splits, clock=self.clock)
-        self.sql.execute("CREATE TABLE records (id PRIMARY KEY, b, c, tags, state, expires)")
-        self.types = {"id": int, "b": types[0] | None, "c": types[1], "tags": list[str]}
+        self.sql.execute("CREATE TABLE records (id PRIMARY KEY, b, c, tags, shop, state, expires)")
+        self.types = {"id": int, "b": types[0] | None, "c": types[1], "tags": list[str], "shop": str}
         self.values = {"b": [None, *VALUES[types[0]]], "c": VALUES[types[1]], "tags": TAGS, "state": [0, 1]}
-        self.make, self.codec = make, codec
+        self.values["shop"] = sorted(set(SHOPS))
+        self.make, self.codec, self.key = make, codec, key
         self.kinds = {
             1: make("Old", [(OLD_NAMES[name], kind) for name, kind in self.types.items()]),
             2: make("New", [*self.types.items(), ("state", int, 0)]),
@@ -116,10 +125,13 @@ class TableAsSqlite(RuleBasedStateMachine):
         declared = {name: spec.declared(OLD_NAMES if version == 1 else {}) for name, spec in indexes.items()}
         migrations = {} if version == 1 else {2: nokv.Rename({"a": "b"})}
         table = nokv.Table(
-            self.db, "t", self.codec(self.kinds[version]), key="id", indexes=declared, migrations=migrations
+            self.db, "t", self.codec(self.kinds[version]), key=self.key, indexes=declared, migrations=migrations
         )
         table.create(require_unique=False)  # dropped indexes stay dropped
         return table
+
+    def primary(self, key: int) -> Any:
+        return (SHOPS[key], key) if "shop" in self.key else key
 
     def row_of(self, record: Any) -> tuple[Any, ...]:
         names = OLD_NAMES.values() if isinstance(record, self.kinds[1]) else (*OLD_NAMES, "state")
@@ -137,19 +149,26 @@ class TableAsSqlite(RuleBasedStateMachine):
         version, key = data.draw(st.sampled_from(self.versions)), data.draw(st.integers(0, 5))
         b, c, state = (data.draw(st.sampled_from(self.values[name])) for name in ("b", "c", "state"))
         record = self.kinds[version](
-            key, b, c, data.draw(st.lists(st.sampled_from(TAGS), max_size=3)), *[state][: version - 1]
+            key, b, c, data.draw(st.lists(st.sampled_from(TAGS), max_size=3)), SHOPS[key], *[state][: version - 1]
         )
         old = self.sql.execute("SELECT state, expires FROM records WHERE id = ?", (key,)).fetchone()
         self.sql.execute("BEGIN")
         if old or call != "update":
             expires = old[1] if call == "update" else ttl and self.now + ttl
-            row = (*self.row_of(record), old[0] if old else 0)[:5]
-            self.sql.execute("REPLACE INTO records VALUES (?, ?, ?, ?, ?, ?)", (*row, expires))
+            row = (*self.row_of(record), old[0] if old else 0)[:6]
+            self.sql.execute("REPLACE INTO records VALUES (?, ?, ?, ?, ?, ?, ?)", (*row, expires))
         is_refused = bool(old and call == "insert") or any(map(self.duplicates, self.indexes.values()))
         self.sql.execute("ROLLBACK" if is_refused else "COMMIT")
         table = self.programs[version]
+
+        def send(target: Any) -> None:
+            if call == "update":
+                table.on(target).update(self.primary(key), lambda _old: record)
+            else:
+                getattr(table.on(target), call)(record, ttl=ttl)
+
         try:
-            table.update(key, lambda _old: record) if call == "update" else getattr(table, call)(record, ttl=ttl)
+            self.db.run(send) if data.draw(st.booleans()) else send(self.db)
         except nokv.UniqueError:
             assert is_refused
         else:
@@ -158,7 +177,7 @@ class TableAsSqlite(RuleBasedStateMachine):
     @rule(data=st.data(), key=st.integers(0, 5))
     def delete(self, data: st.DataObject, key: int) -> None:
         existed = self.sql.execute("DELETE FROM records WHERE id = ?", (key,)).rowcount
-        assert self.programs[data.draw(st.sampled_from(self.versions))].delete(key) == bool(existed)
+        assert self.programs[data.draw(st.sampled_from(self.versions))].delete(self.primary(key)) == bool(existed)
 
     @rule()
     def wait(self) -> None:
@@ -203,6 +222,7 @@ class TableAsSqlite(RuleBasedStateMachine):
     @rule(spec=specs())
     def add_index(self, spec: Spec) -> None:
         name = f"i{len(self.indexes) + len(self.dropped)}"
+        spec = spec._replace(local=spec.local and "shop" in self.key)
         # Only a program that has the type of a tuple can read it, so the second version would wait for the migration.
         waits = 1 in self.versions and any(isinstance(self.values[field][-1], tuple) for field in spec.fields)
         if waits and ("state" in spec.fields or spec.only_state):
@@ -232,11 +252,11 @@ class TableAsSqlite(RuleBasedStateMachine):
 
     @rule(mistake=st.sampled_from(["list", "function", "key type"]))
     def release_with_a_mistake(self, mistake: str) -> None:
-        kind = self.make("Wrong", [("id", str)]) if mistake == "key type" else self.kinds[2]
+        kind = self.make("Wrong", [("id", str), ("shop", str)]) if mistake == "key type" else self.kinds[2]
         indexes = {"list": {"bad": nokv.Index("tags")}, "function": {"bad": nokv.Index(lambda one: one.tags[0])}}
         migrations = {2: nokv.Rename({"a": "b"})}
         table = nokv.Table(
-            self.db, "t", self.codec(kind), key="id", indexes=indexes.get(mistake), migrations=migrations
+            self.db, "t", self.codec(kind), key=self.key, indexes=indexes.get(mistake), migrations=migrations
         )
         with suppress(nokv.UsageError, nokv.RecordError, nokv.TableError):
             table.create()
@@ -251,13 +271,14 @@ class TableAsSqlite(RuleBasedStateMachine):
         with suppress(ZeroDivisionError):
             self.programs[2].migrate(on_progress=lambda _progress: 1 / (not crashes))
         with pytest.raises(nokv.TableError, match="update the program"):
-            self.programs[1].delete(0)
+            self.programs[1].delete(self.primary(0))
+        self.release_with_a_mistake("key type")  # now no trial of a migration can refuse it
 
     def teardown(self) -> None:
         if not hasattr(self, "programs"):
             return
         with self.db, self.db.snapshot() as snapshot:
-            stored = self.sql.execute("SELECT id, b, c, tags, state FROM records ORDER BY id").fetchall()
+            stored = self.sql.execute("SELECT id, b, c, tags, shop, state FROM records ORDER BY id").fetchall()
             self.sql.close()
             assert list(map(self.row_of, self.programs[2].scan())) == stored
             assert self.programs[2].check().ok and check(snapshot, Layout("t")).ok

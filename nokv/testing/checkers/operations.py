@@ -271,13 +271,15 @@ class DeleteRow(Struct, frozen=True, tag="delete-row", omit_defaults=True):
 
 class FindRows(Struct, frozen=True, tag="find-rows", omit_defaults=True):
     """The records whose `field` begins with `prefix`, ordered by this field and then by the primary key. The lookup
-    stops after `limit` records, unless that is 0."""
+    stops after `limit` records, unless that is 0. With `partitions`, it selects only the records whose `id` is part of
+    one of these texts, and orders them by this text first."""
 
     field: Literal["id", "email", "city", "team"]
     prefix: str = ""
     reverse: bool = False
     limit: int = 0
     rows: tuple[Row, ...] = ()
+    partitions: tuple[str, ...] = ()
 
 
 class CheckTable(Struct, frozen=True, tag="check-table", omit_defaults=True):

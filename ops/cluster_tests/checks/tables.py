@@ -99,14 +99,14 @@ def _collide(one: Row, other: Row) -> bool:
     return one.id != other.id and one.email == other.email
 
 
-def _place(row: Row, lookup: FindRows) -> tuple[str, str]:
-    return getattr(row, lookup.field), row.id
+def _place(row: Row, lookup: FindRows) -> tuple[str, str, str]:
+    return next((one for one in lookup.partitions if row.id in one), ""), getattr(row, lookup.field), row.id
 
 
 def _belongs(row: Row, lookup: FindRows) -> bool:
     """Whether the lookup has read the place of a record. A lookup that reaches its limit ends at its last record."""
     place = _place(row, lookup)
-    if not place[0].startswith(lookup.prefix):
+    if not place[1].startswith(lookup.prefix) or (lookup.partitions and not place[0]):
         return False
     if not lookup.limit or len(lookup.rows) < lookup.limit:
         return True

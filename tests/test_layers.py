@@ -300,7 +300,6 @@ PURE = [
     "client.transactions.commit_machine",
     "client.transactions.precedence",
     "client.transactions.write",
-    "client.transactions.lease_demand",
     "client.transactions.lock_status",
     "client.transactions.contention",
     "client.errors",

@@ -7,7 +7,7 @@ Clients of all versions work with the results, because the replies keep their ty
 - Only the last region is shown without an end. A request without an end stops at the end of its region, so a client
   that later gets more rights would otherwise miss the keys of all further regions.
 - A lock that the user cannot resolve is shown as its own primary. The client then waits as for a live transaction, and
-  the region's leader resolves the lock.
+  the region's leader resolves the lock. The leader also resolves a large transaction, whose size is hidden.
 """
 
 import re
@@ -20,6 +20,7 @@ from msgspec.structs import asdict, replace
 from nokv.access.rights import KeySet, Rights
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import KeyIsLocked
+from nokv.proto.kv import SECONDARIES_MAX
 from nokv.proto.region import Region
 
 HIDDEN: Final = b"(hidden)"
@@ -65,6 +66,12 @@ def _shown_border(border: bytes, readable: KeySet, number: int | None = None) ->
 def may_resolve(lock: KeyIsLocked, rights: Rights) -> bool:
     """Whether a user may ask for the outcome of the lock's transaction, and finish the lock."""
     return rights.write.has(lock.key) and rights.write.has(lock.primary)
+
+
+def needs_leader(lock: KeyIsLocked, rights: Rights) -> bool:
+    """Whether the leader should resolve a lock that a user has met, because `shown_lock` hides what the client needs.
+    The client of a user would resolve the locks of a large transaction one by one."""
+    return lock.txn_size > SECONDARIES_MAX or not may_resolve(lock, rights)
 
 
 def shown_lock(lock: KeyIsLocked, rights: Rights) -> KeyIsLocked:

@@ -258,6 +258,8 @@ class Quotas:
 def _key_count(request: object) -> int:
     if isinstance(request, kv.OnePhaseRequest | kv.PrewriteRequest):
         return len(request.mutations)
+    if isinstance(request, kv.LookupRequest) and request.pages:
+        return max(len(request.pages), len(request.keys))
     if isinstance(request, kv.BatchGetRequest | kv.LookupRequest):
         return len(request.keys) or 1
     return len(request.appended) or 1 if isinstance(request, kv.SequenceRequest) else 1

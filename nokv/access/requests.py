@@ -153,11 +153,11 @@ def _prefixes(verb: str, allowed: KeySet, prefixes: Iterable[bytes]) -> str:
 
 def _lookup(rights: Rights, request: kv.LookupRequest) -> str:
     """The values of the page may name any key with the prefix, so all of these keys must be readable."""
-    lacking = _keys("read", rights.read, request.keys) if request.keys or not request.limit else ""
-    if lacking or not request.limit:
-        return lacking
-    followed = () if request.follow is None else (request.follow.prefix,)
-    return _range("read", rights.read, request.start, request.end) or _prefixes("read", rights.read, followed)
+    keys = (*request.keys, request.stable) if request.stable else request.keys
+    ranges = [(page.start, page.end) for page in request.pages] + [(request.start, request.end)] * bool(request.limit)
+    lacking = _keys("read", rights.read, keys) if keys or not ranges else ""
+    followed = (request.follow.prefix,) if ranges and request.follow is not None else ()
+    return lacking or _spans("read", rights.read, ranges) or _prefixes("read", rights.read, followed)
 
 
 def _sequence(rights: Rights, request: kv.SequenceRequest) -> str:
@@ -255,6 +255,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: _rule(kv.OnePhaseRequest, _mutations),
     Kind.KV_EXTENDED_ONE_PHASE: _rule(kv.ExtendedOnePhaseRequest, _extended_one_phase),
     Kind.KV_CONDITIONAL_WRITE: _rule(kv.ConditionalWriteRequest, _conditional_write),
+    Kind.KV_LEASED_WRITE: _rule(kv.ConditionalWriteRequest, _conditional_write),
     Kind.KV_SEQUENCE: _rule(kv.SequenceRequest, _sequence),
     Kind.KV_LOOKUP: _rule(kv.LookupRequest, _lookup),
     Kind.KV_ATOMIC: _rule(kv.AtomicRequest, _atomic),

@@ -6,7 +6,8 @@ from typing import Final, NamedTuple
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import LATEST, Ts
-from nokv.proto.kv import Follow, LookupReply
+from nokv.proto.kv import Follow, LookupReply, Page, are_within
+from nokv.proto.region import Region
 
 NO_RANGE: Final = KeyRange(b"\0", b"\0")
 
@@ -23,7 +24,7 @@ class Query(NamedTuple):
     follow: Follow | None = None
     """How the value of each pair names a key, which is read too."""
     stable: bytes = b""
-    """One of `keys` that many calls read and that seldom changes. The client may hold a lease on its value."""
+    """One of `keys` that many calls read and that seldom changes. Workers may hold a lease on its value."""
 
     def without(self, keys: Container[bytes]) -> "Query":
         """The same query, except for these keys."""
@@ -31,6 +32,16 @@ class Query(NamedTuple):
         return Query(
             others, self.range, self.limit, self.reverse, self.follow, b"" if self.stable in keys else self.stable
         )
+
+    @property
+    def page(self) -> Page:
+        """Its page, as one of several in a request."""
+        return Page(self.range.start, self.range.end, self.limit, self.reverse)
+
+    def shares_request(self, other: "Query", region: Region) -> bool:
+        """Whether a request for another query can read the page of this query too."""
+        is_alike = self.keys == other.keys and self.follow == other.follow
+        return is_alike and are_within(((self.range.start, self.range.end),), region.start, region.end)
 
 
 class Found(NamedTuple):
@@ -48,6 +59,13 @@ class Found(NamedTuple):
         """The values of those of the keys that have one, in their order."""
         values = self.values
         return {key: value for key in keys if (value := values[key]) is not None}
+
+    def part(self, query: Query, pairs: list[KV]) -> "Found | None":
+        """The result of a query whose page is `pairs`, out of a result for several queries. None: a key is missing."""
+        keys = (*query.keys, *query.follow.keys_of(pairs)) if query.follow is not None else query.keys
+        values = {key: self.values[key] for key in keys if key in self.values}
+        expiries = {key: self.expiries[key] for key in keys if key in self.expiries} if self.expiries else {}
+        return Found(self.ts, pairs, values, expiries) if len(values) == len(set(keys)) else None
 
 
 def are_one_snapshot(first: LookupReply, rest: list[LookupReply]) -> bool:

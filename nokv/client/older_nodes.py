@@ -1,14 +1,15 @@
-"""What the client needs only for clusters with nodes of version 0.3 or older. Version 0.6 removes this module.
+"""Lets the client do without the requests that a cluster cannot serve, because of older nodes or a silent oracle.
 
-Such a node refuses the newer requests with UnknownKind. A newer node refuses them with FormatTooLow until the operator
-has raised the data format. The client then does without that kind of request for a while, and asks the oracle itself.
-It does the same while a leader gets no timestamps. All results stay the same, but calls need more round trips.
+An older node refuses a newer request with UnknownKind. A newer node refuses it with FormatTooLow until the operator has
+raised the data format. The client then does without that kind of request for a while, and asks the oracle itself. It
+does the same while a leader gets no timestamps. All results stay the same, but calls need more round trips.
 
 | Instead of                | the client sends                                                     |
 |---------------------------|----------------------------------------------------------------------|
 | a stamped write           | a request to the oracle, and the write with that timestamp           |
 | a lookup                  | a request to the oracle, and gets and scans at that timestamp        |
 | a write with conditions   | reads of the keys, and a commit that depends on these reads          |
+| a write with a lease      | a commit in two phases, which checks the table's definition          |
 | a request for a sequence  | a write of the appended keys; for a claim, a transaction             |
 | a reservation             | nothing: it repeats its attempts after delays                        |
 """

@@ -58,6 +58,12 @@ class Footprint(Struct, gc=False):
     work: int = 1
     """The cost of applying a write, in keys. A small request can cause much work."""
 
+    def names(self, key: bytes) -> bool:
+        """Whether the request reads or writes a key."""
+        if self.bounds is not None and self.bounds[0] <= key and (not self.bounds[1] or key < self.bounds[1]):
+            return True
+        return key in self.keys
+
     def is_within(self, region_start: bytes, region_end: bytes) -> bool:
         """Whether everything that the request names lies in the region. `region_end` b"": the region has no end."""
         for key in self.keys:
@@ -80,7 +86,11 @@ def footprint_of(request: kv.KvRequest) -> Footprint:
         case kv.LookupRequest():
             keys, page = request.keys, max(0, request.limit)
             bounds = (request.start, request.end) if page else None
-            return Footprint(request, keys, _snapshot(request.ts), bounds=bounds, size=len(keys), page=page)
+            found = Footprint(request, keys, _snapshot(request.ts), bounds=bounds, size=len(keys), page=page)
+            if request.pages:
+                found.spans, found.calls = [(one.start, one.end) for one in request.pages], len(request.pages)
+                found.size = max(found.size, sum([one.limit for one in request.pages]))
+            return found
         case kv.SequenceRequest():
             keys, claim, spans = (request.receipt,), request.claim, request.spans
             size = len(request.appended) if claim is None else claim.limit * len(claim.marks)

@@ -5,6 +5,7 @@ At LATEST the result is the newest state, which equals a snapshot only if time a
 such a lookup has no result if it meets a lock or a value that expires, or if the client could not continue it.
 """
 
+from collections.abc import Mapping
 from typing import Final, Protocol
 
 from nokv.mvcc.limits import Limits
@@ -14,7 +15,7 @@ from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
-from nokv.proto.kv import GetReply, LookupReply, LookupRequest, ScanReply
+from nokv.proto.kv import GetReply, LookupReply, LookupRequest, ScanReply, ValueLease
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import encode_bounds
@@ -29,6 +30,8 @@ class Leaders(Protocol):
 
     group: int
 
+    @property
+    def value_leases(self) -> Mapping[bytes, ValueLease]: ...
     def issued_ts(self) -> Ts: ...
     def join(self, key: bytes, ts: Ts) -> Region | None:
         """Begin a read at `ts` in the region of a key, and return the region. None: it cannot be read here and now."""
@@ -51,6 +54,8 @@ def lookup(
     REQUIRES: validate(request, limits) found nothing; the range lies in the region.
     """
     ts, keys, page = request.ts, request.keys, ScanReply(())
+    if request.stable and request.stable not in keys:
+        keys += (request.stable,)
     if request.limit:
         scanned = scan(
             reader,
@@ -69,9 +74,12 @@ def lookup(
         page = scanned
         if request.follow is not None:
             keys += tuple(request.follow.keys_of(page.pairs))
+    pages = _further_pages(reader, request, region_end, limits, index) if request.pages else ()
+    if pages and request.follow is not None:
+        keys += tuple(request.follow.keys_of([pair for one in pages for pair in one.pairs]))
     values: dict[bytes, bytes | None] = {}
     expiries: dict[bytes, int] = {}
-    size_bytes, changed_ts = 0, NO_TS
+    size_bytes, changed_ts, leased_until = 0, NO_TS, NO_TS
     ranges = [(region_start, region_end)]
     for key in keys:
         if size_bytes >= limits.scan_bytes_max:
@@ -82,6 +90,10 @@ def lookup(
             if start <= key and (not end or key < end):
                 break
         else:
+            lease = leaders.value_leases.get(key) if leaders is not None and key == request.stable else None
+            if lease is not None and lease.since <= ts < lease.until:
+                values[key], changed_ts, leased_until = lease.value, max(changed_ts, lease.since), lease.until
+                continue
             if leaders is None or (region := leaders.join(key, ts)) is None:
                 continue
             ranges.append((start := region.start, region.end))
@@ -98,7 +110,29 @@ def lookup(
             expiries[key] = found.expire_ms
     is_complete = len(values) == len(set(keys))
     passed_ts = NO_TS if (is_complete and request.limit) or leaders is None else leaders.issued_ts()
-    return LookupReply(ts, values, expiries, page, is_complete, changed_ts, passed_ts, leaders.group if leaders else 0)
+    group = leaders.group if leaders else 0
+    return LookupReply(ts, values, expiries, page, is_complete, changed_ts, passed_ts, group, leased_until, pages)
+
+
+def _further_pages(
+    reader: Reader, request: LookupRequest, region_end: bytes, limits: Limits, index: RangeIndex | None
+) -> tuple[ScanReply, ...]:
+    """The pages of concurrent calls. They share the limits of one page, and a lock delays only its own call."""
+    pages, count = [], len(request.pages)
+    for page in request.pages:
+        scanned = scan(
+            reader,
+            page.start,
+            page.end or region_end,
+            request.ts,
+            min(page.limit, limits.scan_pairs_max),
+            bytes_max=1 + limits.scan_bytes_max // count,
+            visited_max=1 + limits.scan_visited_max // count,
+            reverse=page.reverse,
+            index=index,
+        )
+        pages.append(ScanReply((), more=True) if isinstance(scanned, KeyIsLocked) else scanned)
+    return tuple(pages)
 
 
 def newest_lookup(

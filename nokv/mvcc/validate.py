@@ -16,6 +16,7 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
     FORMAT_OF,
     NAME_DIGITS,
+    PAGES_PAIRS_MAX,
     SECONDARIES_MAX,
     SPANS_MAX,
     WRITE_KINDS,
@@ -84,6 +85,7 @@ def validate(request: KvRequest, limits: Limits) -> Refusal | None:
                 or _at_least("limit", request.limit, 0)
                 or _read_ts(request.ts)
                 or (None if request.follow is None else _key("follow", request.follow.prefix))
+                or (_pages(request) if request.pages else None)
             )
         case SequenceRequest():
             return _sequence(request, limits)
@@ -347,6 +349,12 @@ def _spans(spans: Sequence[Span]) -> Refusal | None:
         if (refusal := _key("reads", start) if end is None else bounds_fault(start, end)) is not None:
             return refusal
     return None
+
+
+def _pages(request: LookupRequest) -> Refusal | None:
+    if (pairs := sum([page.limit for page in request.pages])) > PAGES_PAIRS_MAX:
+        return LimitExceeded("pages_pairs_max", PAGES_PAIRS_MAX, pairs)
+    return _spans([(page.start, page.end) for page in request.pages]) or _read_ts(request.ts, snapshot=True)
 
 
 def _read_keys(keys: Sequence[bytes], limits: Limits) -> Refusal | None:

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from nokv.proto.access import Freshness, RoleUsage
 from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
+from nokv.proto.kv import ValueLease
 from nokv.proto.labels import NO_LABELS, Labels, Layout
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
@@ -374,13 +375,18 @@ class PeerTsoGrant(Struct, array_like=True, frozen=True):
 
 class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
     """A region's leader has found a lock below the safe point and asks for the outcome of its transaction.
-    `region_id`: the region of the sender. `current_ts` 0 rolls nothing back, and needs data format 5."""
+    `region_id`: the region of the sender. `current_ts` 0 rolls nothing back, and needs data format 5.
+
+    With `lease_ms`, the leader asks for a lease of this duration on the key `primary`, and `start_ts` only numbers the
+    request. Older nodes ignore the field, and reply without a lease.
+    """
 
     store_id: StoreId
     region_id: RegionId
     primary: bytes
     start_ts: Ts
     current_ts: Ts
+    lease_ms: int = 0
 
 
 class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
@@ -397,6 +403,9 @@ class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
     primary: bytes = b""
     keys: tuple[bytes, ...] = ()
     is_forwarded: bool = False
+    lease: ValueLease | None = None
+    lease_ms: int = 0
+    """About how long the lease still lasts."""
 
 
 class StoreHeartbeat(Struct, array_like=True, frozen=True):

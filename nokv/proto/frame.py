@@ -96,6 +96,8 @@ class Kind(IntEnum):
     KV_CONDITIONAL_WRITE = 38
     KV_SEQUENCE = 39
     KV_LOOKUP = 40
+    KV_LEASED_WRITE = 41
+    """KV_CONDITIONAL_WRITE with conditions on keys of other regions, which the leader checks by its leases."""
 
     # -- client plane, manifest (region id 0): 48..79
     TSO = 48
@@ -154,7 +156,7 @@ class Kind(IntEnum):
     SNAPSHOT_ACK = 101
     PEER_TXN_STATUS = 102
     """A region leader asks for the outcome of the transaction of an old lock; sent to the region of the transaction's
-    primary key."""
+    primary key. It asks for a lease on a key in the same way."""
     PEER_TXN_STATUS_REPLY = 103
     PEER_IDS = 104
     """A region leader, or a manifest for it, requests ids from group 0's leader."""
@@ -190,7 +192,7 @@ class Kind(IntEnum):
     MOVE = 122
     """Moves a replica between workers of the node (moves.py)."""
     LOCK_MET = 125
-    """A router tells a region's leader that a lock blocks a user who may not resolve it. It has no body."""
+    """A router tells a region's leader that a lock blocks a user who cannot resolve its transaction. It has no body."""
     COMPACTION = 126
     """A request for a compaction to a worker, or its report to the manifest (compaction.py)."""
 
@@ -282,14 +284,15 @@ class Frame:
         """Header and body as bytes."""
         return self.message[self.start : self.end]
 
-    def with_kind(self, kind: int) -> "Frame":
-        """A copy of the frame that has another kind."""
-        size = self.end - self.start
+    def with_kind(self, kind: int, body: bytes | None = None) -> "Frame":
+        """A copy of the frame that has another kind, and possibly another body."""
+        body = self.body if body is None else body
+        size = HEADER_BYTES + len(body)
         header = HEADER.pack(
-            MAGIC, VERSION, kind, self.trace, size - HEADER_BYTES, self.deadline_ms, self.request_id, self.region_id
+            MAGIC, VERSION, kind, self.trace, len(body), self.deadline_ms, self.request_id, self.region_id
         )
         deadline_ms = self.deadline_ms | DRAINS * self.drains
-        return Frame(header + self.body, 0, size, kind, deadline_ms, self.request_id, self.region_id, self.trace)
+        return Frame(header + body, 0, size, kind, deadline_ms, self.request_id, self.region_id, self.trace)
 
 
 def split(message: bytes) -> Iterator[Frame]:

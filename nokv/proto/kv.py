@@ -135,12 +135,36 @@ class Follow(Struct, array_like=True, frozen=True, gc=False):
         return [prefix + (value or b"")[skip:] for _, value in pairs]
 
 
+class ValueLease(Struct, array_like=True, frozen=True, gc=False):
+    """A key has `value` at all timestamps from `since` and below `until` (nokv.workers.value_leases)."""
+
+    value: bytes | None
+    since: Ts
+    until: Ts
+
+
+class Page(Struct, array_like=True, frozen=True, gc=False):
+    """Up to `limit` pairs of `start <= key < end`, as in a ScanRequest."""
+
+    start: bytes
+    end: bytes
+    limit: Annotated[int, Meta(ge=1)]
+    reverse: bool = False
+
+
+PAGES_PAIRS_MAX: Final = 256
+"""The sum of the limits of `LookupRequest.pages`. A leader reads so many pairs in a few milliseconds."""
+
+
 class LookupRequest(Struct, array_like=True, frozen=True):
     """Read `keys`, up to `limit` pairs of `start <= key < end`, and the keys that these pairs name, from one snapshot.
 
     `ts` 0: the leader takes a timestamp after the request has arrived, and nobody else gets this timestamp. LATEST: the
     same, but the leader may answer without a timestamp if the reply is complete, or if `may_continue` is set and it
     lacks only keys. From data format 5 on, `keys` may lie in any region.
+
+    `stable`: a key of another region that seldom changes. The reply has its value if the leader has a lease on it.
+    `pages`: the further pages of concurrent calls, which need a timestamp. Older nodes ignore both fields.
     """
 
     epoch: RegionEpoch
@@ -152,6 +176,8 @@ class LookupRequest(Struct, array_like=True, frozen=True):
     reverse: bool = False
     follow: Follow | None = None
     may_continue: bool = False
+    stable: bytes = b""
+    pages: tuple[Page, ...] = ()
 
 
 class LookupReply(Struct, array_like=True, frozen=True):
@@ -170,6 +196,10 @@ class LookupReply(Struct, array_like=True, frozen=True):
     LATEST, writes that reach its regions commit above it."""
     group: int = 0
     """One lookup can probably read all regions of a node that reply with the same number. 0: only this region."""
+    leased_until: Ts = Ts(0)
+    """The end of the lease that has provided the value of `stable`, or 0."""
+    pages: tuple[ScanReply, ...] = ()
+    """A page that meets a lock is empty and has `more`."""
 
 
 class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
@@ -382,7 +412,7 @@ class OnePhaseReply(Struct, array_like=True, frozen=True, gc=False):
 
 class PrewriteRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The first phase of a commit: check and lock the keys. `min_commit_ts` 0: there is no lower limit. `txn_size`:
-    number of keys, as a hint for clients that resolve the locks.
+    the number of keys that the transaction commits, as a hint for clients that resolve the locks.
 
     `assign_min_commit_ts`: the region's leader raises min_commit_ts above every read timestamp of the region and
     returns it. So the client needs no commit timestamp from the oracle.
@@ -803,6 +833,7 @@ FORMAT_OF: Final[dict[int, int]] = dict.fromkeys(FORMAT_2_KINDS, 2) | {
 PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ONE_PHASE_PREFETCHED: Kind.KV_ONE_PHASE,
     Kind.KV_ATOMIC_PREFETCHED: Kind.KV_ATOMIC,
+    Kind.KV_LEASED_WRITE: Kind.KV_CONDITIONAL_WRITE,
 }
 """Kind of a stamped write -> the kind that has the same request and reply, and that is stored in the log."""
 STAMPED_KINDS: Final = frozenset({*PLAIN_KINDS, Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE})
@@ -818,6 +849,8 @@ COMMIT_KINDS: Final = (
 """The kinds in the log that are a whole transaction, or decide one without a lock."""
 ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle"
 """The reason in ServerIsBusy for a request whose client should ask the oracle itself."""
+NO_LEASE: Final = "the region's leader has no lease that shows the expected value"
+"""The reason in ServerIsBusy for a KV_LEASED_WRITE whose client should check the keys of other regions itself."""
 OVERTAKEN: Final = "a later request of the same connection writes one of the keys"
 """The reason in ServerIsBusy for a prefetched write that must not commit after a transaction or delete_range."""
 UNISSUED_START_TS: Final = InvalidArgument("start_ts", "the oracle of this cluster has not issued the timestamp")

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.access.hiding import may_resolve, shown_lock, shown_region
+from nokv.access.hiding import needs_leader, shown_lock, shown_region
 from nokv.access.policy import policy_of
 from nokv.access.quotas import Account, Quotas
 from nokv.access.requests import ADMIN, ADMIN_READ, JOINING, RULES, Rule, reservable_part
@@ -331,7 +331,7 @@ class Guard:
             regions = (shown_region(region, rights.read) for region in detail.regions)
             return errors.EpochNotMatch(detail.region_id, tuple(region for region in regions if region is not None))
         if isinstance(detail, errors.KeyIsLocked):
-            if not may_resolve(detail, rights):
+            if needs_leader(detail, rights):
                 self._dispatcher.tell_worker(region_id, encode(Kind.LOCK_MET, 0, region_id))
             return shown_lock(detail, rights)
         return detail

@@ -76,6 +76,7 @@ from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.secondaries import Secondaries
 from nokv.workers.user_locks import LOCK_LIFE_MS_MAX, UserLocks, above_earlier_reads
+from nokv.workers.value_leases import GrantedLeases, HeldLeases
 from nokv.workers.write_timestamps import WriteTimestamps
 
 ORACLE_WAIT_MS: Final = 50
@@ -136,6 +137,8 @@ class Admission:
         meter: Meter,
         wait_queues: WaitQueues,
         secondaries: Secondaries,
+        held_leases: HeldLeases,
+        granted_leases: GrantedLeases,
         timestamps: WriteTimestamps,
         issued: IssuedTimestamps,
         users: LimitedUsers,
@@ -151,6 +154,8 @@ class Admission:
         self.meter: Final = meter
         self._wait_queues: Final = wait_queues
         self._secondaries: Final = secondaries
+        self._held_leases: Final = held_leases
+        self._granted_leases: Final = granted_leases
         self._timestamps: Final = timestamps
         self._issued: Final = issued
         self._users: Final = users
@@ -237,6 +242,8 @@ class Admission:
             return None
         elif kind in READ_KINDS:
             read: ReadRequest = request  # type: ignore[assignment]  # READ_KINDS decode to nothing else
+            if type(read) is LookupRequest and read.stable:
+                read = self._held_leases.for_lookup(replica, read, now_ms)
             detail = None if read.ts == LATEST else self._unissued("ts", read.ts, replica, effects, now_ms)
             if detail is None and (outcome := self._evaluate_small(read, footprint, replica, now_ms)) is None:
                 detail = self._offer_read(address, frame, read, replica, effects, now_ms)
@@ -386,6 +393,10 @@ class Admission:
             write.complete = partial(_with_free_items, replica.machine, frame, request)
         elif isinstance(request, DecidingRequest) and request.secondaries:
             write.on_success = partial(self._secondaries.announce, request)
+        if self._granted_leases.grants:
+            self._granted_leases.note_write(write, footprint, now_ms)
+        if self._held_leases.waiting:
+            self._held_leases.refuse_overtaken(address, footprint)
         if (refusal := replica.offer_write(write)) is not None:
             queues.note_refused(address, frame)
             return refusal

@@ -14,7 +14,7 @@ from nokv.proto.control import PeerTsoGrant, RegionRoute
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.ids import LATEST, Incarnation, RegionId, StoreId, Ts, WorkerId
-from nokv.proto.kv import ReadRequest
+from nokv.proto.kv import ReadRequest, ValueLease
 from nokv.proto.raft import Message
 from nokv.proto.region import Region
 from nokv.proto.replication.group_heartbeats import decode_group_heartbeats
@@ -66,6 +66,8 @@ class RegionHost(ReplicaHost):
             StoreId(config.node.store_id), worker_id, incarnation, self.replicas, self.touch
         )
         self.group = worker_id + 1 if config.raft.leases else 0  # see Leaders
+        self.value_leases: Final[dict[bytes, ValueLease]] = {}
+        """The last lease on each key that this worker has got (value_leases.py)."""
         self._led: Final = RouteTable()
         self._led_changes: Final = self.tracker.subscribe(Change.STATUS, Change.STOPPED)
 
@@ -137,6 +139,12 @@ class RegionHost(ReplicaHost):
         replica.proposals.untimed_reads += ts == LATEST
         replica.traffic.reads += 1
         return machine.region
+
+    def leads_key(self, key: bytes) -> bool:
+        """Whether this worker leads the region of a key."""
+        if self._led_changes.changed:
+            self._update_led()
+        return self._led.lookup(key) is not None
 
     def issued_ts(self) -> Ts:
         """See Leaders."""

@@ -25,6 +25,8 @@ from nokv.proto.control import (
     Drain,
     Drained,
     PeerHello,
+    PeerTxnStatusReply,
+    PeerTxnStatusRequest,
     RegionStatus,
     Register,
     SafePoints,
@@ -75,11 +77,16 @@ from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.secondaries import Secondaries
 from nokv.workers.snapshots.replica_hash import answer_replica_hash
+from nokv.workers.value_leases import GrantedLeases, HeldLeases
 
 _assign_decoder: Final = msgspec.msgpack.Decoder(Assign)
 _stores_decoder: Final = msgspec.msgpack.Decoder(Stores)
 _safe_points_decoder: Final = msgspec.msgpack.Decoder(SafePoints)
 _drain_decoder: Final = msgspec.msgpack.Decoder(Drain)
+_status_decoders: Final[dict[int, msgspec.msgpack.Decoder[PeerTxnStatusRequest | PeerTxnStatusReply]]] = {
+    Kind.PEER_TXN_STATUS: msgspec.msgpack.Decoder(PeerTxnStatusRequest),
+    Kind.PEER_TXN_STATUS_REPLY: msgspec.msgpack.Decoder(PeerTxnStatusReply),
+}
 
 
 class Worker:
@@ -122,6 +129,11 @@ class Worker:
         self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
         self.change_waits: Final = ChangeWaits(engine, host.replicas, host.tracker, incarnation, self.users)
         self._secondaries: Final = Secondaries(host, self.wait_queues, clock_ms)
+        self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
+        self._held_leases: Final = HeldLeases(host, self.users, self._admit, self._refuse, incarnation)
+        self._granted_leases: Final = GrantedLeases(
+            host, engine, self.wait_queues.is_reserved, lambda: self.gc.safe_points.safe_point, clock_ms
+        )
         self.admission: Final = Admission(
             config,
             limits,
@@ -130,6 +142,8 @@ class Worker:
             host.meter,
             self.wait_queues,
             self._secondaries,
+            self._held_leases,
+            self._granted_leases,
             host.write_timestamps,
             host.issued,
             self.users,
@@ -138,7 +152,6 @@ class Worker:
         )
         self._arrivals: Final = Arrivals(self._client_frame, self.users.queue_of, self._refuse)
         self._large: Final = LargeRequests(self._admit, self.users.queue_of, self._refuse, clock_ms)
-        self.gc: Final = GarbageCollector(config.gc, self.store_id, engine, host)
         self.compactions: Final = CompactionCommands(worker_id)
         self._reports: Final = RegionReports(host)
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
@@ -210,9 +223,8 @@ class Worker:
     def idle_ticks(self) -> int:
         """See Core."""
         host = self.host
-        has_requests = (
-            host.issued.waiting or self.wait_queues.regions or host.meter.queued or self._secondaries.deferred
-        )
+        has_waiting = host.issued.waiting or self._held_leases.waiting or host.meter.queued
+        has_requests = has_waiting or self.wait_queues.regions or self._secondaries.deferred
         has_jobs = self._counts_sizes or (host.jobs.active and self._changes.moves.under_way)
         if has_requests or has_jobs or self._drain_until_ms or not self.assigned:
             return 1
@@ -279,6 +291,8 @@ class Worker:
         self.host.oracle_clock.tick(wall_ms, now_ms)
         self._arrivals.queue.expire(now_ms)
         self._large.expire(now_ms)
+        self._held_leases.tick(now_ms)
+        self._granted_leases.tick(now_ms)
         self.gc.tick()
         self.host.jobs.add_at(self.sizes, self.sizes.next_step_ms)
         self._counts_sizes = self.sizes.counting
@@ -387,6 +401,9 @@ class Worker:
         return REQUEST_KEYS + min(cost, SMALL_COST_MAX)  # a large request is only decoded in this pass
 
     def _admit(self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int) -> None:
+        if frame.kind == Kind.KV_LEASED_WRITE:
+            self._held_leases.for_write(address, frame, footprint, arrived_ms, now_ms)
+            return
         host = self.host
         replica = self.admission.admit(address, frame, footprint, host.effects, arrived_ms, now_ms)
         if replica is None:
@@ -430,7 +447,7 @@ class Worker:
         """Handle a frame of another store. Returns False if it is addressed to a replica instead."""
         effects = self.host.effects
         if frame.kind in (Kind.PEER_TXN_STATUS, Kind.PEER_TXN_STATUS_REPLY):
-            taken = self.gc.lock_cleanup.receive(frame, self._secondaries, now_ms)
+            taken = self._txn_status(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
             taken = self._changes.merges.requests.receive(frame)
         elif frame.kind == Kind.OPERATION_STEP:
@@ -448,6 +465,25 @@ class Worker:
         else:
             return False
         self.host.meter.peer_frames_refused += not taken
+        return True
+
+    def _txn_status(self, frame: Frame, now_ms: int) -> bool:
+        """Handle a question or a report of another region's leader about a lock. Returns False if it is ignored."""
+        replica = self.host.replicas.get(RegionId(frame.region_id))
+        try:
+            message = _status_decoders[frame.kind].decode(frame.body)
+        except DECODE_ERRORS:
+            return False
+        if isinstance(message, PeerTxnStatusReply) and self._held_leases.receive(message, now_ms):
+            return True
+        if replica is None:
+            return False
+        if isinstance(message, PeerTxnStatusReply) and message.keys:
+            self._secondaries.receive(replica, message)
+        elif isinstance(message, PeerTxnStatusRequest) and message.lease_ms:
+            self._granted_leases.request(replica, message, now_ms)
+        else:
+            return self.gc.lock_cleanup.receive(replica, message, now_ms)
         return True
 
     # ---- manifest ----------------------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from tests.sim.watch import Broken
 
 OPERATOR: Final = 99
 """The number of the operator's client, which no fault affects."""
-NEW_KINDS: Final = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP)
+NEW_KINDS: Final = (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE, Kind.KV_SEQUENCE, Kind.KV_LOOKUP)
 TASKS_EACH: Final = 2
 """Number of tasks of the workload that share a client."""
 OPERATIONS_MAX: Final = 1_000_000

@@ -23,8 +23,8 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from nokv.client._async.transactions import value_leases
 from nokv.config import NodeConfig, ScheduleSection
+from nokv.workers import value_leases
 from ops.bench.scaling.split_costs import CALLS, Application
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.scaling import ScalingWorld, draw_cluster
@@ -137,7 +137,7 @@ class SaturatedWorld(ScalingWorld):
 def saturate(call: str, workers: int, costs: Mapping[int, float], *, splits: bool = True, seed: int = 0) -> Outcome:
     """Run one load until the schedulers rest."""
     world = SaturatedWorld(call, workers, costs, splits=splits, seed=seed)
-    with patch.multiple(value_leases, LEASE_MS=LEASE_S * 1000, _LEASE_S=LEASE_S):
+    with patch.multiple(value_leases, LEASE_MS=LEASE_S * 1000, LEASE_MS_MAX=LEASE_S * 1000):
         failure = world.run().failure
     if failure:
         raise Broken(failure)

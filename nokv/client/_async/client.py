@@ -30,7 +30,6 @@ from nokv.client._async.transactions.one_phase import CommitParts
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
-from nokv.client._async.transactions.value_leases import ValueLeases
 from nokv.client._async.writes import Writes
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, TraceIds
@@ -157,15 +156,14 @@ class AsyncClient:
         self._protected = protected = ProtectedTimestamps(sender)
         reservations = Reservations(sender, oracle, resolver)
         self._reads = reads = Reads(sender, oracle, resolver)
-        leases = ValueLeases(sender, reads, resolver)
-        self._lookups = lookups = Lookups(reads, leases)
+        self._lookups = lookups = Lookups(reads)
         commit_parts = CommitParts(sender, oracle, reads, resolver, reservations)
-        self._commits = commits = Commits(commit_parts, lookups, leases, hooks, self._commit_unknown)
+        self._commits = commits = Commits(commit_parts, lookups, hooks, self._commit_unknown)
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
         self._txn_parts = TxnParts(
-            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, leases
+            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups
         )
         self.cluster = AsyncCluster(self._begin, sender)
         self.access = AsyncAccess(self._begin, sender)

@@ -33,7 +33,6 @@ from nokv.client._sync.transactions.one_phase import CommitParts
 from nokv.client._sync.transactions.reservations import Reservations
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.transactions.txn_view import TxnParts
-from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client._sync.writes import Writes
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, TraceIds
@@ -160,15 +159,14 @@ class Client:
         self._protected = protected = ProtectedTimestamps(sender)
         reservations = Reservations(sender, oracle, resolver)
         self._reads = reads = Reads(sender, oracle, resolver)
-        leases = ValueLeases(sender, reads, resolver)
-        self._lookups = lookups = Lookups(reads, leases)
+        self._lookups = lookups = Lookups(reads)
         commit_parts = CommitParts(sender, oracle, reads, resolver, reservations)
-        self._commits = commits = Commits(commit_parts, lookups, leases, hooks, self._commit_unknown)
+        self._commits = commits = Commits(commit_parts, lookups, hooks, self._commit_unknown)
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
         self._txn_parts = TxnParts(
-            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, leases
+            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups
         )
         self.cluster = Cluster(self._begin, sender)
         self.access = Access(self._begin, sender)

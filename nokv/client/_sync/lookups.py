@@ -6,29 +6,35 @@ leads and takes the timestamp if one is needed. The client reads the rest with o
 
 If the first reply has no timestamp, the rest is read at LATEST too. Values whose commit timestamps the oracle had
 passed before all other reads belong to the snapshot of the first read. After other values, the lookup restarts at NEW.
+
+In a table with several regions, concurrent lookups of short pages share both steps and one timestamp, because the
+worker with an index would otherwise limit the whole table (`python -m ops.bench.scaling`, load `global-find`). A shared
+step is tried once. A lookup that it leaves incomplete is then read separately, so a lock delays no other call.
 """
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
+from itertools import chain
 from typing import Final, cast
 
 import msgspec
 
 from nokv.client._sync.reads import BATCH_KEYS, CALL_KEYS, Reads
-from nokv.client._sync.transactions.value_leases import ValueLeases
+from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.call_context import CallContext
+from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.lookup import NO_RANGE, Found, Query, are_one_snapshot, missing_keys
 from nokv.client.older_nodes import UnsupportedError
 from nokv.client.results import pairs_of
 from nokv.client.routing.key_range import Cursor
-from nokv.client.routing.retry import RegionRequest
+from nokv.client.routing.retry import Exchange, OnRefusal, RegionRequest
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.formats import WIDE_LOOKUP_FORMAT
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import LATEST, RegionId, Ts
-from nokv.proto.kv import LookupReply, LookupRequest
+from nokv.proto.kv import PAGES_PAIRS_MAX, Condition, LookupReply, LookupRequest
 from nokv.proto.region import Region
 
 NEW: Final = Ts(0)
@@ -36,27 +42,67 @@ NEW: Final = Ts(0)
 WIDE_KEYS_MAX: Final = 128
 """Keys of several regions in one request. With more keys, a request for each region adds little."""
 
+SHARED_PAIRS_MAX: Final = 64
+"""The longest page that shares a request. A request adds little to the cost of a longer page."""
+
+Begin = Callable[[], AbstractContextManager[CallContext]]
+
 _LOOKUP: Final = int(Kind.KV_LOOKUP)
 _decode: Final = msgspec.msgpack.Decoder(LookupReply).decode
+
+
+class _Shared:
+    """A lookup that may share its requests."""
+
+    __slots__ = ("found", "query")
+
+    def __init__(self, query: Query) -> None:
+        self.query: Final = query
+        self.found: Found | None = None
 
 
 class Lookups:
     """Lookups of one client."""
 
-    def __init__(self, reads: Reads, leases: ValueLeases | None = None) -> None:
+    def __init__(self, reads: Reads) -> None:
         self._sender = sender = reads.sender
         self._cache = sender.cache
         self._reads = reads
-        self._leases = leases
         self._check_refusal = partial(sender.older_nodes.check, _LOOKUP)
         self._groups: dict[RegionId, int] = {}  # the last LookupReply.group of each region
+        self._leases: dict[bytes, tuple[tuple[bytes | None, int], Ts]] = {}
+        """For each stable key: its last value with `Session.new_nodes` at that time, and the end of the lease."""
+        self._limits_task = BlockingBackgroundTask(sender.net, sender.refresh_limits)
+        self._is_spread: dict[bytes, bool] = {}  # whether the table of a stable key had several regions at last
+        self._coalescer: BlockingCoalescer[_Shared, Found | None] = BlockingCoalescer(
+            sender.net, sender.cache, self._read_together, self._read_alone, writes=False
+        )
 
-    def read(self, begin: Callable[[], CallContext], query: Query, ts: Ts) -> Found:
+    def leased_until(self, stable: Condition) -> Ts:
+        """The end of the lease from which the last lookup has got the expected value of a stable key, or 0."""
+        known, until = self._leases.get(stable.key, (None, Ts(0)))
+        return until if known == (stable.value, self._sender.session.new_nodes) else Ts(0)
+
+    def follow_format(self) -> None:
+        """Ask in the background whether an old data format was raised, which makes calls in several regions cheaper."""
+        session = self._sender.session
+        if session.limits.data_format < WIDE_LOOKUP_FORMAT and self._sender.net.now() >= session.limits_due:
+            self._limits_task.wake()
+
+    def _note_lease(self, key: bytes, reply: LookupReply) -> None:
+        self._leases[key] = (reply.values[key], self._sender.session.new_nodes), reply.leased_until
+
+    def read(self, begin: Begin, query: Query, ts: Ts, *, may_share: bool = True) -> Found:
         """Read at `ts`, which may be NEW, or LATEST for any moment during the call. Each step has its own deadline.
 
         Raises:
             NokvError: see RequestSender.call.
         """
+        if may_share and ts == LATEST and 0 < query.limit <= SHARED_PAIRS_MAX and self._is_spread.get(query.stable):
+            with begin() as ctx:
+                shared = _Shared(query)
+                self._coalescer.submit(ctx, query.range.start, shared, query.limit / PAGES_PAIRS_MAX)
+                return shared.found or self._read_alone(ctx, shared)
         cursor = Cursor(query.range if query.limit else NO_RANGE, reverse=query.reverse)
         with begin() as ctx:
             found, is_complete = self._first_step(ctx, query, cursor, ts)
@@ -68,6 +114,44 @@ class Lookups:
             with begin() as ctx:
                 missing = self._next_step(ctx, query, cursor, found)
         return found
+
+    def _read_alone(self, ctx: CallContext, shared: _Shared) -> Found:
+        shared.found = found = self.read(lambda: nullcontext(ctx), shared.query, LATEST, may_share=False)
+        return found
+
+    def _read_together(
+        self, ctx: CallContext, pending: Callable[[], tuple[_Shared, ...]], on_refusal: OnRefusal
+    ) -> Mapping[bytes, Found | None]:
+        """Give their results to the lookups that two steps without a repetition answer."""
+        calls, sent = pending(), list[_Shared]()
+        first, unanswered = calls[0].query, dict.fromkeys([call.query.range.start for call in calls])
+
+        def build(region: Region) -> bytes:
+            self._is_spread[first.stable] = first.stable < region.start or region.end.startswith(first.stable)
+            sent[:] = [call for call in calls if call.query.shares_request(first, region)]
+            pages = tuple([call.query.page for call in sent])
+            stable = first.stable if first.stable < region.start else b""
+            request = LookupRequest(region.epoch, (*first.keys,), NEW, follow=first.follow, stable=stable, pages=pages)
+            return encode_body(request)
+
+        def check(detail: ErrorDetail) -> None:
+            self._check_refusal(detail)
+            on_refusal(detail)
+
+        if not self._may_combine(len(first.keys)):
+            return unanswered
+        with suppress(UnsupportedError):
+            reply = self._sender.call(ctx, _LOOKUP, self._cache.lookup, first.range.start, build, _decode, check)
+            whole = Found(reply.ts, [], reply.values, dict(reply.expiries))
+            pages = {call: pairs_of(page) for call, page in zip(sent, reply.pages, strict=False)}  # older nodes: none
+            whole.pairs.extend(chain.from_iterable(pages.values()))
+            missing, ctx.read_ts = missing_keys(first, whole), reply.ts
+            if missing:
+                self._ask_workers_once(ctx, missing, whole)
+            for (call, pairs), page in zip(pages.items(), reply.pages, strict=True):
+                if not page.more or len(pairs) == call.query.limit:
+                    call.found = whole.part(call.query, pairs)
+        return unanswered
 
     def _first_step(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> tuple[Found, bool]:
         """The beginning of the result, and whether it is known to be complete."""
@@ -108,16 +192,21 @@ class Lookups:
             requested, has_keys = query.range if cursor.done else cursor.clip(region), len(keys) == len(query.keys)
             is_whole = has_keys and requested == query.range and query.limit <= limits.scan_page_keys_max
             at = ctx.read_ts or (ts if is_whole else NEW)
+            stable = query.stable if query.stable < region.start else b""
             if cursor.done:
-                return encode_body(LookupRequest(region.epoch, keys, at))
+                return encode_body(LookupRequest(region.epoch, keys, at, stable=stable))
+            if query.stable:
+                self._is_spread[query.stable] = query.stable < region.start or region.end.startswith(query.stable)
             page = requested.start, requested.end, min(query.limit, limits.scan_page_keys_max), query.reverse
-            return encode_body(LookupRequest(region.epoch, keys, at, *page, query.follow, is_wide))
+            return encode_body(LookupRequest(region.epoch, keys, at, *page, query.follow, is_wide, stable))
 
         ctx.read_ts = NEW if ts == LATEST else ts
         locate, at = (self._cache.lookup, query.keys[0]) if cursor.done else self._reads.next_region(cursor)
         reply = self._sender.call(
             ctx, _LOOKUP, locate, at, build, _decode, self._check_refusal, resolve_lock=self._reads.resolve_lock
         )
+        if reply.leased_until:
+            self._note_lease(query.stable, reply)
         cursor.done |= len(reply.page.pairs) == query.limit
         if not cursor.done:
             cursor.advance(requested, reply.page)
@@ -128,49 +217,63 @@ class Lookups:
             return found, are_one_snapshot(reply, self._ask_workers(ctx, rest, found)) and not found.expiries
         return found, has_keys and reply.is_complete and cursor.done
 
-    def _ask_workers(self, ctx: CallContext, keys: list[bytes], found: Found) -> list[LookupReply]:
-        """Add keys to `found`, and return the replies. Raises UnsupportedError, or as RequestSender.call."""
-        sender, groups, replies, is_retry = self._sender, self._groups, [], False
+    def _ask_workers(
+        self, ctx: CallContext, keys: list[bytes], found: Found, stable: bytes = b""
+    ) -> list[LookupReply]:
+        """Add keys to `found`, and return the replies. `stable` is first asked of a worker that has other keys.
+
+        Raises:
+            UnsupportedError, NokvError: the latter as RequestSender.call.
+        """
+        replies, is_retry = list[LookupReply](), False
         ctx.read_ts = NEW if found.ts == LATEST else found.ts
         while keys:
-            shares: dict[object, tuple[RegionRoute, list[bytes]]] = {}
-            for route, part in sender.group_by_region(ctx, keys):
-                group = not is_retry and groups.get(route.region.id)
-                worker = (route.leader_store, group) if group else route.region.id
-                shares.setdefault(worker, (route, []))[1].extend(part)
-            requests = [
-                RegionRequest(Kind.KV_LOOKUP, route, LookupRequest(route.region.epoch, (*part,), ctx.read_ts or LATEST))
-                for route, part in shares.values()
-            ]
-            failed = []
-            for exchange in sender.send_all(ctx, requests):
-                if isinstance(reply := exchange.result, LookupReply):
-                    groups[exchange.request.route.region.id] = reply.group
-                    replies.append(reply)
-                    found.values.update(reply.values)
-                    found.expiries.update(reply.expiries)
-                else:
-                    self._check_refusal(cast("ErrorDetail", reply))
-                    failed.append(exchange)
-            sender.recover(ctx, failed, self._reads.resolve_lock)
+            exchanges = self._ask_workers_once(ctx, keys, found, b"" if is_retry else stable, by_region=is_retry)
+            replies += [one.result for one in exchanges if isinstance(one.result, LookupReply)]
+            failed = [one for one in exchanges if isinstance(one.result, ErrorDetail)]
+            self._sender.recover(ctx, failed, self._reads.resolve_lock)
             keys, is_retry = [key for key in keys if key not in found.values], True
         return replies
 
+    def _ask_workers_once(
+        self, ctx: CallContext, keys: list[bytes], found: Found, stable: bytes = b"", *, by_region: bool = False
+    ) -> list[Exchange]:
+        """Send one round of `_ask_workers`, with a request for each region or else for each worker."""
+        shares: dict[object, tuple[RegionRoute, list[bytes]]] = {}
+        for route, part in self._sender.group_by_region(ctx, [key for key in keys if key != stable]):
+            group = not by_region and self._groups.get(route.region.id)
+            shares.setdefault((route.leader_store, group) if group else route.region.id, (route, []))[1].extend(part)
+        requests, ts, leased = [], ctx.read_ts or LATEST, stable
+        for route, part in shares.values():
+            body = LookupRequest(route.region.epoch, (*part, leased) if leased else (*part,), ts, stable=leased)
+            requests.append(RegionRequest(Kind.KV_LOOKUP, route, body))
+            leased = b""
+        exchanges = self._sender.send_all(ctx, requests)
+        for request, reply, _store_id, _answer in exchanges:
+            if not isinstance(reply, LookupReply):
+                self._check_refusal(cast("ErrorDetail", reply))
+                continue
+            self._groups[request.route.region.id] = reply.group
+            found.values.update(reply.values)
+            found.expiries.update(reply.expiries)
+            if reply.leased_until:
+                self._note_lease(stable, reply)
+        return exchanges
+
     def _next_step(self, ctx: CallContext, query: Query, cursor: Cursor, found: Found) -> bool:
         """Read a further page or further keys, if any are missing. Returns whether more may be missing then."""
-        ts, pairs, values, _expiries = found
+        ts, pairs, _values, _expiries = found
         if not cursor.done and (left := query.limit - len(pairs)):
             limit = min(left, self._sender.session.limits.scan_page_keys_max)
             pairs += pairs_of(self._reads.scan_page(ctx, cursor, limit=limit, ts=ts, keys_only=False))
             return True
-        if query.stable and query.stable not in values and self._leases is not None:
-            lease = self._leases.use(query.stable)
-            if lease is not None and lease.since <= ts < lease.until:
-                values[query.stable] = lease.value
+        if query.stable:
+            self.follow_format()
         missing = missing_keys(query, found)
         if len(missing) > 1 and self._may_combine(len(missing)) and not self._are_together(Query(missing)):
             with suppress(UnsupportedError):
-                if LATEST in [one.changed_ts for one in self._ask_workers(ctx, missing, found)]:
+                replies = self._ask_workers(ctx, missing, found, query.stable if query.stable in missing else b"")
+                if LATEST in [one.changed_ts for one in replies]:
                     self._reads.check_history(ctx, ts)
                 return False
         if missing:

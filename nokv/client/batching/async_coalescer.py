@@ -1,4 +1,5 @@
-"""Batches concurrent single-key calls into one request per region.
+"""Batches concurrent calls into one request per region: gets and puts of single keys, and the lookups and inserts of a
+table that has several regions.
 
 Most of the cost of a small read or write is per-request overhead: in the client, in two processes of the leader's
 node, in the log and at every replica. Calls that start in one iteration of the event loop are concurrent, so they may
@@ -89,12 +90,15 @@ class _Round:
 class _Call(Generic[T, R]):
     """A call that waits for its result."""
 
-    __slots__ = ("ctx", "item", "key", "round", "tenant", "waiter")
+    __slots__ = ("ctx", "item", "key", "round", "tenant", "waiter", "weight")
 
-    def __init__(self, ctx: CallContext, key: bytes, item: T, waiter: "asyncio.Future[R | _NoResult]") -> None:
+    def __init__(
+        self, ctx: CallContext, key: bytes, item: T, weight: float, waiter: "asyncio.Future[R | _NoResult]"
+    ) -> None:
         self.ctx = ctx
         self.key = key
         self.item = item
+        self.weight = weight
         self.waiter = waiter
         self.tenant = tenant.get()
         self.round: _Round | None = None
@@ -208,15 +212,15 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         self._in_flight: dict[_Batch[T, R], asyncio.TimerHandle] = {}
         """Each batch with the timer for the next deadline of its calls."""
 
-    async def submit(self, ctx: CallContext, key: bytes, item: T) -> R:
-        """Send a call, in a batch if possible, and return its result.
+    async def submit(self, ctx: CallContext, key: bytes, item: T, weight: float = 1 / BATCH_CALLS_MAX) -> R:
+        """Send a call, in a batch if possible, and return its result. `weight`: the part of a batch that it fills.
 
         Raises:
             NokvError: the request has failed, the deadline has passed, or the client was closed.
         """
         if ctx.deadline - ctx.started < TIME_LEFT_S_MIN:
             return await self._send_one(ctx, item)
-        call: _Call[T, R] = _Call(ctx, key, item, self._net.loop.create_future())
+        call: _Call[T, R] = _Call(ctx, key, item, weight, self._net.loop.create_future())
         self._waiting.append(call)
         self._calls_in_progress += 1
         if not self._flush_scheduled:
@@ -280,8 +284,13 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             groups.setdefault(shared, []).append(call)
         _send_separately(groups.pop(None, ()))
         for group in groups.values():
-            for at in range(0, len(group), BATCH_CALLS_MAX):
-                self._start(group[at : at + BATCH_CALLS_MAX])
+            first, weight = 0, 0.0
+            for at, call in enumerate(group):
+                if weight and weight + call.weight > 1:
+                    self._start(group[first:at])
+                    first, weight = at, 0.0
+                weight += call.weight
+            self._start(group[first:])
 
     def _start(self, calls: "list[_Call[T, R]]") -> None:
         if len(calls) == 1:

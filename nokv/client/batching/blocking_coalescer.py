@@ -32,6 +32,6 @@ class BlockingCoalescer(Generic[T, R]):
     ) -> None:
         self._send_one = send_one
 
-    def submit(self, ctx: CallContext, key: bytes, item: T) -> R:
+    def submit(self, ctx: CallContext, key: bytes, item: T, weight: float = 0.0) -> R:
         """Send the call as a separate request."""
         return self._send_one(ctx, item)

@@ -45,7 +45,7 @@ from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, ErrorDetail, Remedy, decode_error
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import FORMAT_OF, OVERTAKEN, READ_KINDS, REFRESH_LIMIT, STAMPED_KINDS, KvReply
+from nokv.proto.kv import FORMAT_OF, NO_LEASE, OVERTAKEN, READ_KINDS, REFRESH_LIMIT, STAMPED_KINDS, KvReply
 from nokv.proto.waiting.reservations import reserved_key
 
 BUSY_ANSWERS_MAX: Final = 3
@@ -109,7 +109,7 @@ class WriteStep(Enum):
     """What follows after a leader has refused a commit in one request."""
 
     USUAL = "`classify` decides"
-    PLAIN = "send it with a timestamp of the client, because the leader cannot take one"
+    PLAIN = "send it with a timestamp of the client, because the leader cannot take one or has no lease"
     NEW_STAMP = "send it again, so that it gets a later commit timestamp"
     NEW_START = "send the blind write with a new start timestamp"
     RAISE_FORMAT = "send it again when the cluster has raised its data format"
@@ -123,8 +123,9 @@ def after_refused_write(
 ) -> WriteStep:
     """Decide how a commit in one request continues."""
     # After a missing answer, a region that refuses the start timestamp cannot tell the outcome.
-    needs_new_start = (is_stale(detail) and not ctx.maybe_applied) or getattr(detail, "reason", "") == OVERTAKEN
-    if kind in STAMPED_KINDS and (older.learn(kind, detail) or (is_blind and needs_new_start)):
+    reason = getattr(detail, "reason", "")
+    needs_new_start = (is_stale(detail) and not ctx.maybe_applied) or reason == OVERTAKEN
+    if kind in STAMPED_KINDS and (older.learn(kind, detail) or (is_blind and needs_new_start) or reason == NO_LEASE):
         return WriteStep.PLAIN
     match detail:
         case errors.KeyIsLocked() if not is_blind:

@@ -248,9 +248,9 @@ class CommitMachine:
         elif self._expiries and physical_ms(self.commit_ts) >= (first := min(self._expiries))[0]:
             self._fail(errors.ReadConflict(first[1], write.snapshot_ts))
             return
-        self._refresh = RefreshProgress(
-            reads.with_keys(write.leased if self.commit_ts >= write.commit_before else ()).spans
-        )
+        if write.leased and self.commit_ts >= write.leased_until:
+            reads = reads.with_keys([one.key for one in write.leased])
+        self._refresh = RefreshProgress(reads.spans)
         self._move(Event.FINISHED)
 
     def delayed(self) -> None:

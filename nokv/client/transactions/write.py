@@ -87,8 +87,8 @@ class Write(Struct, frozen=True):
     reads: ReadSpans = NO_READS
     """Keys and ranges that must not change between the snapshot and the commit."""
     stable: Sequence[Condition] = ()
-    """Keys that seldom change, with the values that they must have at the commit. A lease may prove these values.
-    A write with a snapshot must have read them there."""
+    """Keys that seldom change, with the values that they must have at the commit. A write with a snapshot must have
+    read them there."""
     snapshot_ts: Ts = Ts(0)
     begun_s: float = 0.0
     """When `snapshot_ts` was issued, on the client's clock."""
@@ -97,9 +97,10 @@ class Write(Struct, frozen=True):
     stamp_ts: Ts = Ts(0)
     """A timestamp that was issued after the commit was called. 0: the leader takes one."""
     min_commit_ts: Ts = Ts(0)
-    leased: Sequence[bytes] = ()
-    """Keys that the commit has moved out of `stable`, because their leases last until `commit_before`."""
-    commit_before: Ts = Ts(0)
+    leased: Sequence[Condition] = ()
+    """What the commit has moved out of `stable`, because the leader of the primary can check it by a lease."""
+    leased_until: Ts = Ts(0)
+    """The `leased` keys are known to keep their values below this timestamp."""
     secondaries: Secondaries = ()
     """For the last request of the general protocol: the locks in other regions, which its leader has committed."""
     progress: Progress = field(default_factory=Progress)
@@ -146,7 +147,8 @@ class Write(Struct, frozen=True):
     def fits_entry(self) -> bool:
         """Whether one log entry may commit the write."""
         is_small = len(self.mutations) <= ONE_PHASE_KEYS_MAX and self.size_bytes <= ONE_PHASE_BYTES_MAX
-        return is_small and self.reads.fits_entry and len(self.conditions) + len(self.stable) <= SPANS_MAX
+        conditions = len(self.conditions) + len(self.stable) + len(self.leased)
+        return is_small and self.reads.fits_entry and conditions <= SPANS_MAX
 
     def lies_in(self, region: Region) -> bool:
         """Whether the region has all keys that the write changes or depends on."""
@@ -192,6 +194,27 @@ class Write(Struct, frozen=True):
             error.primary, error.start_ts = self.mutations[0].key, self.progress.start_ts
 
 
+def joined(writes: Iterable[Write], region: Region) -> tuple[Write, list[Write]]:
+    """One write `without_reads` that has the effect of several blind writes, and those of them that it includes.
+
+    It leaves out a write that begins in another region, or that could depend on an included write.
+    """
+    members, parts, named = [], [], set[bytes]()
+    for write in writes:
+        keys = {one.key for one in write.mutations} | {one.key for one in write.conditions}
+        is_simple = not (write.updates or any(one.end is not None for one in write.conditions))
+        is_fit = is_simple and region.covers(write.mutations[0].key) and named.isdisjoint(keys)
+        if is_fit and (unread := write.without_reads(region)) is not None:
+            members.append(write)
+            parts.append(unread)
+            named |= keys
+    stable = list(dict.fromkeys([one for part in parts for one in part.stable]))
+    leased = list(dict.fromkeys([one for part in parts for one in part.leased]))
+    mutations = [one for part in parts for one in part.mutations]
+    whole = Write(mutations, [one for part in parts for one in part.conditions], stable=stable, leased=leased)
+    return whole, members if named.isdisjoint([one.key for one in (*stable, *leased)]) else []
+
+
 def chunks_of(
     mutations: Iterable[Mutation], keys_max: int, bytes_max: int = BATCH_BYTES_MAX
 ) -> Iterator[list[Mutation]]:
@@ -212,13 +235,13 @@ class Declined(Enum):
     """Why one request cannot commit a write. Nothing was written."""
 
     MANY_REGIONS = "its keys lie in several regions"
-    NOT_STAMPED = "it needs a stamped request, which the leader does not accept"
+    NOT_STAMPED = "it needs a stamped request or a lease, which the leader does not offer"
     TOO_LARGE = "one log entry cannot check it"
     TOO_SLOW = "its locks in other regions need heartbeats"
 
 
 class LeaseEndedError(NokvError):
-    """The commit has come after `commit_before`, and its start timestamp is rolled back."""
+    """The commit has come after the end of a lease, and its start timestamp is rolled back."""
 
 
 class PendingWrite:

@@ -42,7 +42,7 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     role_bytes: tuple[tuple[str, int], ...] = ()
     """(role, the part of `size_bytes` under its prefixes) for the roles with a limit of bytes."""
     served_per_s: tuple[float, ...] = ()
-    """Keys read, ranges read, and commits. Unlike requests, they do not grow if a region is split. (): unknown."""
+    """Keys read, ranges read, and keys committed. Unlike requests, a split does not change them. (): unknown."""
     multi_key_percent: int = 0
     """The share of the calls that need several keys, which a split could separate."""
     multi_partition_percent: int = 100

@@ -52,7 +52,6 @@ class MemoryClient(Client):
         super().__init__(
             URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial, isolation=isolation
         )
-        self._txn_parts.leases.is_enabled = False  # a lease would not end while a test holds the clock
 
     def expiry_clock(self) -> ExpiryClock:
         """The clock of the store."""
@@ -81,7 +80,6 @@ class AsyncMemoryClient(AsyncClient):
         super().__init__(
             URL, timeout=timeout, max_inflight=max_inflight, hooks=hooks, random=random, dial=dial, isolation=isolation
         )
-        self._txn_parts.leases.is_enabled = False  # a lease would not end while a test holds the clock
 
     def expiry_clock(self) -> ExpiryClock:
         """The clock of the store."""

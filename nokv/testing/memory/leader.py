@@ -34,9 +34,11 @@ class Leader:
         self._engine = engine
         self._new_ts = new_ts
 
-    def serve(self, request: KvRequest, *, prefetched: bool = False) -> KvReply | ErrorDetail:
-        """Answer one request. `prefetched`: see kv.STAMPED_KINDS."""
+    def serve(self, request: KvRequest, *, prefetched: bool = False, is_leased: bool = False) -> KvReply | ErrorDetail:
+        """Answer one request. `prefetched`: see kv.STAMPED_KINDS. `is_leased`: its conditions may lie in any region."""
         footprint = footprint_of(request)
+        if is_leased:
+            footprint.spans = [(key, end) for key, end in footprint.spans if end is not None]
         refusal = validate(request, LIMITS) or self._misrouted(footprint)
         if refusal is not None:
             return refusal

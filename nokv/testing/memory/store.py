@@ -205,7 +205,10 @@ class MemoryStore:
         leader = self._leaders.get(RegionId(frame.region_id))
         if leader is None:
             return EpochNotMatch(RegionId(frame.region_id))
-        reply = leader.serve(request := decoder.decode(frame.body), prefetched=frame.kind in kv.STAMPED_KINDS)
+        request, is_leased = decoder.decode(frame.body), frame.kind == Kind.KV_LEASED_WRITE
+        reply = leader.serve(request, prefetched=frame.kind in kv.STAMPED_KINDS, is_leased=is_leased)
+        for one in self._leaders.values() if is_leased else ():  # as with a lease, later writes commit afterwards
+            one.read_ts_max = max(one.read_ts_max, self._new_ts())
         if isinstance(request, kv.DecidingRequest) and isinstance(reply, kv.OnePhaseReply | kv.CommitReply):
             for _store_id, region_id, keys in request.secondaries:
                 if (other := self._leaders.get(region_id)) is not None:

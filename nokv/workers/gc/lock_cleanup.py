@@ -22,7 +22,7 @@ from nokv.mvcc.records import LockRecord, WriteKind, decode_lock
 from nokv.proto import errors
 from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.formats import SECONDARIES_FORMAT
-from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body, split
+from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, LogIndex, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
 from nokv.proto.region import Region, RegionEpoch
@@ -32,7 +32,6 @@ from nokv.storage.keys import decode_key, encode_bounds
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
-from nokv.workers.secondaries import Secondaries
 
 QUERIES_MAX: Final = 256
 """Maximum number of pending status queries of one region."""
@@ -63,8 +62,6 @@ REPLY_ADDRESS: Final = Layout(">cQQQ")
 """The reply address of a CheckTxnStatus request from another region, instead of a client's address: b"G", store,
 region, start_ts. The primary follows."""
 
-_status_request: Final = msgspec.msgpack.Decoder(PeerTxnStatusRequest)
-_status_reply: Final = msgspec.msgpack.Decoder(PeerTxnStatusReply)
 _check_reply: Final = msgspec.msgpack.Decoder(CheckTxnStatusReply)
 
 
@@ -297,24 +294,14 @@ class LockCleanup:
             if propose_command(replica, Kind.KV_RESOLVE_LOCK, request, now_ms):
                 self._touch(replica)
 
-    def receive(self, frame: Frame, secondaries: Secondaries, now_ms: int) -> bool:
+    def receive(self, replica: Replica, message: PeerTxnStatusRequest | PeerTxnStatusReply, now_ms: int) -> bool:
         """Handle an inquiry of another region's leader, or the status of a transaction. Returns False if the
-        frame is ignored. The sender repeats an ignored inquiry."""
-        replica = self._replicas.get(RegionId(frame.region_id))
-        if replica is None:
+        message is ignored. The sender repeats an ignored inquiry."""
+        if not replica.serves_reads or not replica.has_timestamp_floor:
             return False
-        try:
-            status = None if frame.kind == Kind.PEER_TXN_STATUS else _status_reply.decode(frame.body)
-            if status is not None and status.keys:
-                secondaries.receive(replica, status)
-            elif not replica.serves_reads or not replica.has_timestamp_floor:
-                return False
-            elif status is None:
-                return self._check_status(replica, _status_request.decode(frame.body), now_ms)
-            else:
-                self._resolve(replica, status, now_ms)
-        except DECODE_ERRORS:
-            return False
+        if isinstance(message, PeerTxnStatusRequest):
+            return self._check_status(replica, message, now_ms)
+        self._resolve(replica, message, now_ms)
         return True
 
     def _check_status(self, replica: Replica, request: PeerTxnStatusRequest, now_ms: int) -> bool:

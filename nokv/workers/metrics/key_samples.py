@@ -130,8 +130,10 @@ class CallSamples(Struct, gc=False):
     def add(self, footprint: Footprint, *, is_write: bool) -> None:
         """Add a request."""
         request, calls = footprint.request, footprint.calls
+        if isinstance(request, kv.LookupRequest) and request.pages:  # the first page stands for all calls
+            footprint = Footprint(request, request.keys, bounds=(request.pages[0].start, request.pages[0].end))
         named = islice(chain(footprint.keys, map(_key_of, footprint.spans)), KEYS_EXAMINED_MAX)
-        used = {key for key in named if not defines_table(key)}  # clients lease a definition in another region
+        used = {key for key in named if not defines_table(key)}  # workers lease a definition in another region
         keys = len(used)
         separate = 1 if is_write and footprint.has_snapshot else calls  # the keys of a transaction are one call
         if keys > separate or (isinstance(request, kv.LookupRequest) and request.follow is not None):
@@ -140,13 +142,12 @@ class CallSamples(Struct, gc=False):
             partition = partition_of(min(used, default=b""))
             self.multi_partition += calls * (partition is None or max(used) >= partition.end)
         if is_write:
-            has_primary = isinstance(request, kv.PrewriteRequest) and request.primary in footprint.keys
             self.writes += calls
-            self.commits += separate * (has_primary or isinstance(request, _COMMITS))
+            self.commits += _committed_keys(footprint)
         else:
             self.reads += calls
             self.keys += max(keys, len(footprint.keys) - 1)
-            self.ranges += footprint.bounds is not None
+            self.ranges += calls * (footprint.bounds is not None)
 
     def served(self, reads_per_s: float, writes_per_s: float) -> tuple[float, ...]:
         """RegionLoad.served_per_s, from the exact rates of the calls."""
@@ -157,6 +158,15 @@ class CallSamples(Struct, gc=False):
         """Give the samples so far less weight."""
         for name in self.__struct_fields__:
             setattr(self, name, getattr(self, name) * factor)
+
+
+def _committed_keys(footprint: Footprint) -> int:
+    """The keys of the transaction that a request decides. A count of transactions would fall if calls share them."""
+    request = footprint.request
+    if isinstance(request, kv.PrewriteRequest):
+        return request.txn_size if request.primary in footprint.keys else 0
+    secondaries = request.secondaries if isinstance(request, kv.ConditionalWriteRequest) else ()
+    return len(footprint.keys) + sum([len(keys) for _, _, keys in secondaries]) if isinstance(request, _COMMITS) else 0
 
 
 def _share_below(key: bytes, samples: Sequence[_Sample]) -> float:

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from nokv.mvcc.footprint import Footprint
 from nokv.proto.frame import Frame
 from nokv.proto.ids import RegionId, WorkerId
-from nokv.proto.kv import READ_KINDS
+from nokv.proto.kv import READ_KINDS, LookupRequest
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stats import HotKey, Skew
@@ -156,6 +156,8 @@ class LoadWatch:
             return
         known.calls.add(footprint, is_write=frame.kind not in READ_KINDS)
         keys = footprint.keys if footprint.bounds is None else footprint.bounds[:1]
+        if isinstance(footprint.request, LookupRequest) and footprint.request.pages:
+            keys = tuple([page.start for page in footprint.request.pages])
         taken = keys if len(keys) <= KEYS_PER_SAMPLE_MAX else self._rng.sample(keys, KEYS_PER_SAMPLE_MAX)
         for key in filter(replica.region.covers, taken):
             known.samples.add(key, is_write=frame.kind not in READ_KINDS, weight=len(keys) / len(taken))

@@ -294,11 +294,14 @@ class Proposals:
             batch.sort(key=_start_ts)
             if any(map(_refreshes, batch)):
                 self.note_read(self.max_known_ts)
-            floor, commands = self._max_read_ts, []
+            floor, commands = self._max_read_ts, list[tuple[int, bytes]]()
             taken: dict[bytes, bytes] = {}
-            for write in batch:
+            for write in tuple(batch):
                 if write.complete is not None:
                     write.frame = write.complete(self.max_known_ts, taken)
+                    if write.preceding:
+                        batch.insert(len(commands), PendingWrite(b"", 0, write.deadline_ms, write.preceding))
+                        commands.append((0, write.preceding))
                 commands.append((max(write.start_ts, floor) + 1 if write.assign_ts else 0, write.frame))
             ts_limit = Ts(self.max_known_ts + TS_STEP - 1)
             sequence = pipeline.next_sequence()

@@ -232,6 +232,10 @@ class _RegionQueues:
         self.places.add(request.user, 1)
         self._lock_waits.append((request, body))
 
+    def is_reserved(self, key: bytes) -> bool:
+        """See WaitQueues."""
+        return key in self._queues
+
     def priority_of(self, address: bytes, frame: Frame) -> Ts:
         """The priority with which the call of a write has queued. Every reservation is older than other calls."""
         return self._priorities.get((address, frame.trace), LATEST)
@@ -466,6 +470,10 @@ class WaitQueues:
             key = queues.blocked_key(address, frame, footprint.keys, began_ts, now_ms)
             return errors.ServerIsBusy(RESERVED, 0, key) if key else None
         return None
+
+    def is_reserved(self, region_id: RegionId, key: bytes) -> bool:
+        """Whether a call has reserved a key, or waits for that."""
+        return region_id in self.regions and self.regions[region_id].is_reserved(key)
 
     def has_queued(self, address: bytes, frame: Frame) -> bool:
         """Whether the call of a write has waited in a queue of the write's region."""

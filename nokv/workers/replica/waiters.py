@@ -33,8 +33,10 @@ class PendingWrite(Waiter, gc=False):
     keys: tuple[bytes, ...] = ()
     """The keys of a prefetched write that is blind, which a later write of its connection must not overtake."""
     complete: Callable[[Ts, dict[bytes, bytes]], bytes] | None = None
-    """For a claim: returns the frame with the items that are free at a timestamp. The dict has the last name that the
-    claims of this entry have taken from each sequence."""
+    """Returns the frame of a prefetched write that depends on the data, such as a claim of the items that are free at a
+    timestamp. The dict has the last name that the claims of this entry have taken from each sequence."""
+    preceding: bytes = b""
+    """The frame of a command without a client that `complete` puts directly before this write, in the same entry."""
     work_bytes: int = 0
     """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0

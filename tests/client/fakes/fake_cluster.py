@@ -77,6 +77,8 @@ class ReceivedRequest:
     prefetched: bool = False
     """Whether it is a prefetched write. `kind` is the plain kind."""
     has_low_priority: bool = False
+    is_leased: bool = False
+    """Whether its conditions may lie in other regions."""
 
     def decoded(self) -> object:
         """The decoded body of a read or write."""
@@ -243,6 +245,7 @@ class FakeCluster:
             frame.trace,
             frame.kind in kv.STAMPED_KINDS,
             frame.has_low_priority,
+            frame.kind == Kind.KV_LEASED_WRITE,
         )
         self.received.append(received)
         decision = next((found for rule in self.rules if (found := rule(received)) is not None), None)
@@ -300,6 +303,7 @@ class FakeCluster:
         request = kv.REQUEST_DECODERS[received.kind].decode(received.body)
         if request.epoch != region.epoch or (
             received.kind in (*kv.FORMAT_OF, Kind.KV_LOOKUP)
+            and not received.is_leased
             and not footprint_of(request).is_within(region.start, region.end)
         ):
             return EpochNotMatch(region.id, tuple(self.regions.values()))
@@ -309,7 +313,11 @@ class FakeCluster:
             if request.ts != LATEST:
                 self.max_read = max(self.max_read, request.ts)
             bounds = {"region_start": region.start, "region_end": region.end}
-            return evaluate_read(self.engine, request, safe_point=self.safe_point, **bounds)
+            reply = evaluate_read(self.engine, request, safe_point=self.safe_point, **bounds)
+            if isinstance(reply, kv.LookupReply) and request.stable:  # as if the leader had a lease
+                leased = evaluate_read(self.engine, kv.GetRequest(region.epoch, request.stable, request.ts))
+                reply.values.update({request.stable: leased.value} if isinstance(leased, kv.GetReply) else {})
+            return reply
         self.max_read = max(self.max_read, self.next_ts() if received.prefetched else footprint_of(request).read_ts)
         commit_ts = Ts(max(getattr(request, "start_ts", 0), self.max_read) + 1)
         if isinstance(request, kv.SequenceRequest) and request.claim is not None:

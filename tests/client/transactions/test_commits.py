@@ -7,13 +7,12 @@ from unittest.mock import Mock
 import pytest
 
 import nokv
-from nokv.client._async.transactions.value_leases import LEASE_MS, USES_MIN
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine
 from nokv.client.transactions.write import ConditionError, PendingWrite, Write
 from nokv.proto import kv
-from nokv.proto.errors import KeyIsLocked, ServerFault, ServerIsBusy, UnknownKind
+from nokv.proto.errors import KeyIsLocked, ReadConflict, ServerFault, ServerIsBusy, UnknownKind
 from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts, ts_of
+from nokv.proto.ids import Ts
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import RegionEpoch
 from nokv.recipes import AsyncQueue
@@ -142,33 +141,31 @@ def test_several_jobs_for_older_nodes_have_the_errors_of_a_transaction(sim: Simu
 # ---- time -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("two_phases", [False, True])
+@pytest.mark.parametrize("keys", [(b"a",), (b"a", b"z")], ids=["one region", "two regions"])
 @pytest.mark.parametrize("value", [b"old", b"new"])
-def test_a_blind_write_checks_a_stable_key_after_its_lease(sim: Simulation, value: bytes, two_phases: bool) -> None:
-    """The lease ends, and the key is written, just before the write takes its snapshot."""
-    cluster, stable = sim.cluster, [Condition(b"k", b"old")]
+@pytest.mark.parametrize("refusal", ["no lease", "late", "older node"])
+def test_a_blind_write_checks_a_stable_key_that_the_leader_cannot(sim: Simulation, refusal, value, keys) -> None:
+    """The key is written just before the leader refuses."""
+    cluster = sim.cluster
     cluster.put([(b"k", b"old")])
 
-    def end_lease(received: ReceivedRequest) -> None:
-        assert received.kind == Kind.TSO
-        (lease,) = [one for one in cluster.requests(Kind.KV_PREWRITE) if one.primary == b"k"]
-        cluster.last_ts += ts_of(2 * LEASE_MS)
-        cluster.apply(kv.BatchRollbackRequest(EPOCH, (b"k",), lease.start_ts))
-        cluster.put([(b"k", value)])
-        cluster.rules.clear()
-        if two_phases:
-            cluster.fail_next(Kind.KV_PREWRITE, Fault.LOSE_REQUEST, Fault.LOSE_REQUEST)
+    @cluster.rule
+    def refuse(received: ReceivedRequest) -> object:
+        if not received.is_leased:
+            return None
+        if [one.is_leased for one in cluster.received].count(True) == 1:
+            cluster.put([(b"k", value)])
+        late = ReadConflict(b"a", received.decoded().start_ts)
+        return {"no lease": ServerIsBusy(kv.NO_LEASE), "late": late}.get(refusal, UnknownKind(Kind.KV_LEASED_WRITE))
 
     async def scenario() -> None:
         async with sim.client(timeout=20.0) as db:
-            for _ in range(USES_MIN + 3):
-                await db.commit(Write(puts(b"b"), stable=stable))
-            cluster.rule(end_lease)
             with pytest.raises(ConditionError) if value == b"new" else nullcontext():
-                await db.commit(Write(puts(b"a", b"z"), stable=stable))
-            assert len(await db.get_many([b"a", b"z"])) == (0 if value == b"new" else 2)
+                await db.commit(Write(puts(*keys), stable=[Condition(b"k", b"old")]))
+            assert len(await db.get_many(keys)) == (0 if value == b"new" else len(keys))
 
     sim.run(scenario())
+    assert any(one.is_leased for one in cluster.received)
 
 
 def test_a_plain_commit_of_an_expiring_value_renews_its_timestamp(sim: Simulation) -> None:

@@ -76,8 +76,12 @@ READS: Final[Samples] = {
         kv.LookupRequest(EPOCH, (OWN, key), LATEST),
         kv.LookupRequest(EPOCH, (OWN,), LATEST, key, _after(key), 9),
         kv.LookupRequest(EPOCH, (), LATEST, OWN, _after(OWN), 9, follow=kv.Follow(key)),
+        kv.LookupRequest(EPOCH, (OWN,), LATEST, stable=key),
+        kv.LookupRequest(EPOCH, (OWN,), TS, pages=(kv.Page(OWN, _after(OWN), 1), kv.Page(key, _after(key), 1))),
+        kv.LookupRequest(EPOCH, (), TS, follow=kv.Follow(key), pages=(kv.Page(OWN, _after(OWN), 1),)),
     ],
 }
+READS[Kind.KV_LEASED_WRITE] = READS[Kind.KV_CONDITIONAL_WRITE]
 WRITES: Final[Samples] = {
     Kind.KV_ONE_PHASE: _one_phase,
     Kind.KV_ONE_PHASE_PREFETCHED: _one_phase,
@@ -116,6 +120,7 @@ WRITES: Final[Samples] = {
     ],
     Kind.PREPARE_LOAD: lambda key: [PrepareLoadRequest((OWN, key))],
 }
+WRITES[Kind.KV_LEASED_WRITE] = WRITES[Kind.KV_CONDITIONAL_WRITE]
 
 FOR_APPLICATIONS: Final = {Kind.TSO, Kind.ROUTES, Kind.ACCESS, Kind.HOLD_SAFE_POINT, Kind.RAISE_FORMAT}
 """The kinds without keys that a user with a prefix may send."""

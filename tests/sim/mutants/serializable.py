@@ -50,9 +50,9 @@ def refresh_before_the_commit_timestamp() -> Patches:
     decide, refreshes = Commits._decide, RefreshProgress.requests
     early: dict[Ts, Ts] = {}
 
-    async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
+    async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
         early[machine.write.snapshot_ts] = await self._parts.oracle.get_timestamp(ctx)
-        await decide(self, ctx, machine)
+        await decide(self, ctx, machine, is_read=is_read)
 
     def patched(self: RefreshProgress, groups: Sequence[KeyGroup], start_ts: Ts, _ts: Ts) -> list[RegionRequest]:
         return refreshes(self, groups, start_ts, early[start_ts])

@@ -176,9 +176,9 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     decide, set_timestamp = Commits._decide, CommitMachine.set_timestamp
     early: dict[Ts, Ts] = {}
 
-    async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine) -> None:
+    async def hasty(self: Commits, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
         early[machine.write.snapshot_ts] = await self._parts.oracle.get_timestamp(ctx)
-        await decide(self, ctx, machine)
+        await decide(self, ctx, machine, is_read=is_read)
 
     def taken(self: CommitMachine, ts: Ts) -> None:
         set_timestamp(self, early.pop(self.write.snapshot_ts, ts))

@@ -29,6 +29,7 @@ from nokv.client.transactions.write import Declined, Outcome, Write
 from nokv.proto import kv
 from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, OutcomeUnknown, RolledBack
 from nokv.proto.frame import Kind
+from nokv.proto.ids import Ts
 from nokv.proto.region import Region, RegionEpoch
 
 Reply = kv.OnePhaseReply | kv.AtomicReply | kv.SequenceReply
@@ -114,7 +115,7 @@ class OnePhaseCommit:
         """The stamped and the plain kind of the request. 0: no plain request can express the write."""
         write = self._write
         if write.conditions or write.stable or write.leased:
-            return Kind.KV_CONDITIONAL_WRITE, 0
+            return Kind.KV_LEASED_WRITE if write.leased else Kind.KV_CONDITIONAL_WRITE, 0
         if write.reads.spans or write.mutations[0].op is kv.MutationOp.UPDATE:
             return Kind.KV_CONDITIONAL_WRITE, Kind.KV_EXTENDED_ONE_PHASE if write.snapshot_ts else 0
         return Kind.KV_CONDITIONAL_WRITE if write.secondaries else Kind.KV_ONE_PHASE_PREFETCHED, Kind.KV_ONE_PHASE
@@ -125,10 +126,10 @@ class OnePhaseCommit:
     def _request(self, epoch: RegionEpoch) -> msgspec.Struct:
         write = self._write
         common = epoch, tuple(write.mutations), self._progress.start_ts, not write.snapshot_ts, self._min_commit_ts
-        if self._kind == Kind.KV_CONDITIONAL_WRITE:
+        if self._kind in (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE):
             reads = write.reads.spans if write.snapshot_ts else ()  # the snapshot of a blind request is its commit
-            conditions = (*write.conditions, *write.stable)
-            return kv.ConditionalWriteRequest(*common, reads, conditions, write.commit_before, write.secondaries)
+            conditions = (*write.conditions, *write.stable, *write.leased)
+            return kv.ConditionalWriteRequest(*common, reads, conditions, Ts(0), write.secondaries)
         return (
             kv.OnePhaseRequest(*common)
             if self._plain_kind == Kind.KV_ONE_PHASE

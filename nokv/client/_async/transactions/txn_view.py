@@ -14,7 +14,6 @@ from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.reservations import Reservations
-from nokv.client._async.transactions.value_leases import ValueLeases
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
 from nokv.client.hooks import Hooks
@@ -38,7 +37,6 @@ class TxnParts(NamedTuple):
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
     lookups: Lookups
-    leases: ValueLeases
 
 
 class TxnView:

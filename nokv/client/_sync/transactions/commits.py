@@ -8,7 +8,7 @@ The first key of a write is its *primary*. A *blind* write has no snapshot, beca
 may depend on *stable* keys, which seldom change, such as the definition of a table.
 
 1. If all keys of the write lie in one region, **one request** checks and commits it (one_phase.py). Stable keys in
-   other regions do not count while the client has leases on their values (value_leases.py).
+   other regions do not count while the leader has leases on their values (nokv.workers.value_leases).
 2. Otherwise the write takes the **general protocol**. So does a write that is too large for one log entry, or whose
    conditions an older data format cannot check:
 
@@ -23,10 +23,14 @@ may depend on *stable* keys, which seldom change, such as the definition of a ta
 
 For example, `put_many({b"a": 1, b"z": 2})` with a border at "m" takes a timestamp, locks "z", commits "a", and returns.
 
+Concurrent blind writes with conditions, such as inserts, first try steps b to d as one transaction. They then share its
+requests and locks (`python -m ops.bench.scaling`, load `global`). After a refusal, each write continues by itself.
+
 After a conflict, a write that depends on its snapshot fails, so that the caller reads again. Others are repeated.
 """
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -37,7 +41,7 @@ from nokv.client._sync.admin.data_format import request_format
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.transactions.background_commits import BackgroundCommits
 from nokv.client._sync.transactions.one_phase import CommitParts, OnePhaseCommit
-from nokv.client._sync.transactions.value_leases import ValueLeases
+from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.call_context import CallContext
 from nokv.client.errors import (
     AlreadyExistsError,
@@ -51,16 +55,24 @@ from nokv.client.errors import (
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Query
 from nokv.client.routing.key_range import KeyRange
-from nokv.client.routing.retry import RegionRequest, is_temporary, needs_format
+from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, needs_format
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine, Phase
 from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.client.transactions.precedence import Precedence
-from nokv.client.transactions.write import ConditionError, Declined, LeaseEndedError, Outcome, Write
+from nokv.client.transactions.write import (
+    BATCH_BYTES_MAX,
+    ConditionError,
+    Declined,
+    LeaseEndedError,
+    Outcome,
+    Write,
+    joined,
+)
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
 from nokv.proto.formats import EXPIRY_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, Ts, physical_ms
-from nokv.proto.kv import Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest, Until
+from nokv.proto.kv import SECONDARIES_MAX, Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest, Until
 from nokv.proto.region import Region
 
 EXPECTED_DELAY_MS_MAX: Final = 1000
@@ -78,7 +90,6 @@ class Commits:
         self,
         parts: CommitParts,
         lookups: Lookups,
-        leases: ValueLeases,
         hooks: Sequence[Hooks],
         unknown: Callable[[Write], NokvError],
     ) -> None:
@@ -87,10 +98,12 @@ class Commits:
         self._sender = parts.sender
         self._now = parts.sender.net.now
         self._lookups = lookups
-        self._leases = leases
         self._hooks = hooks
         self._unknown = unknown
         self._background = BackgroundCommits(parts.sender, parts.resolver)
+        self._coalescer: BlockingCoalescer[Write, None] = BlockingCoalescer(
+            parts.sender.net, parts.sender.cache, self._try_together, self._try_alone, writes=True
+        )
         self.expected_delay_ms = 0
         """The delay of the last expiry times that were converted to TTLs, as an estimate for the next commit."""
 
@@ -161,15 +174,15 @@ class Commits:
         if not any(write.progress.commit_ts for write in writes):
             self.commit(ctx, writes[0])
 
-    def check(self, ctx: CallContext, conditions: Sequence[Condition], ts: Ts) -> Ts:
-        """Read the keys of conditions at `ts` (0: a new timestamp), and return the timestamp.
+    def check(self, ctx: CallContext, conditions: Sequence[Condition], ts: Ts, stable: bytes = b"") -> Ts:
+        """Read the keys of conditions at `ts` (0: a new timestamp), and return the timestamp. `stable`: see Query.
 
         Raises:
             ConditionError: a condition does not hold.
             NokvError: a request has failed.
         """
         begin, keys = partial(ctx.child, ctx.name, self._now()), [one.key for one in conditions if one.end is None]
-        found = self._lookups.read(begin, Query(list(dict.fromkeys(keys))), ts)
+        found = self._lookups.read(begin, Query(list(dict.fromkeys(keys)), stable=stable), ts)
         for one in conditions:
             if one.end is None:
                 holds = one.holds_for(found.values[one.key], found.expiries.get(one.key) or 0)
@@ -198,20 +211,16 @@ class Commits:
         return commit_ts
 
     def _with_leases(self, ctx: CallContext, write: Write) -> Write:
-        """Unless the primary's region has the stable keys, replace them by the leases that the client has."""
+        """Leave the stable keys outside the primary's region to the leases of its leader."""
         region = (self._sender.route_of(ctx, write.mutations[0].key)).region
         if write.stamp_ts or region.covers_all([one.key for one in write.stable]):
             return write
-        # Without a lease, the commit needs two phases. On a saturated node, their cost would delay the next lease. They
-        # also lock the keys of updates, so that all other commits of these keys would queue.
-        ends = {}
-        for one in write.stable:
-            if (lease := self._leases.use(one.key)) is None and write.can_end_in(region):
-                lease = self._leases.wait_for(one.key, ctx.deadline, is_patient=bool(write.updates))
-            if lease is not None and lease.value == one.value:
-                ends[one.key] = lease.until
-        others = [one for one in write.stable if one.key not in ends]
-        return replace(write, stable=others, leased=list(ends), commit_before=min(ends.values(), default=0))
+        self._lookups.follow_format()
+        if not self._sender.older_nodes.allows(Kind.KV_LEASED_WRITE):
+            return write
+        inside = [one for one in write.stable if region.covers(one.key)]
+        leased = [one for one in write.stable if not region.covers(one.key)]
+        return replace(write, stable=inside, leased=leased, leased_until=min(map(self._lookups.leased_until, leased)))
 
     def _send(self, ctx: CallContext, write: Write) -> None:
         result: object = Declined.TOO_LARGE
@@ -227,7 +236,8 @@ class Commits:
                 self._background.clean_up(machine, ctx.trace)
         if isinstance(result, Declined):
             general = self._commit_generally if write.snapshot_ts else self._commit_blindly
-            general(ctx, write, two_phases=result is Declined.TOO_LARGE)
+            lacks_lease = result is Declined.NOT_STAMPED and bool(write.leased)
+            general(ctx, write, two_phases=result is Declined.TOO_LARGE or lacks_lease)
 
     # ---- the general protocol ---------------------------------------------------------------------------------------
 
@@ -257,17 +267,48 @@ class Commits:
 
     def _try_without_reads(self, ctx: CallContext, write: Write) -> None:
         """Try steps b to d alone, as for an insert. After a refusal, step a of the next attempt finds the cause."""
-        oracle, region = self._parts.oracle, (self._sender.route_of(ctx, write.mutations[0].key)).region
-        unread = write.without_reads(region) if self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE) else None
-        if unread is None or not unread.can_end_in(region):
+        if not self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
             return
-        begun_s, ts = (
-            self._now() - RECENT_S,
-            oracle.write_ids.take(RECENT_S) or oracle.get_timestamp(ctx, refill=True),
-        )
-        if not write.leased or ts < write.commit_before:
+        # A shared transaction stays small enough for the leaders to commit its secondaries.
+        weight = max(len(write.mutations) / SECONDARIES_MAX, write.size_bytes / BATCH_BYTES_MAX)
+        try:
+            self._coalescer.submit(ctx, write.mutations[0].key, write, weight)
+        except NokvError as error:
+            if error.outcome != "unknown" or write.progress.outcome is Outcome.UNKNOWN:
+                raise
+            ctx.maybe_applied = False  # the open outcome is that of other writes
+
+    def _try_alone(self, ctx: CallContext, write: Write) -> None:
+        region = (self._sender.route_of(ctx, write.mutations[0].key)).region
+        if (unread := write.without_reads(region)) is not None and unread.can_end_in(region):
+            begun_s, ts = self._recent_snapshot(ctx)
+            unread = replace(unread, snapshot_ts=ts, begun_s=begun_s, yields=True)
             with suppress(ConflictError, LockedError, AlreadyExistsError, SnapshotTooOldError):
-                self._run_machine(ctx, replace(unread, snapshot_ts=ts, begun_s=begun_s, yields=True), region)
+                self._run_machine(ctx, unread, region, is_read=False)
+
+    def _try_together(
+        self, ctx: CallContext, pending: Callable[[], tuple[Write, ...]], _on_refusal: OnRefusal
+    ) -> Mapping[bytes, None]:
+        """Try concurrent writes as one transaction. The first key of each write is committed by the deciding request,
+        so its status shows the outcome as that of a primary does."""
+        keys = [write.mutations[0].key for write in pending()]
+        region, (begun_s, ts) = (self._sender.route_of(ctx, keys[0])).region, self._recent_snapshot(ctx)
+        whole, members = joined(pending(), region)
+        for write in members:
+            write.progress.start_ts, write.progress.outcome = ts, Outcome.UNKNOWN
+        try:
+            if members:
+                whole = replace(whole, snapshot_ts=ts, begun_s=begun_s, yields=True)
+                self._run_machine(ctx, whole, region, is_read=False)
+        finally:
+            for write in members:
+                write.progress.outcome, write.progress.commit_ts = whole.progress.outcome, whole.progress.commit_ts
+        return dict.fromkeys(keys)
+
+    def _recent_snapshot(self, ctx: CallContext) -> tuple[float, Ts]:
+        """The `begun_s` and `snapshot_ts` for a write that reads nothing."""
+        oracle, begun_s = self._parts.oracle, self._now() - RECENT_S
+        return begun_s, oracle.write_ids.take(RECENT_S) or oracle.get_timestamp(ctx, refill=True)
 
     def _reserve(self, ctx: CallContext) -> bool:
         """See Reservations.acquire. A blind write does not fail with a conflict, so it times out instead."""
@@ -281,9 +322,8 @@ class Commits:
     def _at_snapshot(self, ctx: CallContext, write: Write) -> Write:
         """Step a: the same write with a snapshot and without conditions."""
         if not write.snapshot_ts:
-            begun_s, ts = self._now(), self.check(ctx, (*write.conditions, *write.stable), Ts(0))
-            if write.leased and ts >= write.commit_before:  # a refresh would miss the changes before the snapshot
-                raise LeaseEndedError("a lease has ended before the snapshot")
+            begun_s, conditions = self._now(), (*write.conditions, *write.stable, *write.leased)
+            ts = self.check(ctx, conditions, Ts(0), write.leased[0].key if write.leased else b"")
             write = replace(write, snapshot_ts=ts, begun_s=begun_s, stamp_ts=0 if write.has_ttl or write.leased else ts)
         elif write.conditions:
             self.check(ctx, write.conditions, write.snapshot_ts)
@@ -295,14 +335,16 @@ class Commits:
         region = (self._sender.route_of(ctx, write.mutations[0].key)).region
         self._run_machine(ctx, write, region if not two_phases and write.can_end_in(region) else None)
 
-    def _run_machine(self, ctx: CallContext, write: Write, last_region: Region | None) -> None:
-        """Steps b to d."""
+    def _run_machine(
+        self, ctx: CallContext, write: Write, last_region: Region | None, *, is_read: bool = True
+    ) -> None:
+        """Steps b to d. `is_read` False: step a was left out, so the commit cannot change to two phases."""
         write.progress.start_ts, write.progress.outcome = write.snapshot_ts, Outcome.NOT_APPLIED
         delegates = (limits := self._sender.session.limits).data_format >= SECONDARIES_FORMAT
         machine = CommitMachine(write, last_region, limits, delegates=delegates)
         error, is_queued = None, False
         try:
-            self._decide(ctx, machine)
+            self._decide(ctx, machine, is_read=is_read)
             if machine.commit_ts and delegates and machine.phase is Phase.DONE:
                 # The next call may reach a lock before the message of the primary's leader does.
                 self._parts.resolver.remember((write.snapshot_ts, machine.primary), machine.commit_ts)
@@ -330,9 +372,11 @@ class Commits:
             error.outcome = "not_applied"
             raise ctx.failed(error)
 
-    def _decide(self, ctx: CallContext, machine: CommitMachine) -> None:
+    def _decide(self, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
         """Drive the machine until the outcome is decided."""
-        precedence, until_s = Precedence(machine.write, machine.locked), self._now() + HEARTBEAT_MS / 1000
+        # A commit that is slow without reads does not begin again, because that would add to the load that delays it.
+        until_s = self._now() + HEARTBEAT_MS / 1000 if is_read else math.inf
+        precedence = Precedence(machine.write, machine.locked)
         while machine.is_open:
             if machine.phase is Phase.ONE_PHASE:
                 last = machine.last_write(self._sender.group_by_region(ctx, machine.keys()))
@@ -347,7 +391,7 @@ class Commits:
                 if self._now() > until_s:
                     machine.delayed()
                 if machine.phase is Phase.PREWRITE:
-                    if machine.write.conditions or machine.write.stable:
+                    if not is_read:
                         raise ConflictError("two phases need the conditions to be read", key=machine.primary)
                     self._background.keep_alive(machine)
                 elif machine.phase is Phase.COMMIT:  # an interrupt may come before the outcome is recorded

@@ -17,7 +17,6 @@ from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.reservations import Reservations
-from nokv.client._sync.transactions.value_leases import ValueLeases
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
 from nokv.client.hooks import Hooks
@@ -41,7 +40,6 @@ class TxnParts(NamedTuple):
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
     lookups: Lookups
-    leases: ValueLeases
 
 
 class TxnView:

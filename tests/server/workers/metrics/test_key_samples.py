@@ -177,15 +177,14 @@ def calls_of(*requests: kv.KvRequest, is_write: bool) -> CallSamples:
     return calls
 
 
-def test_a_transaction_is_one_commit_in_any_number_of_regions() -> None:
+def test_a_transaction_commits_the_same_keys_in_any_number_of_regions() -> None:
     puts = tuple(kv.Mutation(op=kv.MutationOp.PUT, key=key, value=b"v") for key in (b"a", b"b"))
     whole = calls_of(kv.OnePhaseRequest(FIRST_EPOCH, puts, Ts(1)), is_write=True)
-    cut = calls_of(
-        *(kv.PrewriteRequest(FIRST_EPOCH, (put,), b"a", Ts(1), 3000) for put in puts),
-        *(kv.CommitRequest(FIRST_EPOCH, (put.key,), Ts(1), Ts(2)) for put in puts),
-        is_write=True,
-    )
-    assert whole.served(0, whole.writes) == cut.served(0, cut.writes) == (0, 0, 1)
+    prewrites = [kv.PrewriteRequest(FIRST_EPOCH, (put,), b"a", Ts(1), 3000, txn_size=2) for put in puts]
+    commits = [kv.CommitRequest(FIRST_EPOCH, (put.key,), Ts(1), Ts(2)) for put in puts]
+    deciding = kv.ConditionalWriteRequest(FIRST_EPOCH, puts[:1], Ts(1), secondaries=((1, 2, (b"b",)),))
+    for cut in calls_of(*prewrites, *commits, is_write=True), calls_of(prewrites[1], deciding, is_write=True):
+        assert whole.served(0, whole.writes) == cut.served(0, cut.writes) == (0, 0, 2)
     assert whole.multi_key == whole.writes
 
 
@@ -195,3 +194,10 @@ def test_a_find_needs_several_keys_and_a_get_of_a_record_does_not() -> None:
     found = calls_of(find, is_write=False)
     assert (get.served(5, 0), get.multi_key) == ((5, 0, 0), 0)
     assert (found.served(5, 0), found.multi_key) == ((0, 5, 0), 1)
+
+
+def test_finds_that_share_a_request_count_like_separate_finds() -> None:
+    pages = (kv.Page(b"a", b"b", 1), kv.Page(b"c", b"d", 1))
+    shared = kv.LookupRequest(FIRST_EPOCH, (b"_table/t/",), Ts(0), follow=kv.Follow(b"_table/t/r/"), pages=pages)
+    found = calls_of(shared, is_write=False)
+    assert (found.served(5, 0), found.multi_key) == ((0, 5, 0), 2)

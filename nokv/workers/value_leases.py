@@ -1,0 +1,354 @@
+"""Leases on the definitions of tables. Every call of a table depends on its definition, so the definition's worker
+would take part in all of them. With a lease, the worker that has the records of a call knows the definition too.
+
+A worker holds a lease for all its clients, so it does not matter how seldom each of them calls. It asks the leader of
+the definition's region, and asks again while the lease is in use and half of it has passed.
+
+- A lease is a lock that changes nothing and commits no key. Writers of all versions wait until it has expired.
+- The lock is removed early only by the log entry that writes its successor, which ends no sooner.
+- The end of a lease is a timestamp. A lookup that relies on the lease has a lower timestamp, and so has a commit
+  (`commit_before`). Clocks only decide when to ask, and whether a commit is worth a try.
+- No lease is renewed while a writer waits for the key, so the writer waits for at most one lease.
+- Only definitions are leased, because a lease lets a user who may only read delay the writers of the key.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nokv.access.shares import LimitedUsers, Shares
+from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
+from nokv.mvcc.footprint import Footprint, footprint_of
+from nokv.mvcc.key_state import read_lock
+from nokv.mvcc.reader import get
+from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
+from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
+from nokv.proto.frame import Frame, Kind, encode, encode_body
+from nokv.proto.ids import GROUP_ZERO, LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
+from nokv.proto.kv import (
+    NO_LEASE,
+    OVERTAKEN,
+    BatchRollbackRequest,
+    CommitRequest,
+    ConditionalWriteRequest,
+    GetReply,
+    LookupRequest,
+    Mutation,
+    MutationOp,
+    OnePhaseRequest,
+    PrewriteRequest,
+    ValueLease,
+)
+from nokv.region.structures import defines_table
+from nokv.storage.engine import Reader
+from nokv.workers.effects import ask_control_plane
+from nokv.workers.fairness.fair_queue import Queued
+from nokv.workers.fairness.large_requests import Admit
+from nokv.workers.region_host import RegionHost
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.waiters import PendingWrite
+
+LEASE_MS: Final = 1000
+"""The usual duration of a lease. Clients of versions 0.4 and 0.5 share only locks of this duration."""
+LEASE_MS_MAX: Final = 3000
+ROUND_TRIPS: Final = 5
+"""Between saturated workers, a lease lasts this many times as long as the request for it, so that the next lease comes
+in time. It never delays a writer for longer than the lock of a dead client does."""
+READS_MIN: Final = 3
+"""Lookups within LEASE_MS that make a lease worth its log entry. A single write does, because it saves two phases."""
+DECLINED_MS: Final = 250
+"""Time until a worker asks again for a lease that it has not got."""
+KEYS_MAX: Final = 4096
+"""Definitions that a worker holds or grants leases on. Calls of further tables check their definitions."""
+WAITING_BYTES_MAX: Final = 64 << 20
+"""Memory for the writes that wait for a lease."""
+
+_DECLINED: Final = ServerIsBusy(NO_LEASE)
+_UNANSWERED: Final = ServerIsBusy("the leader of the table's definition has not answered the request for a lease yet")
+
+Refuse = Callable[[bytes, Frame, ErrorDetail], None]
+
+
+class _Write(NamedTuple):
+    """A write that waits for a lease."""
+
+    queued: Queued
+    footprint: Footprint
+    user: str
+
+
+@dataclass(slots=True)
+class _Holding:
+    """A worker's use of one definition."""
+
+    used_ms: int
+    reads: int = 0
+    """Lookups since `used_ms`."""
+    lease: ValueLease | None = None
+    ends_ms: int = 0
+    duration_ms: int = LEASE_MS
+    question: int = 0
+    """The number of the request in flight, or 0."""
+    asked_ms: int = 0
+    next_question_ms: int = 0
+    unanswered: int = 0
+    waiting: list[_Write] = field(default_factory=list)
+
+
+class HeldLeases:
+    """The leases that one worker relies on. Times are monotonic milliseconds."""
+
+    def __init__(self, host: RegionHost, users: LimitedUsers, admit: Admit, refuse: Refuse, first_number: int) -> None:
+        """`first_number` tells the requests of this process from those of others."""
+        self._host: Final = host
+        self._users: Final = users
+        self._admit: Final = admit
+        self._refuse: Final = refuse
+        self._question = first_number
+        self._shares: Final = Shares(WAITING_BYTES_MAX)
+        self.holdings: Final[dict[bytes, _Holding]] = {}
+        self.waiting = 0
+        """The number of writes that wait for a lease."""
+
+    def for_lookup(self, replica: Replica, lookup: LookupRequest, now_ms: int) -> LookupRequest:
+        """Count a lookup with a stable key. The returned request has a timestamp taken if it can rely on a lease."""
+        key = lookup.stable
+        if not replica.leads or self._host.leads_key(key) or (holding := self._holding(key, now_ms)) is None:
+            return lookup
+        if now_ms - holding.used_ms >= LEASE_MS:
+            holding.used_ms, holding.reads = now_ms, 0
+        holding.reads += 1
+        if holding.reads >= READS_MIN:
+            self._renew(replica, key, holding, now_ms)
+        return replace(lookup, ts=Ts(0)) if lookup.ts == LATEST and now_ms < holding.ends_ms else lookup
+
+    def for_write(self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int) -> None:
+        """Admit a KV_LEASED_WRITE as a conditional write that must commit before its leases end."""
+        request, replica = footprint.request, self._host.replicas.get(RegionId(frame.region_id))
+        assert isinstance(request, ConditionalWriteRequest)
+        if replica is None or request.epoch != replica.region.epoch:  # admission knows the refusal
+            return self._admit(address, frame.with_kind(Kind.KV_CONDITIONAL_WRITE), footprint, arrived_ms, now_ms)
+        if not replica.leads:
+            return self._refuse(address, frame, replica.not_leader())
+        region, own, until = replica.region, [], request.commit_before or LATEST
+        for one in request.conditions:
+            if one.end is not None or region.covers(one.key):
+                own.append(one)
+                continue
+            if (holding := self._holding(one.key, now_ms)) is None:
+                return self._refuse(address, frame, _DECLINED)
+            holding.used_ms = now_ms
+            self._renew(replica, one.key, holding, now_ms)
+            if (lease := self._usable(holding, now_ms)) is None and holding.question:
+                return self._wait(holding, Queued(address, frame, arrived_ms), footprint)
+            if lease is None or lease.value != one.value:
+                return self._refuse(address, frame, _DECLINED)
+            until = min(until, lease.until)
+        request = replace(request, conditions=tuple(own), commit_before=Ts(0) if until == LATEST else until)
+        plain = frame.with_kind(Kind.KV_CONDITIONAL_WRITE, encode_body(request))
+        return self._admit(address, plain, footprint_of(request), arrived_ms, now_ms)
+
+    def refuse_overtaken(self, address: bytes, later: Footprint) -> None:
+        """Refuse the waiting writes of a connection whose keys a later write names (see nokv.workers.admission)."""
+        if type(later.request) in NEEDS_COMMIT_TS:
+            self._refuse_waiting(
+                lambda one: one.queued.address == address and any(map(later.names, one.footprint.keys)),
+                ServerIsBusy(OVERTAKEN),
+            )
+
+    def receive(self, reply: PeerTxnStatusReply, now_ms: int) -> bool:
+        """Handle the answer to a request for a lease. Returns False if the reply concerns something else."""
+        holding = self.holdings.get(reply.primary)
+        if holding is None or holding.question != reply.start_ts or not holding.question:
+            return reply.lease is not None
+        holding.question = holding.unanswered = 0
+        holding.duration_ms = min(max(LEASE_MS, ROUND_TRIPS * (now_ms - holding.asked_ms)), LEASE_MS_MAX)
+        if reply.lease is not None:
+            holding.lease = self._host.value_leases[reply.primary] = reply.lease
+            holding.ends_ms = holding.asked_ms + reply.lease_ms
+        holding.next_question_ms = now_ms + (0 if reply.lease is not None else DECLINED_MS)
+        waiting, holding.waiting = holding.waiting, []
+        for write in waiting:
+            self._count(write, -1)
+            self.for_write(write.queued.address, write.queued.frame, write.footprint, write.queued.arrived_ms, now_ms)
+        return True
+
+    def tick(self, now_ms: int) -> None:
+        """Give up the requests without an answer, and forget the definitions that are out of use."""
+        if self.waiting:
+            self._refuse_waiting(lambda one: one.queued.is_late(now_ms), _UNANSWERED)
+        for key, holding in tuple(self.holdings.items()):
+            if holding.question and now_ms - holding.asked_ms >= holding.duration_ms:
+                holding.question, holding.unanswered = 0, holding.unanswered + 1
+                holding.duration_ms = min(2 * holding.duration_ms, LEASE_MS_MAX)
+            if now_ms - holding.used_ms >= 2 * LEASE_MS_MAX and not holding.waiting:
+                del self.holdings[key]
+                self._host.value_leases.pop(key, None)
+
+    def _holding(self, key: bytes, now_ms: int) -> _Holding | None:
+        if key not in self.holdings and len(self.holdings) < KEYS_MAX and defines_table(key):
+            self.holdings[key] = _Holding(now_ms)
+        return self.holdings.get(key)
+
+    def _usable(self, holding: _Holding, now_ms: int) -> ValueLease | None:
+        """The lease, unless a commit that begins now would probably come too late."""
+        is_recent = now_ms + holding.duration_ms // (2 * ROUND_TRIPS) < holding.ends_ms
+        return holding.lease if is_recent else None
+
+    def _renew(self, replica: Replica, key: bytes, holding: _Holding, now_ms: int) -> None:
+        """Ask for the next lease if it is due."""
+        if holding.lease is not None and holding.lease.until <= self._host.issued.limit_ts:
+            holding.ends_ms = 0  # the oracle's clock has jumped
+        if holding.question or now_ms < max(holding.next_question_ms, holding.ends_ms - holding.duration_ms // 2):
+            return
+        self._question += 1
+        holding.question, holding.asked_ms, holding.used_ms, holding.reads = self._question, now_ms, now_ms, 0
+        store_id = StoreId(self._host.config.node.store_id)
+        body = PeerTxnStatusRequest(store_id, replica.region_id, key, Ts(self._question), Ts(0), holding.duration_ms)
+        frame = encode(Kind.PEER_TXN_STATUS, 0, GROUP_ZERO, encode_body(body))
+        ask_control_plane(frame, replica.region, store_id, holding.unanswered, self._host.effects)
+
+    def _wait(self, holding: _Holding, queued: Queued, footprint: Footprint) -> None:
+        write = _Write(queued, footprint, self._users.at(queued.address))
+        if self._shares.allows(write.user):
+            self._count(write, 1)
+            holding.waiting.append(write)
+        else:
+            self._refuse(queued.address, queued.frame, _UNANSWERED)
+
+    def _refuse_waiting(self, is_refused: Callable[[_Write], bool], detail: ServerIsBusy) -> None:
+        for holding in self.holdings.values():
+            waiting, holding.waiting = holding.waiting, []
+            for write in waiting:
+                if is_refused(write):
+                    self._count(write, -1)
+                    self._refuse(write.queued.address, write.queued.frame, detail)
+                else:
+                    holding.waiting.append(write)
+
+    def _count(self, write: _Write, change: int) -> None:
+        self.waiting += change
+        self._shares.add(write.user, change * write.queued.size_bytes)
+
+
+@dataclass(slots=True)
+class _Grant:
+    """What the leader of a definition knows about its lease."""
+
+    asked_ms: int
+    lease: ValueLease | None = None
+    ends_ms: int = 0
+    askers: list[PeerTxnStatusRequest] = field(default_factory=list)
+    """The requests that wait for the lock."""
+    proposed_ms: int = 0
+    writer_until_ms: int = 0
+    """Until then, a writer probably waits for the key."""
+
+
+class GrantedLeases:
+    """The leases on the definitions in the regions that one worker leads. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        host: RegionHost,
+        reader: Reader,
+        is_reserved: Callable[[RegionId, bytes], bool],
+        safe_point: Callable[[], Ts],
+        clock_ms: Callable[[], int],
+    ) -> None:
+        """`safe_point` returns the highest safe point that this worker may have proposed."""
+        self._host: Final = host
+        self._reader: Final = reader
+        self._is_reserved: Final = is_reserved
+        self._safe_point: Final = safe_point
+        self._clock_ms: Final = clock_ms
+        self.grants: Final[dict[bytes, _Grant]] = {}
+
+    def request(self, replica: Replica, request: PeerTxnStatusRequest, now_ms: int) -> None:
+        """Answer a worker with the present lease if most of it is left, or else with the next lease."""
+        key = request.primary
+        if not replica.region.covers(key) or not defines_table(key):
+            return None
+        if key not in self.grants and len(self.grants) >= KEYS_MAX:
+            return self._answer(request, None, 0)
+        grant = self.grants.setdefault(key, _Grant(now_ms))
+        grant.asked_ms, duration_ms = now_ms, min(request.lease_ms, LEASE_MS_MAX)
+        is_over = grant.lease is None or grant.lease.until <= self._host.issued.limit_ts
+        if not is_over and 4 * (grant.ends_ms - now_ms) >= 3 * duration_ms:
+            return self._answer(request, grant.lease, grant.ends_ms - now_ms)
+        if now_ms < grant.writer_until_ms or self._is_reserved(replica.region_id, key):
+            return self._answer(request, None, 0)
+        if grant.askers and now_ms - grant.proposed_ms < LEASE_MS:
+            return grant.askers.append(request)
+        grant.askers, grant.proposed_ms = [request], now_ms
+        return self._propose(replica, key, grant, duration_ms)
+
+    def note_write(self, write: PendingWrite, footprint: Footprint, now_ms: int) -> None:
+        """Let the leases on the keys of a client's write end. They continue as soon as the write has committed."""
+        request = footprint.request
+        if type(request) is PrewriteRequest and not request.txn_size:
+            return  # a client of version 0.4 or 0.5 takes a lease itself
+        for key in filter(footprint.names, self.grants) if footprint.bounds else self.grants.keys() & footprint.keys:
+            grant = self.grants[key]
+            if write.assign_ts:
+                grant.writer_until_ms = max(grant.ends_ms, now_ms) + LEASE_MS
+            if write.on_success is None and isinstance(request, OnePhaseRequest | CommitRequest):
+                write.on_success = partial(_end_pause, grant)
+
+    def tick(self, now_ms: int) -> None:
+        """Forget the definitions that no worker asks for. Their last locks expire like those of a dead client."""
+        for key in [key for key, grant in self.grants.items() if now_ms - grant.asked_ms >= 2 * LEASE_MS_MAX]:
+            del self.grants[key]
+
+    def _propose(self, replica: Replica, key: bytes, grant: _Grant, duration_ms: int) -> None:
+        timestamps, now_ms = self._host.write_timestamps, grant.proposed_ms
+        write = PendingWrite(b"", 0, now_ms + LEASE_MS_MAX, b"", prefetched=True, is_awaited=True)
+        write.complete = partial(self._lock, replica, write, key, duration_ms)
+        write.on_success = partial(self._locked, key, grant, write)
+        if timestamps.is_silent or replica.offer_write(write) is not None:
+            self._answer(grant.askers.pop(), None, 0)
+        else:
+            timestamps.waiting[replica.region_id] = replica
+            self._host.touch(replica)
+
+    def _lock(self, replica: Replica, write: PendingWrite, key: bytes, duration_ms: int, *_claims: object) -> bytes:
+        """The command that writes the lock, at the timestamp that the oracle has issued for `write`."""
+        start_ts, epoch, old = write.start_ts, replica.region.epoch, read_lock(self._reader, key)
+        assert isinstance(replica.machine, RegionStateMachine)
+        safe_point = max(replica.machine.safe_point, self._safe_point())
+        # Under these conditions nothing can refuse the new lock once the old lock is removed.
+        if old is not None and is_lease(old) and max(old.start_ts, safe_point) < start_ts:
+            duration_ms = max(duration_ms, physical_ms(old.start_ts) + old.ttl_ms - physical_ms(start_ts))
+            rollback = BatchRollbackRequest(epoch, (key,), old.start_ts)
+            write.preceding = encode(Kind.KV_BATCH_ROLLBACK, 0, replica.region_id, encode_body(rollback))
+        lock = PrewriteRequest(epoch, (Mutation(MutationOp.LOCK, key),), key, start_ts, duration_ms)
+        return encode(Kind.KV_PREWRITE, 0, replica.region_id, encode_body(lock))
+
+    def _locked(self, key: bytes, grant: _Grant, write: PendingWrite, _reply: bytes) -> None:
+        """Answer the waiting workers with the lease that the key has now, whoever has written it."""
+        lock, found, lease = read_lock(self._reader, key), get(self._reader, key, LATEST), None
+        if lock is not None and is_lease(lock) and isinstance(found, GetReply) and not found.expire_ms:
+            until_ms = physical_ms(lock.start_ts) + lock.ttl_ms
+            grant.lease = lease = ValueLease(found.value, found.commit_ts or lock.start_ts, ts_of(until_ms))
+            grant.ends_ms = grant.proposed_ms + until_ms - physical_ms(write.start_ts)
+        askers, grant.askers = grant.askers, []
+        for request in askers:
+            self._answer(request, lease, grant.ends_ms - self._clock_ms())
+
+    def _answer(self, request: PeerTxnStatusRequest, lease: ValueLease | None, left_ms: int) -> None:
+        reply = PeerTxnStatusReply(request.start_ts, Ts(0), True, request.primary, lease=lease, lease_ms=left_ms)
+        frame = encode(Kind.PEER_TXN_STATUS_REPLY, 0, request.region_id, encode_body(reply))
+        self._host.effects.to_store(request.store_id, frame)
+
+
+def is_lease(lock: KeyIsLocked) -> bool:
+    """Whether a lock is a lease. `txn_size` counts the keys that its owner commits, and a lease commits none."""
+    return lock.kind == MutationOp.LOCK and lock.primary == lock.key and not lock.txn_size
+
+
+def _end_pause(grant: _Grant, _reply: bytes) -> None:
+    grant.writer_until_ms = 0

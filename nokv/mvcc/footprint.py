@@ -95,6 +95,7 @@ def footprint_of(request: kv.KvRequest) -> Footprint:
             keys, claim, spans = (request.receipt,), request.claim, request.spans
             size = len(request.appended) if claim is None else claim.limit * len(claim.marks)
             work = size if claim is None else size + claim.limit * (1 + len(claim.unless) + len(claim.unless_prefixed))
+            work += len(request.names)
             return Footprint(request, keys, request.start_ts, spans=spans, has_snapshot=False, size=size, work=work)
         case kv.BatchGetRequest():
             keys = request.keys

@@ -3,12 +3,15 @@ concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
 
 - The leader looks for free items when it proposes the request (`free_names`), and writes their names into the entry.
   Replicas check only these names, because the search uses the scan index, which differs between replicas.
+- If the items lie in another region, the client lists them, and the leader chooses among these names. A queue that
+  is cut stays free of conflicts in this way (benchmark: ops/bench/scaling/queue_costs.py).
 - An item that is no longer free is left out. So a claim may return fewer items than the sequence has.
 - The keys differ between the attempts of a request. So only the receipt key shows whether the request was applied.
   After any commit of that key, the request writes nothing and returns no items. So a client can also end a request
   whose outcome it does not know, by a transaction that locks the key.
 """
 
+from itertools import islice
 from typing import Final
 
 from nokv.mvcc.conditions import has_no_records
@@ -52,6 +55,9 @@ def free_names(
     """The names of the first items above the name `after` that are due and free at `ts`, up to the claim's limit."""
     prefix, claim = request.prefix, request.claim
     assert claim is not None
+    if claim.listed_ts:
+        offered = (name for name in request.names if name > after and _is_free(reader, claim, name, ts, region_end))
+        return tuple(islice(offered, claim.limit))
     end = prefix + name_at(Ts(end_of_step(ts) + 1))
     start, end = prefix + after + b"\0", min(end, region_end or end)
     names: list[bytes] = []
@@ -98,7 +104,8 @@ def write_sequence(
     for suffix, value in request.appended:
         key = request.prefix + name_at(commit_ts) + suffix
         mutations[key] = Mutation(MutationOp.PUT, key, value)
-    claimed = [] if claim is None else _claimable(engine, request, claim, ts_limit, region_end)
+    is_outdated = claim is not None and 0 < claim.listed_ts < safe_point  # later writes of the marks may be collected
+    claimed = [] if claim is None or is_outdated else _claimable(engine, request, claim, ts_limit, region_end)
     for _name, _value, marks in claimed:
         mutations |= {mark.key: mark for mark in marks}
     write = ConditionalWriteRequest(request.epoch, tuple(mutations.values()), request.start_ts, blind=True)
@@ -113,6 +120,9 @@ def _claimable(
     reader: Reader, request: SequenceRequest, claim: Claim, ts: Ts, region_end: bytes
 ) -> list[tuple[bytes, bytes, list[Mutation]]]:
     """The names, values and marks of the proposed items that still exist and are free."""
+    if claim.listed_ts:
+        free = (name for name in request.names if _is_free(reader, claim, name, ts, region_end))
+        return [(name, b"", claim.marks_of(name)) for name in free]
     size_bytes, found = 0, []
     for name in request.names:
         commit = seek_commit(reader, encoded := encode_key(request.prefix + name), LATEST)
@@ -135,6 +145,10 @@ def _is_free(reader: Reader, claim: Claim, name: bytes, ts: Ts, region_end: byte
     for prefix in claim.unless:
         found = get(reader, prefix + name, ts) if len(prefix + name) <= KEY_BYTES_MAX else None
         if found is None or isinstance(found, KeyIsLocked) or found.value is not None:
+            return False
+    for mark in claim.marks if claim.listed_ts else ():
+        commit = seek_commit(reader, encoded := encode_key(mark.prefix + name + mark.suffix), LATEST)
+        if (commit and decode_ts(commit[0]) > claim.listed_ts) or reader.get(ColumnFamily.LOCK, encoded) is not None:
             return False
     return all(is_empty(reader, prefix + name, prefix_end(prefix + name), ts) for prefix in claim.unless_prefixed)
 

@@ -4,17 +4,19 @@ any state.
 """
 
 from collections.abc import Sequence
+from operator import lt
 from typing import Final, assert_never
 
 from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.records import TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
-from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT, SECONDARIES_FORMAT
+from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT, LISTED_CLAIM_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
     FORMAT_OF,
+    LISTED_ITEMS_MAX,
     NAME_DIGITS,
     PAGES_PAIRS_MAX,
     SECONDARIES_MAX,
@@ -156,6 +158,8 @@ def format_of(kind: int, request: KvRequest) -> int:
     """The data format that the cluster must have for a valid request."""
     if isinstance(request, DecidingRequest) and request.secondaries:
         return SECONDARIES_FORMAT
+    if isinstance(request, SequenceRequest) and request.claim is not None and request.claim.listed_ts:
+        return LISTED_CLAIM_FORMAT
     return EXPIRY_FORMAT if kind in WRITE_KINDS and _names_expiry(request) else FORMAT_OF.get(kind, FIRST_FORMAT)
 
 
@@ -220,12 +224,15 @@ def _conditions(request: ConditionalWriteRequest, limits: Limits) -> Refusal | N
 def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
     """Check the mutations for a name of the shortest length. A claim leaves out the items whose marks are too long."""
     claim, name = request.claim, name_at(request.start_ts)[:NAME_DIGITS]
-    if request.names or (claim is None) == (not request.appended):
-        return InvalidArgument("claim", "the request must have either appended items or a claim, and no names")
+    names, is_listed = request.names, claim is not None and claim.listed_ts != 0
+    if bool(names) != is_listed or (claim is None) == (not request.appended):
+        return InvalidArgument("claim", "the request must have appended items, a claim, or a listed claim with names")
+    if len(names) > LISTED_ITEMS_MAX or not all(map(lt, (b"", *names), names)):
+        return InvalidArgument("names", f"the {len(names)} names do not ascend, or are more than {LISTED_ITEMS_MAX}")
     mutations = [Mutation(MutationOp.PUT, request.prefix + name + suffix, value) for suffix, value in request.appended]
     mutations += [] if claim is None else claim.marks_of(name)
     prefixes = (request.prefix, *(() if claim is None else claim.prefixes))
-    if not all(map(prefix_end, prefixes)) or request.receipt.startswith(prefixes):
+    if not all(map(prefix_end, prefixes)) or (request.receipt.startswith(prefixes) and not is_listed):
         return InvalidArgument("prefix", "a prefix has no end, or the receipt begins with it")
     size_bytes = 0 if claim is None else claim.limit * sum([len(mark.value) for mark in mutations])
     if size_bytes > limits.txn_bytes_max:

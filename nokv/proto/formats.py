@@ -7,6 +7,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
 4   version 0.4.0 and later: conditional writes and sequences (kv.FORMAT_OF), and limits of roles
 5   version 0.5.0 and later: writes that name, keep or check an expiry (kv.Until, updates.Assign, kv.WithExpiry),
     commits that name their secondaries (kv.Secondaries), and holds with a user and a purpose
+6   version 0.6.0 and later: claims of items in another region (kv.Claim.listed_ts)
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -26,7 +27,8 @@ HOLD_OWNER_FORMAT: Final = 5
 WIDE_LOOKUP_FORMAT: Final = 5
 LARGE_ENTRIES_FORMAT: Final = 5
 """The Redis gateway stores long names, large values and distant expiry times."""
-NEWEST_FORMAT: Final = 5
+LISTED_CLAIM_FORMAT: Final = 6
+NEWEST_FORMAT: Final = 6
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"
 RAISE_COMMAND: Final = "nokv-node ctl data-format --raise"

@@ -466,7 +466,10 @@ DecidingRequest = ConditionalWriteRequest | CommitRequest
 
 
 def encode_request(request: Struct) -> bytes:
-    """The body of a request. Empty `secondaries` are left out, because nodes of data format 4 refuse the field."""
+    """The body of a request. Empty `secondaries` are left out, because nodes of data format 4 refuse the field.
+    So is a `Claim.listed_ts` of 0, for nodes of format 5."""
+    if type(request) is SequenceRequest and request.claim is not None and not request.claim.listed_ts:
+        request = msgspec.structs.replace(request, claim=msgspec.structs.astuple(request.claim)[:-1])
     is_short = isinstance(request, DecidingRequest) and not request.secondaries
     return encode_body(msgspec.structs.astuple(request)[:-1] if is_short else request)
 
@@ -634,6 +637,8 @@ class DeleteRangeReply(Struct, array_like=True, frozen=True, gc=False):
 
 
 NAME_DIGITS: Final = 16
+LISTED_ITEMS_MAX: Final = 4096
+"""Names that one claim offers. The leader passes a name in about 10 µs."""
 CLAIMED_ITEMS_MAX: Final = 256
 """Items of one claim. A replica marks them in about 10 ms."""
 MARKS_MAX: Final = 4
@@ -660,12 +665,17 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
 
     An item is free unless a key with a value is one of `unless` + its name, or begins with one of `unless_prefixed` +
     its name. A mark that deletes the item makes the claim a pop.
+
+    `listed_ts` above 0, which needs data format 6: the items may lie in another region. The client has listed them at
+    this timestamp, and offers them in the request's `names`. An item is then free only if the keys of its marks have
+    not been written since, so each removal of an item must write one of them. The reply has no values.
     """
 
     limit: Annotated[int, Meta(ge=1, le=CLAIMED_ITEMS_MAX)]
     marks: Annotated[tuple[Mark, ...], Meta(min_length=1, max_length=MARKS_MAX)]
     unless: Annotated[tuple[bytes, ...], Meta(max_length=MARKS_MAX)] = ()
     unless_prefixed: Annotated[tuple[bytes, ...], Meta(max_length=MARKS_MAX)] = ()
+    listed_ts: Ts = Ts(0)
 
     @property
     def prefixes(self) -> tuple[bytes, ...]:
@@ -682,7 +692,8 @@ class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
     such a key is the item's *name*, which begins with `name_at` the time from which the item is due.
 
     `appended`: (suffix, value) of new items that are due at the commit. `receipt`: a key that gets a commit without a
-    value, by which the region recognises a repeated request. `names`: the items that the leader has found to claim.
+    value, by which the region recognises a repeated request. `names`: the items that the leader has found to claim,
+    or those that the client offers, in ascending order.
     """
 
     epoch: RegionEpoch
@@ -698,6 +709,9 @@ class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
         """The keys that must lie in the region. A claim takes only those items that the region has."""
         if self.claim is None:
             return [(self.receipt, None), (self.prefix, prefix_end(self.prefix))]
+        if self.claim.listed_ts:
+            prefixes, names = self.claim.prefixes if self.names else (), self.names
+            return [(self.receipt, None), *[(one + names[0], prefix_end(one + names[-1])) for one in prefixes]]
         others = [(prefix, prefix_end(prefix)) for prefix in self.claim.prefixes if prefix != self.prefix]
         return [(self.receipt, None), (self.prefix, None), *others]
 

@@ -8,6 +8,7 @@
     dead-reason:ID       its number of attempts, a space, and the error
     idle-worker:...      the line of workers that wait
     intake:...           never has a value. It is the receipt of one request that adds or claims jobs
+    claim:ID:...         never has a value. It is such a receipt in a queue that lies in several regions
 
 A job that is tried again gets a new ID, which moves it to the end of the queue. The part after the timestamp stays,
 and programs know it as the `id` of the job.
@@ -40,9 +41,9 @@ class QueueKeys:
         self.tickets = prefix + b"idle-worker:"
         self._receipts = prefix + b"intake:"
 
-    def new_receipt(self) -> bytes:
-        """A key that no other request uses."""
-        return self._receipts + os.urandom(10).hex().encode()
+    def new_receipt(self, beside: bytes = b"") -> bytes:
+        """A key that no other request uses. `beside`: the ID of a job, in the region of whose claim the key lies."""
+        return (self.claims + beside + b":" if beside else self._receipts) + os.urandom(10).hex().encode()
 
     def attempts(self, job_id: bytes) -> bytes:
         """The key that counts the attempts of a job."""

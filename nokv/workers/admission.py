@@ -60,6 +60,7 @@ from nokv.proto.kv import (
     ResolveLockRequest,
     SequenceRequest,
     TxnHeartbeatRequest,
+    encode_request,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.workers.effects import Effects
@@ -500,7 +501,9 @@ class Admission:
 def _with_free_items(
     machine: RegionStateMachine, frame: Frame, claim: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]
 ) -> bytes:
-    return encode(frame.kind, frame.request_id, frame.region_id, encode_body(machine.with_free_items(claim, ts, taken)))
+    return encode(
+        frame.kind, frame.request_id, frame.region_id, encode_request(machine.with_free_items(claim, ts, taken))
+    )
 
 
 def overwritten_by(later: Footprint, writes: Sequence[PendingWrite]) -> Iterator[PendingWrite]:

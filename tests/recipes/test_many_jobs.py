@@ -14,10 +14,10 @@ from nokv.recipes import AsyncQueue, LeaseLostError, Queue
 from nokv.testing import ManualClock, MemoryClient
 from tests.recipes.support import ClusterLikeClient, in_virtual_time, now
 
-SPLITS = [(), (b"queue:i",), (b"queue:job:0",)]
+SPLITS = [(), (b"queue:i",), (b"queue:job:0",), (b"queue:claim:0", b"queue:h")]
 
 
-@pytest.fixture(params=SPLITS, ids=["one region", "claims apart", "jobs apart"])
+@pytest.fixture(params=SPLITS, ids=["one region", "claims apart", "jobs apart", "three regions"])
 def queue(request: pytest.FixtureRequest):
     with MemoryClient(splits=request.param) as db:
         yield Queue(db, b"queue:", nokv.Int())
@@ -245,6 +245,20 @@ class QueueAsList(RuleBasedStateMachine):
 
 TestQueueAsList = QueueAsList.TestCase
 TestQueueAsList.settings = settings(max_examples=25, stateful_step_count=30)
+
+
+def test_a_short_claim_in_a_cut_queue_is_respected_by_a_worker_without_markers() -> None:
+    async def main() -> float:
+        clock = ManualClock()
+        async with ClusterLikeClient(splits=[b"queue:d"], clock=clock) as db:
+            await AsyncQueue(db, b"queue:", nokv.Int()).put(1)
+            first = await AsyncQueue(db, b"queue:", nokv.Int(), ttl=1).get()
+            clock.advance(1.5)  # the clock of the oracle jumps
+            second = await AsyncQueue(db, b"queue:", nokv.Int(), ttl=60).get(timeout=0)
+            assert (first.is_held, second.attempt) == (False, 2)
+            return now()
+
+    assert in_virtual_time(main()) >= 0.8
 
 
 def test_the_claims_of_many_jobs_are_renewed_in_few_transactions() -> None:

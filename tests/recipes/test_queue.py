@@ -131,6 +131,33 @@ async def test_a_claim_needs_the_same_requests_after_many_finished_jobs() -> Non
         assert set(costs) == {1}
 
 
+@pytest.mark.parametrize("job_bytes", [10, 100_000])
+@pytest.mark.parametrize("border", [b"claim:0", b"dead-job:", b"intake:8", b"job:"])
+def test_workers_of_a_cut_queue_take_the_jobs_in_order_without_a_transaction(border: bytes, job_bytes: int) -> None:
+    store, jobs = CountingStore([b"queue:" + border]), [f"{number:02}".ljust(job_bytes) for number in range(30)]
+    with MemoryClient(store) as db:
+        workers = [queue_in(db) for _ in range(3)]
+        workers[0].put_many(jobs)
+        store.requests.clear()
+        held = [workers[number % 3].get(timeout=0) for number in range(30)]
+        assert [job.value for job in held] == jobs
+        assert 30 <= store.requests[Kind.KV_SEQUENCE] <= 36
+        assert not store.requests[Kind.KV_PREWRITE] + store.requests[Kind.KV_ONE_PHASE_PREFETCHED]
+        assert claim_as_older_version(db) is None
+        for job in held:
+            job.finish()
+        assert list(db.scan()) == []
+
+
+def test_a_cut_queue_works_in_an_older_data_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nokv.testing.memory.store.NEWEST_FORMAT", 5)
+    store = CountingStore(splits=[b"queue:job:"])
+    with MemoryClient(store) as db:
+        queue_in(db).put("job")
+        with queue_in(db).get(timeout=0) as job:
+            assert (job.value, store.requests[Kind.KV_SEQUENCE]) == ("job", 0)
+
+
 async def test_many_workers_do_each_job_once() -> None:
     async with AsyncMemoryClient(regions=2) as db:
         queue, done = AsyncQueue(db, b"queue:", nokv.Utf8()), list[str]()

@@ -65,6 +65,7 @@ from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.client.watching.async_watch import AsyncWatch, AsyncWatches
+from nokv.proto.formats import LISTED_CLAIM_FORMAT
 from nokv.proto.ids import LATEST, physical_ms
 from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, name_at
 from nokv.proto.region import KEY_BYTES_MAX
@@ -812,18 +813,31 @@ class AsyncClient:
             await self.commit(Write(puts), timeout=self.config.txn_timeout)
         return True
 
-    async def claim(self, prefix: bytes, claim: Claim, *, receipt: bytes) -> SequenceReply | None:
+    async def claim(
+        self, prefix: bytes, claim: Claim, *, receipt: bytes, names: Sequence[bytes] = ()
+    ) -> SequenceReply | None:
         """Mark the first free keys of `enqueue` whose timestamps have passed, and return them, in one round trip.
 
         Concurrent calls get different keys and do not conflict. A transaction that locks `receipt` conflicts with the
         request, or else prevents it. Returns None if the keys span regions or the data format is below 4.
+        `names`: see `Claim.listed_ts` and `needs_listing`.
 
         Raises:
             NokvError: the request has failed.
         """
         with self._begin("claim") as ctx:
-            reply = await self._writes.sequence(ctx, receipt, prefix, (), claim)
+            reply = await self._writes.sequence(ctx, receipt, prefix, (), claim, names)
         return None if isinstance(reply, Declined) else reply
+
+    async def needs_listing(self, mark: bytes, item: bytes) -> bool:
+        """Whether a `claim` must name an item, because a key of its marks lies in another region. False if the data
+        format allows no names. Raises as `claim`."""
+        with self._begin("claim") as ctx:
+            if (await self._sender.route_of(ctx, mark)).region.covers(item):
+                return False
+            if self._session.limits.data_format < LISTED_CLAIM_FORMAT:
+                await self._sender.refresh_limits(ctx)
+        return self._session.limits.data_format >= LISTED_CLAIM_FORMAT
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 

@@ -134,11 +134,17 @@ class Writes:
         return reply
 
     async def sequence(
-        self, ctx: CallContext, receipt: bytes, prefix: bytes, items: Sequence[tuple[bytes, bytes]], claim: Claim | None
+        self,
+        ctx: CallContext,
+        receipt: bytes,
+        prefix: bytes,
+        items: Sequence[tuple[bytes, bytes]],
+        claim: Claim | None,
+        names: Sequence[bytes] = (),
     ) -> SequenceReply | Declined:
         """Append to a sequence, or claim its first items. Raises as `RequestSender.call`."""
         reply = await self._operate(
-            ctx, receipt, SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, tuple(items), claim)
+            ctx, receipt, SequenceRequest(_NO_EPOCH, receipt, Ts(0), prefix, tuple(items), claim, tuple(names))
         )
         return reply if isinstance(reply, SequenceReply | Declined) else SequenceReply(reply.commit_ts, None)
 

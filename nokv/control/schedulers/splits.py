@@ -50,7 +50,7 @@ TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
 """For the first split inside a table or a partition, and inside another structure: the multiple of
 `schedule.worker_busy_min` that the worker must use, and the factor by which calls with several keys get more expensive.
-That of a table is for two workers (ops/bench/scaling.py). The other is an estimate, since one request becomes a
+That of a table is for two workers (ops/bench/scaling/workers.py). The other is an estimate, since one request becomes a
 transaction with conflicts."""
 
 

@@ -3,10 +3,12 @@
 # ruff: noqa
 """Claims the first free jobs of a queue for one call. `queue_layout` describes the keys.
 
-Usually the leader of the queue's region chooses and claims the jobs in one request, so workers do not conflict. If that
-finds no job, a transaction reads the claims and the jobs. It also finds out how long to wait, and it works for a queue
-in several regions. It reads only up to the first job that is not due yet, and the store skips the keys of finished
-jobs. So the time to take a job does not grow with the number of jobs.
+Usually the leader of the queue's region chooses and claims the jobs in one request, so workers do not conflict. If the
+first jobs lie in another region than their claims, the worker lists their IDs, and the leader chooses among these.
+
+If that finds no job, a transaction reads the claims and the jobs. It also finds out how long to wait, and it works with
+all data formats. It reads only up to the first job that is not due yet, and the store skips the keys of finished jobs.
+So the time to take a job does not grow with the number of jobs.
 """
 
 import math
@@ -17,7 +19,7 @@ from random import SystemRandom
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -26,7 +28,8 @@ from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.blocking_watch import Watch
-from nokv.proto.kv import Claim, Mark, MutationOp
+from nokv.proto.ids import Ts
+from nokv.proto.kv import LISTED_ITEMS_MAX, Claim, Mark, MutationOp, SequenceReply
 from nokv.proto.updates import Add, encode_steps
 from nokv.recipes._sync.job import add_job, decode_job, fail_job, give_back_job, make_dead, remove_job
 from nokv.recipes._sync.lease import remove_lease, run_timed
@@ -39,6 +42,10 @@ CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""
 PAGE: Final = 256
 """Keys in one request. A worker reads up to this many keys of delayed jobs in vain."""
+SPARE_IDS: Final = 8
+"""A worker lists this many IDs more than the leader had to pass the last time."""
+LISTED_BYTES_MAX: Final = 256 << 10
+"""A listing includes the values up to about this size, which costs less than two further requests."""
 NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 _COUNT: Final = encode_steps((Add(1, None, None),))
@@ -64,6 +71,15 @@ class _Free(NamedTuple):
     job_id: bytes
     raw: bytes
     attempts: int
+
+
+class Hints(Struct):
+    """What the earlier calls of a queue object have found. It only chooses between requests with the same result."""
+
+    reads_first: bool = False
+    listed: int = 0
+    """How many IDs to list beyond the limit. 0: the region of the claims has the first jobs too."""
+    job_bytes: int = 0
 
 
 class Claimed(Struct, Generic[V], frozen=True):
@@ -102,8 +118,7 @@ class NextJobs(Generic[V]):
         ttl: float,
         policy: RetryPolicy,
         limit: int,
-        *,
-        reads_first: bool,
+        hints: Hints,
     ) -> None:
         self._db = db
         self._keys = keys
@@ -111,7 +126,8 @@ class NextJobs(Generic[V]):
         self._ttl = ttl
         self._policy = policy
         self._limit = limit
-        self._skips_leader = reads_first
+        self._hints = hints
+        self._skips_leader = hints.reads_first
         self.was_empty = False
         """Whether the call has found no free job at some time."""
         self.met_repeated = False
@@ -126,12 +142,15 @@ class NextJobs(Generic[V]):
         """A claim is a log entry even if it finds no job, so a worker that is mostly idle reads first."""
         if self._skips_leader or self.was_empty:
             return None
-        since, keys = self._db.expiry_clock().now(), self._keys
-        taken = self.tried = self._new_try()
-        reply = self._db.claim(keys.jobs, self._request(taken), receipt=taken.receipt)
+        since, keys, reply = self._db.expiry_clock().now(), self._keys, None
+        if not self._hints.listed:
+            self.tried = self._new_try()
+            reply = self._db.claim(keys.jobs, self._request(self.tried), receipt=self.tried.receipt)
+        if reply is None or reply.claimed == ():
+            reply = self._claim_listed()
         if reply is not None and reply.claimed is None:  # the first reply was lost, so the jobs are given back
             return None
-        if reply is None or not reply.claimed:
+        if reply is None or not reply.claimed or (taken := self.tried) is None:
             self.tried, self._skips_leader = None, True
             return None
         jobs = [_Free(job_id, raw, int(attempt) - 1) for job_id, raw, (attempt,) in map(astuple, reply.claimed)]
@@ -150,6 +169,45 @@ class NextJobs(Generic[V]):
             taken.jobs.extend(moved)
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
+
+    def _claim_listed(self) -> SequenceReply | None:
+        """Claim jobs that lie in another region than their claims. None: that is not necessary, or not possible."""
+        db, keys, hints = self._db, self._keys, self._hints
+        if not hints.listed and db.needs_listing(keys.claims, keys.jobs + b"~"):
+            hints.listed = SPARE_IDS
+        listed = hints.listed
+        while listed:
+            self.tried = None
+            ts, jobs = transact(db, self._list, min(self._limit + listed, LISTED_ITEMS_MAX))
+            if not (ids := list(jobs)):
+                break
+            taken = self.tried = self._new_try(ids[0])
+            reply = db.claim(keys.jobs, self._request(taken, ts), receipt=taken.receipt, names=ids)
+            if reply is not None and reply.claimed:
+                first, unread = reply.claimed[0].name, [one.name for one in reply.claimed if jobs[one.name] is None]
+                if unread:
+                    values = db.get_many([keys.jobs + job_id for job_id in unread])
+                    jobs |= {key.removeprefix(keys.jobs): raw for key, raw in values.items()}
+                found = [replace(one, value=raw) for one in reply.claimed if (raw := jobs[one.name]) is not None]
+                hints.job_bytes = 1 + max([len(one.value) for one in found], default=0)
+                is_cut = db.needs_listing(keys.claims, keys.jobs + first)
+                hints.listed = max(ids.index(first) + SPARE_IDS, listed * 7 // 8) if is_cut else 0
+                return replace(reply, claimed=tuple(found))
+            if reply is None or reply.claimed is None or len(ids) < self._limit + listed:
+                return reply
+            listed *= 2
+        return None
+
+    def _list(self, tx: Txn, size: int) -> tuple[int, dict[bytes, bytes | None]]:
+        """The timestamp, and the first jobs that are due by their IDs. Their values are None unless they are short."""
+        prefix, pairs = self._keys.jobs, list[tuple[bytes, bytes | None]]()
+        if 0 < size * self._hints.job_bytes <= LISTED_BYTES_MAX:
+            found = tx.lookup(Query((), KeyRange(prefix, prefix_end(prefix)), size))
+            pairs += [(pair.key, pair.value) for pair in found.pairs]
+        else:
+            pairs += [(key, None) for key, _ in tx.scan(prefix=prefix, limit=size, keys_only=True)]
+        due = prefix + job_id_at(tx.start_ts, b"~")
+        return tx.start_ts, {key.removeprefix(prefix): raw for key, raw in pairs if key < due}
 
     def take(self, tx: Txn, *, has_turn: bool) -> Taken[V] | Blocked:
         """A worker that is awake takes a free job even without its turn, because waking another one costs more."""
@@ -180,20 +238,21 @@ class NextJobs(Generic[V]):
         self.met_repeated = self._limit > 1 and any(job.attempts for job in jobs)
         return batch
 
-    def _new_try(self) -> Taken[V]:
-        return Taken(b"%d" % new_token(), self._keys.new_receipt(), [])
+    def _new_try(self, beside: bytes = b"") -> Taken[V]:
+        return Taken(b"%d" % new_token(), self._keys.new_receipt(beside), [])
 
     def _terms(self, taken: Taken[V], job_id: bytes) -> Terms:
         claim = Terms(self._keys.claims + job_id, taken.token, self._ttl)
         return claim.exclusive(self._keys.markers + job_id + taken.receipt[-8:], self._db.expiry_clock().jump_s)
 
-    def _request(self, taken: Taken[V]) -> Claim:
-        """What `_claim` writes for a new job."""
-        keys, puts = self._keys, map(astuple, self._terms(taken, b"").puts())
+    def _request(self, taken: Taken[V], listed_ts: int = 0) -> Claim:
+        """What `_claim` writes for a new job. The markers may lie in another region than listed claims, see `_move`."""
+        keys, terms = self._keys, self._terms(taken, b"")
+        puts, markers = map(astuple, terms.puts()), (keys.markers,) if terms.marker or not listed_ts else ()
         marks = [Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT)]
         for prefix, (op, key, value, ttl_ms) in zip((keys.claims, keys.markers), puts, strict=False):
             marks.append(Mark(op, prefix, key.removeprefix(prefix), value, ttl_ms))
-        return Claim(self._limit, tuple(marks), (keys.claims,), (keys.markers,))
+        return Claim(self._limit, tuple(marks), (keys.claims,), markers, Ts(listed_ts))
 
     def _move(
         self, tx: Txn, taken: Taken[V], jobs: list[_Free], surplus: list[_Free]
@@ -205,7 +264,11 @@ class NextJobs(Generic[V]):
         for job_id, _raw, attempts in surplus:
             give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
         for job in jobs:
-            if remove_lease(tx, self._terms(taken, job.job_id)):
+            terms = self._terms(taken, job.job_id)
+            if taken.receipt.startswith(keys.claims) and not terms.marker and self._wait_s(tx, job.job_id):
+                give_back_job(tx, keys, job.job_id, terms, job.attempts + 1)
+                self._skips_leader = True
+            elif remove_lease(tx, terms):
                 moved += self._claim(tx, taken, job)
         return moved
 

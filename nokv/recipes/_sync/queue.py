@@ -20,7 +20,7 @@ from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_se
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
-from nokv.recipes._sync.claiming import NextJobs, Undecodable
+from nokv.recipes._sync.claiming import Hints, NextJobs, Undecodable
 from nokv.recipes._sync.job import Job, Jobs, add_job, decode_job
 from nokv.recipes._sync.lease import Lease, Keeper
 from nokv.recipes._sync.line import Waiter
@@ -95,7 +95,7 @@ class Queue(Iterator[Job[V]]):
         # Volatile
         self._numbers = count()
         self._may_write_receipts = True
-        self._reads_first = False
+        self._hints = Hints()
 
     def put(self, value: V, *, tx: Txn | None = None, delay: float = 0.0) -> str:
         """Add a job at the end, and return the `id` that it has in all attempts. With `tx` it is added when that
@@ -199,9 +199,9 @@ class Queue(Iterator[Job[V]]):
     def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> Jobs[V]:
         db, keys = self._db, self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
-        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, reads_first=self._reads_first)
+        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, self._hints)
         result = Waiter(db, keys.tickets, wanted, retries).take()
-        self._reads_first = wanted.was_empty or wanted.met_repeated
+        self._hints.reads_first = wanted.was_empty or wanted.met_repeated
         if result is None:
             raise TimeoutError(NO_JOB)
         (_token, _receipt, taken), written = result

@@ -1,6 +1,7 @@
 """Stores in memory that count requests, or fail as nodes do."""
 
 from collections import Counter
+from collections.abc import Sequence
 
 from nokv.proto import kv
 from nokv.proto.access import denial
@@ -13,8 +14,8 @@ from nokv.testing import MemoryStore
 class CountingStore(MemoryStore):
     """Counts the requests by their kinds."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, splits: Sequence[bytes] = ()) -> None:
+        super().__init__(splits=splits)
         self.requests: Counter[int] = Counter()
 
     def receive(self, message: bytes) -> bytes:

@@ -1,5 +1,6 @@
 """Conditions of a commit, and requests for sequences."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -7,15 +8,17 @@ from nokv.mvcc.conditions import VISITED_MAX
 from nokv.mvcc.evaluate import evaluate
 from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.sequence import free_names
-from nokv.mvcc.validate import validate
+from nokv.mvcc.validate import format_of, validate
 from nokv.proto import errors, kv
+from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, end_of_step
 from nokv.proto.region import FIRST_EPOCH
 from tests.server.mvcc.backends.ask import LONG, Store, delete, lock, ms, one_phase, prewrite, put
 
 
 def apply(store: Store, request: kv.WriteRequest, at: int) -> object:
-    assert validate(replace(request, names=()) if hasattr(request, "names") else request, LIMITS) is None
+    is_chosen = isinstance(request, kv.SequenceRequest) and not (request.claim and request.claim.listed_ts)
+    assert validate(replace(request, names=()) if is_chosen else request, LIMITS) is None
     return evaluate(store.engine, request, commit_ts=Ts(ms(at) + 1), ts_limit=end_of_step(ms(at)))
 
 
@@ -141,6 +144,45 @@ def test_an_item_that_was_taken_since_the_proposal_is_left_out(store: Store) -> 
     late = proposed(store, 30)
     assert claimed(store, 31, replace(CLAIM, limit=1)) == [b"a"]
     assert [item.value for item in apply(store, late, 32).claimed] == [b"b"]
+
+
+def offered(at: int, *names: bytes) -> kv.SequenceRequest:
+    claim = replace(CLAIM, listed_ts=ms(at))
+    return kv.SequenceRequest(FIRST_EPOCH, b"claim:a:receipt", ms(at), b"item:", claim=claim, names=names)
+
+
+def test_a_listed_claim_takes_the_first_names_whose_marks_were_not_written_since(store: Store) -> None:
+    apply(store, one_phase(15, put(b"claim:a"), delete(b"claim:d")), 15)
+    apply(store, one_phase(25, delete(b"claim:b")), 25)
+    store.ask(prewrite(40, lock(b"claim:c")))
+    request = offered(20, b"a", b"b", b"c", b"d", b"e", b"f")
+    assert free_names(store.engine, request, b"", ms(30), b"") == (b"d", b"e")
+    assert [item.name for item in apply(store, replace(request, names=(b"b", b"d")), 30).claimed] == [b"d"]
+
+
+def test_a_listing_from_before_the_safe_point_claims_nothing(store: Store) -> None:
+    request = replace(offered(20, b"a"), start_ts=ms(29))
+    reply = evaluate(store.engine, request, commit_ts=Ts(ms(30) + 1), ts_limit=end_of_step(ms(30)), safe_point=ms(21))
+    assert reply.claimed == ()
+
+
+def test_a_listed_claim_needs_only_the_region_of_its_marks_and_a_new_format() -> None:
+    request = offered(20, b"a", b"b")
+    request = replace(request, claim=replace(request.claim, unless_prefixed=()))
+    assert kv.are_within(request.spans, b"claim:a", b"claim:c")
+    assert not kv.are_within(request.spans, b"claim:a", b"claim:b")
+    assert format_of(Kind.KV_SEQUENCE, request) == 6
+
+
+def test_a_claim_without_a_listing_has_the_fields_that_older_nodes_know(store: Store) -> None:
+    body = kv.encode_request(request := proposed(store, 30))
+    assert len(msgspec.msgpack.decode(body)[5]) == 4
+    assert msgspec.msgpack.decode(body, type=kv.SequenceRequest) == request
+
+
+@pytest.mark.parametrize("names", [(), (b"",), (b"b", b"a"), (b"a", b"a"), [b"%05d" % at for at in range(5000)]])
+def test_invalid_names_of_a_listed_claim_are_refused(names: tuple[bytes, ...]) -> None:
+    assert isinstance(validate(offered(20, *names), LIMITS), errors.InvalidArgument)
 
 
 def test_a_mark_that_deletes_pops_the_items(store: Store) -> None:

@@ -4,7 +4,7 @@
     systems      starts and loads each of these systems
     calls        the calls that the comparisons make
     gateway      the Redis gateway
-    scaling      many clients, regions and watches
+    scaling      many workers, clients, regions and watches, and queues
     storage      stored, deleted and overwritten keys
     profiles     where a call spends its CPU time
     published    measures and renders the results in the manual

@@ -1,0 +1,304 @@
+"""Measures how many times as many calls eight workers serve as one, also on a machine with few cores.
+
+    python -m ops.bench.scaling.workers [--rounds 3] [--automatic] [LOAD...]
+
+A control group limits each worker of a real node to a share of a core, which needs root. So the workers are the
+bottleneck, and the real cores suffice for the routers, the oracle and the clients. The keys are cut into one region of
+equal size for each worker. The program prints a JSON line for each load, and exits with 1 if a limit is missed.
+
+    put, get       single keys
+    separate       inserts into eight tables, each in its own region
+    owned          inserts into one table with the key (shop, id) and two local indexes
+    owned-get      reads of its records by key
+    owned-find     reads by its unique index
+    global         inserts into one table with a growing id and two global indexes
+    global-find    reads by its unique index
+
+With --automatic, a further run begins with one region and leaves all cuts to the schedulers. Their CPU threshold is
+scaled to the share, and all other settings have their defaults.
+"""
+
+import argparse
+import asyncio
+import json
+import multiprocessing
+import os
+import sys
+import time
+from collections.abc import Awaitable, Callable, Iterator, MutableSequence, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import accumulate, count
+from multiprocessing.synchronize import Event
+from pathlib import Path
+from random import Random
+from statistics import mean, median
+from typing import Any, Final, NamedTuple
+
+import nokv
+from nokv.config import ScheduleSection
+from nokv.testing.cluster import LocalCluster
+from ops.bench.comparison.cpu_time import cpu_seconds
+
+FACTORS_MIN: Final = {
+    "put": 5.0,
+    "get": 5.0,
+    "separate": 6.5,
+    "owned": 5.5,
+    "owned-get": 5.0,
+    "owned-find": 5.5,
+    "global": 1.2,
+    "global-find": 2.5,
+}
+"""The loads, and the lowest accepted ratio of the rate of eight workers to that of one."""
+OF_MANUAL_MIN: Final = 0.7
+"""The schedulers must reach this share of the rate with manual cuts. The loads with global indexes are exempt."""
+OF_ONE_WORKER_MIN: Final = 0.9
+"""The schedulers must leave each load at this share of the rate of one worker."""
+
+KEYS: Final = 5000
+SHOPS: Final = 200
+ORDERS: Final = 20_000
+TABLES: Final = 8
+PROCESSES: Final = 2
+CALLS_PER_WORKER: Final = 64
+"""Concurrent calls, which saturate a worker."""
+WARM_UP_S: Final = 4.0
+WINDOW_S: Final = 10.0
+"""The rate under the schedulers is measured in periods of this length."""
+PERIOD_US: Final = 20_000
+"""A worker gets its share of each such period."""
+
+
+@dataclass
+class Order:
+    """The record of all tables."""
+
+    shop: int
+    id: int
+    number: str
+    state: str
+    note: str = "n" * 100
+
+
+def order_of(id_: int) -> Order:
+    """The order with an id. Consecutive ids belong to different shops, and have distant numbers."""
+    return Order(id_ % SHOPS, id_, f"n{id_ * 7919 % 1_000_003}.{id_}", f"s{id_ // SHOPS % 5}")
+
+
+def tables_of(db: nokv.AsyncClient, load: str) -> list[nokv.AsyncTable[Any, Order]]:
+    """The tables of a load."""
+    if load.startswith("global"):
+        indexes = {"number": nokv.Index("number", unique=True), "state": nokv.Index("shop", "state")}
+        return [nokv.AsyncTable(db, "t", nokv.Json(Order), key="id", indexes=indexes)]
+    indexes = {
+        "number": nokv.Index("shop", "number", unique=True, local=True),
+        "state": nokv.Index("shop", "state", local=True),
+    }
+    names = [f"t{number}" for number in range(TABLES if load == "separate" else 1)]
+    return [nokv.AsyncTable(db, name, nokv.Json(Order), key=("shop", "id"), indexes=indexes) for name in names]
+
+
+def call_of(db: nokv.AsyncClient, load: str, process: int) -> Callable[[], Awaitable[None]]:
+    """The call of a load, which checks its result."""
+    pick, tables = Random(process).randrange, tables_of(db, load)
+    new_ids = count(ORDERS + process, PROCESSES)
+
+    async def call() -> None:
+        if load == "put":
+            await db.put(b"k%05d" % pick(KEYS), b"w" * 128)
+        elif load == "get":
+            assert await db.get(b"k%05d" % pick(KEYS))
+        elif load == "owned-get":
+            known = order_of(pick(ORDERS))
+            assert await tables[0].get((known.shop, known.id)) == known
+        elif load.endswith("find"):
+            known = order_of(pick(ORDERS))
+            value = (known.shop, known.number) if load == "owned-find" else (known.number,)
+            assert await tables[0].find("number", *value).first() == known
+        else:
+            new = order_of(next(new_ids) * SHOPS + pick(SHOPS))
+            await tables[new.id % len(tables)].insert(new)
+
+    return call
+
+
+async def prepare(url: str, load: str, regions: int) -> None:
+    """Write the data of a load, and give each of the first `regions` workers an equal part."""
+    async with nokv.AsyncClient(url, timeout=60) as db:
+        await db.cluster.raise_data_format()
+        tables = [] if load in ("put", "get") else tables_of(db, load)
+        if not tables:
+            await db.put_many({b"k%05d" % number: b"v" * 128 for number in range(KEYS)})
+        for number, table in enumerate(tables):
+            await table.create()
+            ids = range(number, ORDERS, len(tables))
+            for first in range(0, len(ids), 1000):
+                await table.put_many(map(order_of, ids[first : first + 1000]))
+        if regions == 1:
+            return
+        if load == "separate":
+            borders = [b"_table/t%d/" % (TABLES * part // regions) for part in range(1, regions)]
+        else:
+            borders = equal_parts({key: len(key) + len(value) async for key, value in db.scan()}, regions)
+        await db.cluster.split(*borders)
+        for worker, route in enumerate(await db.cluster.regions()):
+            await db.cluster.move_worker(route.region.id, 1, worker)
+
+
+def equal_parts(sizes: dict[bytes, int], parts: int) -> list[bytes]:
+    """The keys that divide ascending keys into parts of equal size."""
+    total, first_keys = sum(sizes.values()), dict[int, bytes]()
+    for key, below in zip(sizes, accumulate(sizes.values(), initial=0), strict=False):
+        first_keys.setdefault(below * parts // total, key)
+    return list(first_keys.values())[1:]
+
+
+def _client(url: str, load: str, process: int, tasks: int, calls: MutableSequence[int], stop: Event) -> None:
+    async def main() -> None:
+        async with nokv.AsyncClient(url, timeout=60, txn_timeout=60) as db:
+            call, is_running = call_of(db, load, process), True
+
+            async def repeat() -> None:
+                while is_running:
+                    await call()
+                    calls[process] += 1
+
+            for _ in range(24):  # the first calls of a table read more
+                await call()
+            async with asyncio.TaskGroup() as group:
+                for _ in range(tasks):
+                    group.create_task(repeat())
+                while not stop.is_set() and os.getppid() != 1:
+                    await asyncio.sleep(0.2)
+                is_running = False
+
+    asyncio.run(main())
+
+
+@contextmanager
+def limited(pid: int, share: float) -> Iterator[None]:
+    """Limit a process to a share of a core during the block."""
+    root, quota_us = Path("/sys/fs/cgroup"), round(share * PERIOD_US)
+    limits: dict[str, object] = {"cpu.max": f"{quota_us} {PERIOD_US}"}
+    if (root / "cpu").is_dir():  # version 1 of control groups
+        root, limits = root / "cpu", {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
+    group = root / f"nokv-bench-{pid}"
+    group.mkdir()
+    try:
+        for name, value in {**limits, "cgroup.procs": pid}.items():
+            (group / name).write_text(str(value))
+        yield
+    finally:
+        for member in (group / "cgroup.procs").read_text().split():
+            (root / "cgroup.procs").write_text(member)
+        group.rmdir()
+
+
+class Period(NamedTuple):
+    """A measurement. `busy`: the part of its share that each worker has used."""
+
+    per_s: float
+    busy: list[float]
+    regions: int
+
+
+@contextmanager
+def under_load(load: str, workers: int, share: float, *, automatic: bool) -> Iterator[Callable[[float], Period]]:
+    """Saturate a new node. Yields a function that measures for some seconds. `share` 1: the workers are not limited."""
+    settings = {"schedule.worker_busy_min": ScheduleSection().worker_busy_min * share} if automatic else {}
+    spawn = multiprocessing.get_context("spawn")
+    calls, stop = spawn.RawArray("q", PROCESSES), spawn.Event()
+    with ExitStack() as stack:
+        cluster = stack.enter_context(LocalCluster(1, workers, regions=1, settings=settings, fixed_layout=False))
+        asyncio.run(prepare(cluster.url, load, 1 if automatic else workers))
+        pids = [worker.pid for worker in cluster.status(cluster.nodes[0]).node.workers]
+        tasks = CALLS_PER_WORKER * workers // PROCESSES
+        clients = [
+            spawn.Process(target=_client, args=(cluster.url, load, process, tasks, calls, stop), daemon=True)
+            for process in range(PROCESSES)
+        ]
+        for client in clients:
+            client.start()
+            stack.callback(client.join)
+        stack.callback(stop.set)
+        for pid in pids if share < 1 else ():
+            stack.enter_context(limited(pid, share))
+
+        def measure(seconds: float) -> Period:
+            began, calls_before, cpu_before = time.monotonic(), sum(calls), list(map(cpu_seconds, pids))
+            time.sleep(seconds)
+            seconds, made = time.monotonic() - began, sum(calls) - calls_before
+            busy = [(cpu_seconds(pid) - old) / seconds / share for pid, old in zip(pids, cpu_before, strict=True)]
+            assert all(client.is_alive() for client in clients), "a call has failed"
+            return Period(made / seconds, [round(one, 1) for one in busy], len(cluster.routes()))
+
+        while not all(calls):
+            measure(0.1)
+        measure(WARM_UP_S)
+        yield measure
+
+
+def with_manual_cuts(load: str, workers: int, options: argparse.Namespace) -> Period:
+    """Measure a load with one region for each worker."""
+    with under_load(load, workers, options.share, automatic=False) as measure:
+        return measure(options.seconds)
+
+
+def with_schedulers(load: str, goal_per_s: float | None, options: argparse.Namespace) -> dict[str, int]:
+    """Leave the cuts to the schedulers until a rate is reached, or the time is over. The result is the last rate."""
+    rates: list[float] = []
+    with under_load(load, options.workers, options.share, automatic=True) as measure:
+        began = time.monotonic() - WARM_UP_S
+        while time.monotonic() - began + WINDOW_S <= options.within or not rates:
+            per_s, busy, regions = measure(WINDOW_S)
+            rates.append(per_s)
+            seconds = round(time.monotonic() - began)
+            print(f"{load} after {seconds} s: {per_s:.0f} calls/s, {regions} regions, busy {busy}", file=sys.stderr)
+            if goal_per_s is not None and mean(rates[-2:]) >= goal_per_s:
+                break
+    return {"automatic": round(mean(rates[-2:])), "automatic_after_s": seconds, "automatic_regions": regions}
+
+
+def run(load: str, options: argparse.Namespace) -> dict[str, Any]:
+    """The results of one load, with its missed limits."""
+    rounds = [
+        [with_manual_cuts(load, workers, options) for workers in (1, options.workers)] for _ in range(options.rounds)
+    ]
+    one, many = (round(median(pair[at].per_s for pair in rounds)) for at in (0, 1))
+    factor = round(median(several.per_s / single.per_s for single, several in rounds), 2)
+    result = {"load": load, "one_worker": one, "all_workers": many, "factor": factor, "busy": rounds[-1][1].busy}
+    missed = [f"the factor is below {FACTORS_MIN[load]}"] if options.workers == 8 and factor < FACTORS_MIN[load] else []
+    if options.automatic:
+        goal_per_s = None if load.startswith("global") else max(OF_MANUAL_MIN * many, one)
+        automatic = with_schedulers(load, goal_per_s, options)
+        result |= automatic
+        if automatic["automatic"] < (least := max(goal_per_s or 0, OF_ONE_WORKER_MIN * one)):
+            missed.append(f"the schedulers do not reach {least:.0f} calls per second")
+    return {**result, "missed": missed}
+
+
+def main(arguments: Sequence[str] | None = None) -> bool:
+    """Run the command. Returns whether a limit was missed."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("loads", nargs="*", metavar="LOAD", help="default: all")
+    parser.add_argument("--workers", type=int, default=8, choices=range(2, TABLES + 1))
+    parser.add_argument("--share", type=float, default=0.06, help="of a core for each worker; 1: no limit")
+    parser.add_argument("--seconds", type=float, default=6, help="of each measurement")
+    parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--automatic", action="store_true", help="also measure the cuts of the schedulers")
+    parser.add_argument("--within", type=float, default=300, help="seconds that the schedulers get")
+    options, is_missed = parser.parse_args(arguments), False
+    if unknown := set(options.loads) - FACTORS_MIN.keys():
+        parser.error(f"unknown loads: {', '.join(sorted(unknown))}; choose from {', '.join(FACTORS_MIN)}")
+    if options.share < 1 and os.geteuid():
+        parser.error("a control group needs root; with a core for each worker, use --share 1")
+    for load in options.loads or FACTORS_MIN:
+        result = run(load, options)
+        print(json.dumps(result), flush=True)
+        is_missed |= bool(result["missed"])
+    return is_missed
+
+
+if __name__ == "__main__":
+    sys.exit(main())

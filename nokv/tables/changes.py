@@ -48,7 +48,10 @@ class Plan(Generic[R]):
     def expected(self, expiring: Container[bytes] = ()) -> Values:
         """The entries that `changes` needs, with their probable values. `expiring`: the keys of such old records."""
         # An entry whose key contains the primary key cannot belong to another record.
-        values: Values = {entry: None for (entry, _), indexer in self.new.items() if indexer.index.unique}
+        values: Values = {}
+        for (entry, _), indexer in self.new.items():
+            if indexer.index.unique:
+                values[entry] = None
         for entry, primary in self.old:
             values[entry] = (EXPIRING if self._schema.layout.records + primary in expiring else PERMANENT) + primary
         return values

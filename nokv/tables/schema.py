@@ -105,6 +105,7 @@ class Prepared(NamedTuple, Generic[R]):
     pinned: list[tuple[list[str], dict[int, Any]]]
     """The steps and defaults of the fields that each write stores."""
     removed: set[str]
+    is_building: bool
     may_assume: bool
     """Whether only damage can make a write fail that takes no new unique value."""
 
@@ -446,7 +447,8 @@ class Schema(Generic[K, R]):
         removed = {*history.removed_by(self.stored_type)}
         may_fail = any(one.index.needs_function or one.index.unique for one in doubtful)
         may_assume = definition.oldest == self.versions.newest and not may_fail
-        return Prepared(definition, indexers, False, doubtful, shared, pinned, removed, may_assume)
+        is_building = any(one.is_building for one in indexers)
+        return Prepared(definition, indexers, False, doubtful, shared, pinned, removed, is_building, may_assume)
 
     def indexers(self, definition: Definition, annex: Annex) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""

@@ -73,7 +73,7 @@ def test_calls_for_one_shop_use_one_region_while_the_table_spreads_over_eight_an
             own = cluster.region_of(RECORDS + values.encode([shop, 0])).id
             assert await regions_of(table.insert(order(shop, number + 1))) == [own]
             for found in (table.find("state", shop, "open"), table.find("number", shop, number), table.scan(shop)):
-                assert (await regions_of(found.page(20))).count(own) == 1
+                assert await regions_of(found.page(20)) == [own]
         assert (await table.check()).ok
 
     async def scenario() -> None:

@@ -25,7 +25,7 @@ class Assumption(NamedTuple):
     """Writes that are right only if keys have certain stored values, which the transaction has not read."""
 
     values: Mapping[bytes, bytes | None]
-    written: Sequence[bytes]
+    written: Collection[bytes]
     """The keys whose writes are taken back if a value is wrong."""
     repair: Callable[[], Any]
     """Reads the values, and makes the right writes. In the asynchronous client, it is a coroutine function."""
@@ -83,7 +83,9 @@ class TxnContent:
 
     def may_assume(self, keys: Collection[bytes]) -> bool:
         """Whether a new `Assumption` may concern these keys. Only keys without a mutation can be taken back."""
-        count = len(keys) + sum([len(one.values) for one in self.assumptions])
+        count = len(keys)
+        for assumption in self.assumptions:
+            count += len(assumption.values)
         return count <= ASSUMED_KEYS_MAX and not any(map(self._buffer.keys().__contains__, keys))
 
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:

@@ -96,11 +96,11 @@ def write(
         plan = _plan(schema, prepared, puts, old)
         may_guess = guess != "never" and _is_predictable(plan)
         stored = plan.expected(found.expiries) if may_guess else {}
-        if may_guess and guess == "expect" and len(stored) <= CONDITIONS_MAX:
+        if is_expected := may_guess and guess == "expect" and len(stored) <= CONDITIONS_MAX:
             tx.expect(stored, isolation="snapshot")
-        elif stored and guess == "assume" and prepared.may_assume and _may_assume(tx, plan, stored):
-            is_assumed = True
-        else:
+        elif stored and guess == "assume" and prepared.may_assume and None not in stored.values():
+            is_assumed = tx.may_assume(dict([*plan.old, *plan.new]).keys())
+        if not is_expected and not is_assumed:
             if tx.assumptions:
                 tx.confirm(layout.definition)
             stored = _read_entries(tx, schema, plan, old, puts)
@@ -115,12 +115,8 @@ def write(
     write_with(tx, writes, keys, expiry)
     if is_assumed:
         repair = partial(_repair, tx, schema, plan, old, puts, expiry)
-        tx.assumptions.append(Assumption(stored, [key for key in writes if key not in keys], repair))
+        tx.assumptions.append(Assumption(stored, writes.keys() - keys.keys(), repair))
     return len(old)
-
-
-def _may_assume(tx: Txn, plan: Plan[R], expected: Values) -> bool:
-    return None not in expected.values() and tx.may_assume({entry for entry, _ in (*plan.old, *plan.new)})
 
 
 def _repair(
@@ -162,8 +158,8 @@ def _draft(schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]]) -> tuple[
 
 def _is_predictable(plan: Plan[R]) -> bool:
     """Whether the expected entries are probable, and lead to no error. Nobody knows how far a builder is."""
-    are_distinct = all(len({entry for entry, _ in entries}) == len(entries) for entries in (plan.old, plan.new))
-    return are_distinct and not plan.unknown and not any(indexer.is_building for indexer in plan.prepared.indexers)
+    are_distinct = len(dict(plan.old.keys())) == len(plan.old) and len(dict(plan.new.keys())) == len(plan.new)
+    return are_distinct and not plan.unknown and not plan.prepared.is_building
 
 
 def _read_entries(

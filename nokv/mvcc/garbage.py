@@ -7,9 +7,9 @@ value without an expiry is NEVER due. All keys are encoded keys.
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
-from nokv.mvcc.records import decode_commit, expiry_of, is_lock, is_permanent_put, is_rollback
+from nokv.mvcc.records import decode_commit, expiry_of, is_deletion, is_lock, is_permanent_put, is_rollback
 from nokv.proto.ids import LATEST, Ts, ts_of
 from nokv.storage.engine import SCAN_COST_BYTES, ColumnFamily, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
@@ -70,6 +70,33 @@ def survey(reader: Reader, low: bytes, high: bytes, keys_max: int) -> tuple[dict
         if due < NEVER:
             found[key] = due
     return found, high
+
+
+class DeadRun(NamedTuple):
+    """Consecutive keys that have garbage, from `first` to `last`. `is_at_limit`: the run may continue."""
+
+    first: bytes
+    last: bytes
+    keys: int
+    records: int
+    is_at_limit: bool
+
+
+def dead_run(reader: Reader, low: bytes, high: bytes, safe_point: Ts, keys_max: int, records_max: int) -> DeadRun:
+    """The first keys of a range, as long as their newest records are deletions or LOCKs below the safe point."""
+    keys, counts, oldest = list[bytes](), list[int](), encode_ts(safe_point)
+    is_at_limit = False
+    for number, (stored, raw) in enumerate(reader.scan(_WRITE, low, high)):
+        if not keys or not stored.startswith(keys[-1]):
+            if stored[-TS_BYTES:] <= oldest or not (is_deletion(raw) or is_lock(raw)):  # newer timestamps sort first
+                break
+            keys.append(stored[:-TS_BYTES])
+            counts.append(0)
+        if is_at_limit := number >= records_max or len(keys) > keys_max:
+            del keys[-1], counts[-1]
+            break
+        counts[-1] += 1
+    return DeadRun(*(keys[0], keys[-1]) if keys else (b"", b""), len(keys), sum(counts), is_at_limit)
 
 
 def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tuple[Ts, int]:

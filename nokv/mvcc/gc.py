@@ -27,6 +27,7 @@ from nokv.proto.kv import GcReply, GcRequest
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
 from nokv.storage.keys import TS_BYTES, decode_key, decode_ts, encode_bounds, encode_ts, gc_state_key
 
+RUN_RECORDS_MIN: Final = 16
 NEWER_MAX: Final = 4
 """Number of versions above the safe point that are read one by one before a seek skips the remaining ones. Most keys
 have fewer versions than this number."""
@@ -35,7 +36,7 @@ have fewer versions than this number."""
 class _Commits:
     """Iterates over commit records in key order. Iterating is cheaper than a search for each key."""
 
-    __slots__ = ("_end", "_reader", "_records", "key", "raw")
+    __slots__ = ("_end", "_reader", "_records", "key", "raw", "steps")
 
     def __init__(self, reader: Reader, start: bytes, end: bytes) -> None:
         self._reader: Final = reader
@@ -43,7 +44,7 @@ class _Commits:
         self._records: Iterator[tuple[bytes, bytes]] = iter(())
         self.key = b""
         """b"" at the end."""
-        self.raw = b""
+        self.raw, self.steps = b"", 0
         self.seek(start)
 
     def seek(self, start: bytes) -> None:
@@ -54,6 +55,7 @@ class _Commits:
     def step(self) -> None:
         """Continue with the next record."""
         self.key, self.raw = next(self._records, (b"", b""))
+        self.steps += 1
 
     def down_to(self, encoded: bytes, suffix: bytes) -> None:
         """Skip the records of this key that are newer than `suffix`, an encoded timestamp."""
@@ -126,6 +128,7 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
     budget = _Budget(limits.gc_records_max, limits.gc_bytes_max)
     commits, txn_records = _Commits(engine, low, high), _TxnRecords(engine, low, high)
     found: list[_Garbage] = []
+    runs: list[list[bytes]] = [[]]  # adjacent commit records that are all removed
     visited = 0
     resume = b""
     while commits.key or txn_records.key:
@@ -134,7 +137,12 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
             resume = decode_key(encoded)
             break
         visited += 1
+        steps = commits.steps
         garbage, done = _garbage_of(engine, commits, txn_records, encoded, request.safe_point, budget)
+        if done and commits.steps - steps == len(garbage.commits):
+            runs[-1] += [stored for stored, _start_ts in garbage.commits]
+        else:
+            runs += [[stored] for stored, _start_ts in garbage.commits] + [[]]
         if garbage:
             budget.records -= len(garbage)
             found.append(garbage)
@@ -142,7 +150,9 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
             resume = decode_key(encoded)
             break
     for garbage in found:  # remove the records only now, because writes during a scan are not allowed
-        _remove(engine, garbage)
+        _remove_txn_records(engine, garbage)
+    for run in runs:
+        _remove_commits(engine, run)
     return GcReply(limits.gc_records_max - budget.records, resume)
 
 
@@ -204,12 +214,21 @@ def _is_rollback(reader: Reader, stored: bytes, safe_point: Ts, budget: _Budget)
     )
 
 
-def _remove(engine: Engine, garbage: _Garbage) -> None:
-    """Remove the records, and with each commit record its transaction record."""
+def _remove_commits(engine: Engine, run: list[bytes]) -> None:
+    """Remove adjacent commit records. A long run takes half the time (ops/bench/scaling/queue_costs.py)."""
+    if len(run) >= RUN_RECORDS_MIN:
+        removed = engine.delete_run(ColumnFamily.WRITE, min(run), max(run) + b"\0", len(run))
+        assert removed == len(run)
+    else:
+        for stored in run:
+            engine.delete(ColumnFamily.WRITE, stored)
+
+
+def _remove_txn_records(engine: Engine, garbage: _Garbage) -> None:
+    """Remove the rollback records, and the transaction record of each commit record."""
     for stored, start_ts in garbage.commits:
         if start_ts is not None:
             engine.delete(ColumnFamily.DEFAULT, stored[:-TS_BYTES] + encode_ts(start_ts))
-        engine.delete(ColumnFamily.WRITE, stored)
     for stored in garbage.txn_records:
         engine.delete(ColumnFamily.DEFAULT, stored)
 

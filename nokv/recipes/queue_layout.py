@@ -16,6 +16,7 @@ and programs know it as the `id` of the job.
 
 import math
 import os
+from time import time
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from nokv.proto.ids import Ts, physical_ms, ts_of
@@ -42,8 +43,12 @@ class QueueKeys:
         self._receipts = prefix + b"intake:"
 
     def new_receipt(self, beside: bytes = b"") -> bytes:
-        """A key that no other request uses. `beside`: the ID of a job, in the region of whose claim the key lies."""
-        return (self.claims + beside + b":" if beside else self._receipts) + os.urandom(10).hex().encode()
+        """A key that no other request uses. `beside`: the ID of a job, in the region of whose claim the key lies.
+
+        The time only keeps the receipts in order, so that checkpoints and garbage collection touch few pages.
+        """
+        prefix = self.claims + beside + b":" if beside else self._receipts
+        return b"%s%08x%s" % (prefix, int(time()), os.urandom(10).hex().encode())
 
     def attempts(self, job_id: bytes) -> bytes:
         """The key that counts the attempts of a job."""

@@ -1,12 +1,13 @@
 """Plans one step of collection in a region: the requests that remove a bounded amount of the garbage in the map.
 
 A step consists of ordinary GcRequests, which replicas of every version apply in the same way. A key with more garbage
-than the step allows is collected at a lower timestamp, which removes only its oldest records.
+than the step allows is collected at a lower timestamp, which removes only its oldest records. A long
+run of deleted keys, as a queue leaves it, is read once and becomes one request (ops/bench/scaling/queue_costs.py).
 """
 
 from typing import Final, NamedTuple
 
-from nokv.mvcc.garbage import due_of, portion
+from nokv.mvcc.garbage import dead_run, due_of, portion
 from nokv.proto.ids import Ts
 from nokv.proto.kv import GcRequest
 from nokv.proto.region import Region
@@ -16,6 +17,8 @@ from nokv.workers.gc.garbage_map import GarbageMap
 
 SURVEY_COST: Final = 32
 """A survey takes about as long as the collection of this many keys."""
+RUN_KEYS_MIN: Final = 16
+"""Fewer deleted keys in a row are left to a survey."""
 DISTANCE_MAX: Final = 4
 """A request is extended by up to this many keys to reach the next due key, which is cheaper than another request."""
 
@@ -54,6 +57,15 @@ def plan_step(
                 return Step(requests, b"", records)
             cursor, waiting = work.start, work.keys[::-1]
         if not waiting:
+            run = dead_run(reader, cursor, high, collect_ts, limits.keys - keys, limits.records - records)
+            if run.keys >= RUN_KEYS_MIN or (run.is_at_limit and requests):
+                if run.keys:
+                    requests.append(GcRequest(region.epoch, collect_ts, decode_key(run.first), run.keys))
+                    cursor, last = next_key(run.last), run.last
+                    keys, records = keys + run.keys, records + run.records
+                if run.is_at_limit:
+                    break
+                continue
             garbage.survey(cursor, high, collect_ts)
             keys, records = keys + SURVEY_COST, records + SURVEY_COST
             continue

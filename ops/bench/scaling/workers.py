@@ -15,7 +15,8 @@ equal size for each worker. The program prints a JSON line for each load, and ex
     global-find    reads by its unique index
 
 With --automatic, a further run begins with one region and leaves all cuts to the schedulers. Their CPU threshold is
-scaled to the share, and all other settings have their defaults.
+scaled to the share, and all other settings have their defaults. The calls in flight grow with the regions, because the
+calls for eight workers would wait for seconds at one limited worker. --crowd sends all of them from the start.
 """
 
 import argparse
@@ -27,6 +28,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, MutableSequence, Sequence
 from contextlib import ExitStack, contextmanager
+from ctypes import c_int
 from dataclasses import dataclass
 from itertools import accumulate, count
 from multiprocessing.synchronize import Event
@@ -154,10 +156,12 @@ def equal_parts(sizes: dict[bytes, int], parts: int) -> list[bytes]:
     return list(first_keys.values())[1:]
 
 
-def _client(url: str, load: str, process: int, tasks: int, calls: MutableSequence[int], stop: Event) -> None:
+def _client(url: str, load: str, process: int, tasks: c_int, calls: MutableSequence[int], stop: Event) -> None:
+    """Keep `tasks` calls in flight, a number that may grow, and count them in `calls`."""
+
     async def main() -> None:
         async with nokv.AsyncClient(url, timeout=60, txn_timeout=60) as db:
-            call, is_running = call_of(db, load, process), True
+            call, is_running, started = call_of(db, load, process), True, 0
 
             async def repeat() -> None:
                 while is_running:
@@ -167,9 +171,10 @@ def _client(url: str, load: str, process: int, tasks: int, calls: MutableSequenc
             for _ in range(24):  # the first calls of a table read more
                 await call()
             async with asyncio.TaskGroup() as group:
-                for _ in range(tasks):
-                    group.create_task(repeat())
                 while not stop.is_set() and os.getppid() != 1:
+                    while started < tasks.value:
+                        group.create_task(repeat())
+                        started += 1
                     await asyncio.sleep(0.2)
                 is_running = False
 
@@ -204,7 +209,9 @@ class Period(NamedTuple):
 
 
 @contextmanager
-def under_load(load: str, workers: int, share: float, *, automatic: bool) -> Iterator[Callable[[float], Period]]:
+def under_load(
+    load: str, workers: int, share: float, *, automatic: bool = False, crowd: bool = True
+) -> Iterator[Callable[[float], Period]]:
     """Saturate a new node. Yields a function that measures for some seconds. `share` 1: the workers are not limited."""
     settings = {"schedule.worker_busy_min": ScheduleSection().worker_busy_min * share} if automatic else {}
     spawn = multiprocessing.get_context("spawn")
@@ -213,7 +220,7 @@ def under_load(load: str, workers: int, share: float, *, automatic: bool) -> Ite
         cluster = stack.enter_context(LocalCluster(1, workers, regions=1, settings=settings, fixed_layout=False))
         asyncio.run(prepare(cluster.url, load, 1 if automatic else workers))
         pids = [worker.pid for worker in cluster.status(cluster.nodes[0]).node.workers]
-        tasks = CALLS_PER_WORKER * workers // PROCESSES
+        tasks = spawn.RawValue(c_int, CALLS_PER_WORKER * (workers if crowd else 1) // PROCESSES)
         clients = [
             spawn.Process(target=_client, args=(cluster.url, load, process, tasks, calls, stop), daemon=True)
             for process in range(PROCESSES)
@@ -231,7 +238,9 @@ def under_load(load: str, workers: int, share: float, *, automatic: bool) -> Ite
             seconds, made = time.monotonic() - began, sum(calls) - calls_before
             busy = [(cpu_seconds(pid) - old) / seconds / share for pid, old in zip(pids, cpu_before, strict=True)]
             assert all(client.is_alive() for client in clients), "a call has failed"
-            return Period(made / seconds, [round(one, 1) for one in busy], len(cluster.routes()))
+            regions = len(cluster.routes())
+            tasks.value = max(tasks.value, CALLS_PER_WORKER * min(regions, workers) // PROCESSES)
+            return Period(made / seconds, [round(one, 1) for one in busy], regions)
 
         while not all(calls):
             measure(0.1)
@@ -241,14 +250,14 @@ def under_load(load: str, workers: int, share: float, *, automatic: bool) -> Ite
 
 def with_manual_cuts(load: str, workers: int, options: argparse.Namespace) -> Period:
     """Measure a load with one region for each worker."""
-    with under_load(load, workers, options.share, automatic=False) as measure:
+    with under_load(load, workers, options.share) as measure:
         return measure(options.seconds)
 
 
 def with_schedulers(load: str, goal_per_s: float | None, options: argparse.Namespace) -> dict[str, int]:
     """Leave the cuts to the schedulers until a rate is reached, or the time is over. The result is the last rate."""
     rates: list[float] = []
-    with under_load(load, options.workers, options.share, automatic=True) as measure:
+    with under_load(load, options.workers, options.share, automatic=True, crowd=options.crowd) as measure:
         began = time.monotonic() - WARM_UP_S
         while time.monotonic() - began + WINDOW_S <= options.within or not rates:
             per_s, busy, regions = measure(WINDOW_S)
@@ -287,6 +296,7 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     parser.add_argument("--seconds", type=float, default=6, help="of each measurement")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--automatic", action="store_true", help="also measure the cuts of the schedulers")
+    parser.add_argument("--crowd", action="store_true", help="with --automatic: all calls from the start")
     parser.add_argument("--within", type=float, default=300, help="seconds that the schedulers get")
     options, is_missed = parser.parse_args(arguments), False
     if unknown := set(options.loads) - FACTORS_MIN.keys():

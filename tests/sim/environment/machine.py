@@ -27,5 +27,6 @@ def simulated_machine(loop: VirtualLoop, seed: int) -> Iterator[None]:
         patch("random._urandom", entropy.randbytes),
         patch.object(Random, "seed", seed_repeatably),
         patch("time.clock_gettime", lambda _clock: loop.time()),
+        patch("nokv.recipes.queue_layout.time", loop.time),
     ):
         yield

@@ -11,13 +11,14 @@ from nokv.proto import kv
 from nokv.proto.ids import Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, Engine
-from nokv.storage.keys import GARBAGE_PREFIX, encode_bounds, prefix_bounds
+from nokv.storage.keys import GARBAGE_PREFIX, TS_BYTES, decode_key, encode_bounds, prefix_bounds
 from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.sizes.size_map import Budget, SizeMap
 from nokv.workers.gc.garbage_map import GarbageMap, MapLimits
 from nokv.workers.gc.steps import SURVEY_COST, StepLimits, plan_step
+from tests.server.storage.sizes.true_size import true_size
 from tests.server.workers.cluster import region
 
 LIMITS = MapLimits(listed_max=4, survey_keys=20)
@@ -181,6 +182,27 @@ def test_collection_equals_a_full_pass_after_any_operations(store: Store, seed: 
             case _:
                 getattr(store, operation)()
     assert removed > 100
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_runs_of_deleted_keys_are_collected_in_few_bounded_requests(store: Store, seed: int) -> None:
+    rng, limits = Random(seed), StepLimits(keys=50, records=80, requests=8)
+    kept = rng.sample(range(600), 3)
+    for first in range(0, 600, 50):
+        store.put(range(first, first + 50))
+        deletes = [kv.Mutation(DELETE, b"%04d" % at) for at in range(first, first + 50) if at not in kept]
+        store.apply(kv.OnePhaseRequest(FIRST_EPOCH, tuple(deletes), store.ts()))
+    safe_point, cursor, requests = store.ts(), b"", 0
+    store.put(range(kept[0], kept[0] + 1))
+    while store.map.first_due(b"", b"", safe_point) is not None:
+        step = plan_step(store.engine, store.map, region(1), cursor, safe_point, limits)
+        replies = [evaluate(store.engine, one, commit_ts=Ts(0), ts_limit=Ts(0)) for one in step.requests]
+        assert sum(reply.removed for reply in replies) <= limits.records
+        cursor, requests = step.cursor, requests + len(replies)
+    left = [decode_key(key[:-TS_BYTES]) for key, _raw in store.engine.scan(ColumnFamily.WRITE, b"", b"")]
+    assert left == sorted(b"%04d" % at for at in (*kept, kept[0]))
+    assert SizeMap(store.engine).measure(b"", b"", Budget(1 << 30))[:2] == true_size(store.engine, b"", b"")
+    assert requests < 40
 
 
 def test_loaded_keys_are_never_visited(store: Store) -> None:

@@ -4,6 +4,7 @@ Calls across a border need more requests, so more workers can serve fewer calls 
 expensive, and may pay only after further splits. So a *trial* has all splits of a structure until its regions rest.
 
 - The splits stay if the regions serve more calls than before, or if a call needs hardly more CPU time.
+- Borders between partitions also stay if hardly any call crosses them. Rates then differ only with the kind of load.
 - Otherwise `merge-small` removes their borders, and the structure is not split by load for a pause that grows with each
   failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials.
 """
@@ -15,11 +16,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import ClusterView
+from nokv.control.cluster_view import ClusterView, Worker
 from nokv.control.operations import OperationPlan
 from nokv.control.steps import SplitAt
 from nokv.control.work import Work
-from nokv.region.structures import Structure, structures_cut_by
+from nokv.region.structures import Structure, StructureKind, structures_cut_by
 
 GAIN_MIN: Final = 1.05
 COST_MAX: Final = 1.1
@@ -36,7 +37,8 @@ FAILURES_MAX: Final = 4
 
 
 _Usage = list[float]
-"""The CPU time of the leaders of a range in a second, followed by their `RegionLoad.served_per_s`."""
+"""The CPU time of the leaders of a range in a second, the part of it for calls that span partitions, and their
+`RegionLoad.served_per_s`."""
 
 
 class _Trial(Struct):
@@ -51,10 +53,12 @@ class _Trial(Struct):
     borders: set[bytes] = set()
     after: list[_Usage] = []
 
-    def has_helped(self) -> bool:
+    def has_helped(self, structure: Structure) -> bool:
         """Whether the splits may stay. The kind of call that has gained least decides."""
-        old_us, *before = self.before
-        new_us, *after = (total / len(self.after) for total in _total(*self.after))
+        old_us, _spanning_us, *before = self.before
+        new_us, spanning_us, *after = (total / len(self.after) for total in _total(*self.after))
+        if structure.kind is StructureKind.TABLE and spanning_us < SHARE_MIN * new_us:
+            return True
         rates = zip_longest(before, after, fillvalue=0.0)
         gain = min((new / old for old, new in rates if old > SHARE_MIN * sum(before)), default=1.0)
         return gain >= GAIN_MIN or new_us <= COST_MAX * gain * old_us
@@ -105,13 +109,13 @@ class SplitTrials:
             usage, layout = yield from _measure(view, trial.start, trial.end)
             if now_ms - trial.began_ms >= TRIAL_COOLDOWNS * cooldown_ms:
                 unsplittable.add(structure)
-            elif layout != trial.layout:
+            elif layout != trial.layout or not layout:
                 trial.layout, trial.changed_ms, trial.after = layout, now_ms, []
             if now_ms - trial.changed_ms >= REST_COOLDOWNS * cooldown_ms:
                 trial.after.append(usage)
             if now_ms - trial.changed_ms >= 2 * REST_COOLDOWNS * cooldown_ms:
                 del self.running[structure]
-                if not trial.has_helped():
+                if not trial.has_helped(structure):
                     last = self._failures.get(structure, _Failure(trial, 0, 0, 0, 0.0))
                     highest = max(workers, last.workers), max(trial.before[0], last.cost_us)
                     self._failures[structure] = _Failure(trial, min(last.number + 1, FAILURES_MAX), now_ms, *highest)
@@ -132,13 +136,15 @@ class SplitTrials:
 
 
 def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, int]]:
-    """The usage of a range, and a hash of its regions and their places."""
-    usage, layout = [0.0], 1
+    """The usage of a range, and a hash of its regions and their places. The hash is 0 while they change."""
+    usage, layout = [0.0, 0.0], 1
     for region in view.between(start, end):
         yield
         if (load := region.load) is not None:
-            usage = _total(usage, [load.cost_us_per_s, *load.served_per_s])
-            layout = hash((layout, region.id, region.leader, load.worker_id))
+            cost_us = load.cost_us_per_s
+            usage = _total(usage, [cost_us, cost_us * load.multi_partition_percent / 100, *load.served_per_s])
+            is_steady = layout and Worker(region.leader, load.worker_id) not in view.unmeasured
+            layout = hash((layout, region.id, region.leader, load.worker_id)) if is_steady else 0
     return usage, layout
 
 

@@ -148,7 +148,7 @@ class Pace:
     def __init__(self, pacer: Pacer, share: Callable[[], float]) -> None:
         self._pacer: Final = pacer
         self._share: Final = share
-        self._began_ms = 0
+        self._began_ms = self._ended_ms = 0
         self.due_ms = 0
         """Time at which the next step may begin."""
 
@@ -156,10 +156,15 @@ class Pace:
         """Begin to measure a step."""
         self._began_ms = self._pacer.clock_ms()
 
+    def earned_ms(self, now_ms: int) -> float:
+        """The share of the time that requests have taken since the last step. After a long pass, it suffices for
+        several steps."""
+        return min(now_ms - self._ended_ms, PAUSE_MS_MAX) * min(self._pacer.request_share, 1) * self._share()
+
     def end_step(self) -> None:
         """Begin the pause after a step. A step that ends in the millisecond in which it began has no pause. On average
         the measured durations are exact."""
-        now_ms = self._pacer.clock_ms()
+        now_ms = self._ended_ms = self._pacer.clock_ms()
         took_ms = now_ms - self._began_ms
         self._pacer.background_ms += took_ms
         pause_ms = _pause_ms(took_ms, self._share())

@@ -98,6 +98,8 @@ class KeySamples:
             return b"", 0.0, 0.0
         first = bisect_right(samples, partition.start, key=_key_of)  # the first key is a record without a partition
         inside = samples[first : bisect_left(samples, partition.end, key=_key_of)]
+        if 4 * _weight(inside) < _weight(samples):
+            return b"", 0.0, 0.0  # saves the search for definitions, of which each request has at most one
         total = _weight(inside) + _weight([one for one in samples[:first] if not defines_table(one[0])])
         total += _weight(samples[first + len(inside) :])
         share, writes = _weight(inside) / total, _weight([one for one in inside if one[1]]) / total
@@ -136,7 +138,12 @@ class CallSamples(Struct, gc=False):
         used = {key for key in named if not defines_table(key)}  # workers lease a definition in another region
         keys = len(used)
         separate = 1 if is_write and footprint.has_snapshot else calls  # the keys of a transaction are one call
-        if keys > separate or (isinstance(request, kv.LookupRequest) and request.follow is not None):
+        if isinstance(request, kv.PrewriteRequest | kv.CommitRequest) or (
+            isinstance(request, kv.ConditionalWriteRequest) and request.secondaries
+        ):
+            self.multi_key += calls  # the other keys are in other regions
+            self.multi_partition += calls
+        elif keys > separate or (isinstance(request, kv.LookupRequest) and request.follow is not None):
             self.multi_key += calls
             used.update(footprint.bounds[:1] if footprint.bounds else ())
             partition = partition_of(min(used, default=b""))

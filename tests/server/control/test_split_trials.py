@@ -22,6 +22,7 @@ class Node:
     def __init__(self, key: bytes = KEY, workers: int = 4, multi_key_percent: int = 100) -> None:
         self.key, self.workers, self.multi_key_percent = key, workers, multi_key_percent
         self.settings, self.size_bytes = ScheduleSection(), MIB
+        self.multi_partition_percent, self.pending = 100, set[RegionId]()
         self.history, self.trials, self.now_ms = LoadHistory(), SplitTrials(), 0
 
     def _view(self, parts: int, cores: float, served: tuple[float, ...]) -> ClusterView:
@@ -37,6 +38,7 @@ class Node:
                 load_key=self.key,
                 served_per_s=tuple(rate / parts for rate in served),
                 multi_key_percent=self.multi_key_percent,
+                multi_partition_percent=self.multi_partition_percent,
             )
             description = replace(region(id_, borders[at], borders[at + 1], stores=(1,)), automatic_start=at > 0)
             regions[id_] = RegionView(description, STORE, epoch_age_ms=0, load=loads[id_])
@@ -49,7 +51,7 @@ class Node:
         measured, settings = self._view(parts, cores, served), self.settings
         for _ in range(minutes * 12):
             self.now_ms += 5000
-            view = finish(self.history.annotate(measured, set(), settings, self.now_ms))
+            view = finish(self.history.annotate(measured, self.pending, settings, self.now_ms))
             view = finish(self.trials.annotate(view, settings, self.now_ms))
             if plans := finish(split_by_load(view, settings)) + finish(merge_small(view, settings)):
                 finish(self.trials.record(plans[0], view, settings, self.now_ms))
@@ -84,6 +86,22 @@ def test_a_split_is_undone_unless_it_has_helped(cores: float, served: tuple[floa
     node = Node()
     assert node.plans(1) == SPLIT
     assert node.plans(2, cores, served) == plans
+
+
+def test_a_border_that_no_call_crosses_stays_when_the_load_gets_more_expensive() -> None:
+    node = Node()
+    assert node.plans(1) == SPLIT
+    node.multi_partition_percent = 0
+    assert node.plans(2, served=(0, 100, 0)) == []
+
+
+def test_a_split_is_not_judged_while_its_part_is_being_moved() -> None:
+    node = Node()
+    assert node.plans(1) == SPLIT
+    node.pending = {RegionId(2)}
+    assert node.plans(2, minutes=3) == []
+    node.pending = set()
+    assert node.plans(2) == MERGE
 
 
 def test_each_failure_makes_the_pause_longer() -> None:

@@ -187,14 +187,22 @@ class OutgoingCopy:
         chunks: list[CopyChunk] = []
         if now_ms >= self.due_ms:
             self.check()
+        earned_ms = self._pace.earned_ms(now_ms)
         while now_ms >= self.due_ms and not (chunks and self._next_entry <= self._copied_index):
-            chunks.append(self._make_chunk())
-            self._in_flight.append(chunks[-1])
-            self._progress_ms = now_ms
+            chunks.append(self._send_next(now_ms))
             if chunks[-1].data:
                 break
+        while chunks and chunks[-1].data and self._position != END and self.due_ms != NOTHING_DUE_MS:
+            if max(len(chunks), self._host.pacer.clock_ms() - now_ms) + 1 > earned_ms:  # a chunk takes about 1 ms
+                break
+            chunks.append(self._send_next(now_ms))
         self._caught_up = self._position == END and self._next_entry > self.replica.applied
         return chunks
+
+    def _send_next(self, now_ms: int) -> CopyChunk:
+        self._in_flight.append(self._make_chunk())
+        self._progress_ms = now_ms
+        return self._in_flight[-1]
 
     def check(self) -> None:
         """Check that the copy can still be used.
@@ -209,7 +217,8 @@ class OutgoingCopy:
             raise MoveFailed("the region has changed during the copy", temporary=True)
         if self._next_entry and self._next_entry < replica.log.first_index():
             raise MoveFailed("a snapshot has replaced the region's log during the copy", temporary=True)
-        if not self.stopped and replica.log.bytes_behind(self._initial_last_index) > 2 * raft.log_lag_bytes_max:
+        written_bytes_max = max(2 * raft.log_lag_bytes_max, self.copied_bytes)
+        if not self.stopped and replica.log.bytes_behind(self._initial_last_index) > written_bytes_max:
             raise MoveFailed("clients write to the region faster than the replica is copied")
 
     def _make_chunk(self) -> CopyChunk:

@@ -36,7 +36,9 @@ def orders_with(db: nokv.Client, **indexes: nokv.Index[Order]) -> Orders:
 
 def filled(db: nokv.Client, shops: list[str] | str, size: int, **indexes: nokv.Index[Order]) -> Orders:
     (orders := orders_with(db, **indexes)).create()
-    orders.put_many([Order(shop, number) for shop in shops for number in range(size)])
+    records = [Order(shop, number) for shop in shops for number in range(size)]
+    for at in range(0, len(records), 1000):
+        orders.put_many(records[at : at + 1000])
     return orders
 
 
@@ -61,8 +63,8 @@ def db() -> Iterator[MemoryClient]:
 
 
 @contextmanager
-def requests_of(db: MemoryClient) -> Iterator[list[int]]:
-    """The bytes of each reply."""
+def counting(db: MemoryClient) -> Iterator[tuple[MemoryClient, list[int]]]:
+    """A new client of the same store, and the bytes of each reply that it gets."""
     sizes, receive = [], db.store.receive
 
     def counted(message: bytes) -> bytes:
@@ -71,7 +73,11 @@ def requests_of(db: MemoryClient) -> Iterator[list[int]]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(db.store, "receive", counted)
-        yield sizes
+        with MemoryClient(db.store) as client:
+            client.get(RECORDS)  # it connects, and learns the route
+            sizes.clear()
+            yield client, sizes
+    assert sizes
 
 
 # ---- declaration and keys --------------------------------------------------------------------------------------------
@@ -184,8 +190,8 @@ def test_a_rename_of_the_first_field_moves_no_key(db: MemoryClient) -> None:
 def test_the_entry_of_an_unreadable_record_is_searched_only_in_its_partition(db: MemoryClient) -> None:
     orders = filled(db, "abc", 200, state=STATE)
     db.put(RECORDS + b"\x21c\0\1\x12", b"damaged")
-    with requests_of(db) as sizes:
-        assert orders.delete(("c", 0))
+    with counting(db) as (client, sizes):
+        assert orders.on(client).delete(("c", 0))
     assert sum(sizes) < 2 * sum(len(key + value) for key, value in db.scan(prefix=RECORDS + b"\x21c\0\1\0"))
     assert orders.check().ok
 
@@ -253,8 +259,8 @@ def first_calls(shops: list[str], size: int) -> dict[str, tuple[int, int]]:
     with MemoryClient(regions=1) as db:
         filled(db, shops, size, **indexes)
         for name, call in calls.items():
-            with requests_of(db) as sizes:
-                call(orders_with(db, **indexes))
+            with counting(db) as (client, sizes):
+                call(orders_with(client, **indexes))
             costs[name] = len(sizes), sum(sizes) // 1000
     return costs
 
@@ -263,12 +269,13 @@ def first_calls(shops: list[str], size: int) -> dict[str, tuple[int, int]]:
 @pytest.mark.parametrize("is_one_shop", [True, False])
 def test_the_first_calls_read_little_at_any_size(records: int, is_one_shop: bool) -> None:
     costs = first_calls(["0"], records) if is_one_shop else first_calls(list(map(str, range(records))), 1)
-    assert {name: cost for name, cost in costs.items() if cost[0] > 14 or cost[1] > 20} == {}
+    assert {name: cost for name, cost in costs.items() if cost[0] > 12 or cost[1] > 30} == {}
 
 
 def test_small_partitions_share_the_requests_of_a_lookup(db: MemoryClient) -> None:
     orders = filled(db, list(map(str, range(500))), 1, state=STATE)
-    with requests_of(db) as sizes:
+    with counting(db) as (client, sizes):
+        orders = orders.on(client)
         assert len(orders.find("state").page(500).records) == len(orders.scan().page(500).records) == 500
     assert len(sizes) < 15
 

@@ -21,7 +21,16 @@ import msgspec
 from msgspec import Struct
 
 from nokv.mvcc.limits import ApplyLimits
-from nokv.mvcc.records import NO_TS, CommitRecord, TxnRecordTag, WriteKind, decode_commit, decode_txn_record
+from nokv.mvcc.records import (
+    NO_TS,
+    CommitRecord,
+    TxnRecordTag,
+    WriteKind,
+    decode_commit,
+    decode_txn_record,
+    is_deletion,
+    is_lock,
+)
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.kv import GcReply, GcRequest
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
@@ -56,6 +65,23 @@ class _Commits:
         """Continue with the next record."""
         self.key, self.raw = next(self._records, (b"", b""))
         self.steps += 1
+
+    def take_dead(self, suffix: bytes, budget: "_Budget") -> list[bytes]:
+        """Pass and return all records of the next key if it was deleted or only locked before `suffix`, and the budget
+        suffices. This saves decoding them. REQUIRES: the key has no transaction records."""
+        first, is_deleted = self.key, is_deletion(self.raw)
+        if first[-TS_BYTES:] <= suffix or not (is_deleted or is_lock(self.raw)):
+            return []
+        encoded, dead, size_bytes = first[:-TS_BYTES], [], 0
+        while self.key.startswith(encoded):
+            dead.append(self.key)
+            size_bytes += len(self.raw)
+            if len(dead) >= budget.records or size_bytes >= budget.bytes or (len(dead) > 1 and not is_deleted):
+                self.seek(first)
+                return []
+            self.key, self.raw = next(self._records, (b"", b""))
+        budget.records, budget.bytes = budget.records - len(dead), budget.bytes - size_bytes
+        return dead
 
     def down_to(self, encoded: bytes, suffix: bytes) -> None:
         """Skip the records of this key that are newer than `suffix`, an encoded timestamp."""
@@ -129,14 +155,16 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
     commits, txn_records = _Commits(engine, low, high), _TxnRecords(engine, low, high)
     found: list[_Garbage] = []
     runs: list[list[bytes]] = [[]]  # adjacent commit records that are all removed
-    visited = 0
-    resume = b""
+    visited, resume, suffix = 0, b"", encode_ts(request.safe_point)
     while commits.key or txn_records.key:
         encoded = min(key for key in (commits.key, txn_records.key) if key)[:-TS_BYTES]
         if visited >= limit or budget.records <= 0 or budget.bytes <= 0:
             resume = decode_key(encoded)
             break
         visited += 1
+        if not txn_records.key.startswith(encoded) and (dead := commits.take_dead(suffix, budget)):
+            runs[-1] += dead
+            continue
         steps = commits.steps
         garbage, done = _garbage_of(engine, commits, txn_records, encoded, request.safe_point, budget)
         if done and commits.steps - steps == len(garbage.commits):

@@ -20,10 +20,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.mvcc.garbage import NEVER, due_after_write, due_of, survey
+from nokv.mvcc.garbage import NEVER, dead_run, due_after_write, due_of, survey
 from nokv.proto.ids import Ts
 from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, CorruptionError, Engine
-from nokv.storage.keys import GARBAGE_PREFIX, TS_BYTES, has_timestamp, next_key, prefix_bounds
+from nokv.storage.keys import GARBAGE_PREFIX, TS_BYTES, decode_ts, has_timestamp, next_key, prefix_bounds
 from nokv.storage.sizes.buckets import buckets_of, was_tracked
 
 
@@ -124,15 +124,34 @@ class GarbageMap:
 
     def survey(self, low: bytes, high: bytes, safe_point: Ts) -> None:
         """Read the first keys of a range, and make a section of them that lists all keys that are due."""
-        found, end = survey(self._engine, low, high, self._limits.survey_keys)
+        oldest, end = self._recent_deletions(low, high)
+        found: dict[bytes, Ts] = {}
+        if oldest <= safe_point:
+            oldest, (found, end) = NEVER, survey(self._engine, low, high, self._limits.survey_keys)
         order = sorted(found, key=lambda key: found[key])
         count = max(self._limits.listed_max, sum([due <= safe_point for due in found.values()]))
-        rest = found[order[count]] if count < len(order) else NEVER
+        rest = found[order[count]] if count < len(order) else oldest
         self._cut(low)
         self._cut(end)
         section = _Section(low, rest, {key: found[key] for key in order[:count]})
         self._replace(self._index(low), self._index_above(end), section)
         self._store(low)  # an idle worker makes a checkpoint only after a write, and a restart must keep the result
+
+    def _recent_deletions(self, low: bytes, high: bytes) -> tuple[Ts, bytes]:
+        """If a range begins with deleted keys: the oldest timestamp of its first records, before which none of their
+        keys is due, and the end of these keys. Otherwise UNKNOWN. This is much cheaper than reading the records."""
+        engine, count = self._engine, self._limits.listed_max
+        if dead_run(engine, low, high, NEVER, count, 4 * count).keys < count:
+            return UNKNOWN, high
+        sizes, resume = engine.record_sizes(ColumnFamily.WRITE, low, high, 8 * count + self._limits.survey_keys)
+        end, suffixes = resume[:-TS_BYTES] or high, [stored[-TS_BYTES:] for stored, _size in sizes]
+        stored = engine.seek_key(ColumnFamily.DEFAULT, low)
+        while stored is not None and (not end or stored < end):
+            if len(suffixes) > 4 * len(sizes):
+                return UNKNOWN, high
+            suffixes.append(stored[-TS_BYTES:])
+            stored = engine.seek_key(ColumnFamily.DEFAULT, stored + b"\0")
+        return decode_ts(b"\0" + max(suffixes)), end
 
     def _mark(self, key: bytes, due: Ts) -> None:
         """Record that a key may be due from this timestamp on."""

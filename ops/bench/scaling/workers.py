@@ -66,6 +66,8 @@ PROCESSES: Final = 2
 CALLS_PER_WORKER: Final = 64
 """Concurrent calls, which saturate a worker."""
 WARM_UP_S: Final = 4.0
+PAUSE_S: Final = 7.0
+"""The schedulers forget the load of the preparation in this time, which has no limit of CPU time."""
 WINDOW_S: Final = 10.0
 """The rate under the schedulers is measured in periods of this length."""
 PERIOD_US: Final = 20_000
@@ -219,6 +221,7 @@ def under_load(
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(1, workers, regions=1, settings=settings, fixed_layout=False))
         asyncio.run(prepare(cluster.url, load, 1 if automatic else workers))
+        time.sleep(PAUSE_S * automatic)
         pids = [worker.pid for worker in cluster.status(cluster.nodes[0]).node.workers]
         tasks = spawn.RawValue(c_int, CALLS_PER_WORKER * (workers if crowd else 1) // PROCESSES)
         clients = [

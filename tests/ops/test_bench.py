@@ -24,7 +24,7 @@ from ops.bench.comparison.plot import plot
 from ops.bench.comparison.results import busiest_thread, compare, median
 from ops.bench.comparison.rounds import Load, Period, Sample, measure_rounds
 from ops.bench.profiles.hot_functions import Function, hottest
-from ops.bench.scaling import many_regions
+from ops.bench.scaling import many_regions, workers
 from ops.bench.systems import postgres_cluster
 from ops.bench.systems.etcd_load import parse_report
 from ops.bench.systems.nokv_peer import NokvPeer, Version, parse_version
@@ -425,3 +425,15 @@ def test_a_lost_key_fails_the_check_after_the_measurements(tmp_path: Path) -> No
             peer.check(layout)
     finally:
         peer.stop()
+
+
+def test_keys_are_divided_into_parts_of_equal_size() -> None:
+    assert workers.equal_parts({b"a": 4, b"b": 1, b"c": 1, b"d": 2, b"e": 4}, 3) == [b"b", b"e"]
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+@pytest.mark.parametrize("load", workers.FACTORS_MIN)
+def test_each_load_of_the_scaling_benchmark_gets_right_answers(load: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert not workers.main([load, "--workers", "2", "--share", "1", "--seconds", "0.5"])
+    assert json.loads(capsys.readouterr().out)["all_workers"] > 0

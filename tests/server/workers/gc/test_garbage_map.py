@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from nokv.mvcc.evaluate import evaluate
+from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto import kv
 from nokv.proto.ids import Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
@@ -194,9 +195,10 @@ def test_runs_of_deleted_keys_are_collected_in_few_bounded_requests(store: Store
         store.apply(kv.OnePhaseRequest(FIRST_EPOCH, tuple(deletes), store.ts()))
     safe_point, cursor, requests = store.ts(), b"", 0
     store.put(range(kept[0], kept[0] + 1))
+    watched = RecentChanges(1, store.engine).writer
     while store.map.first_due(b"", b"", safe_point) is not None:
         step = plan_step(store.engine, store.map, region(1), cursor, safe_point, limits)
-        replies = [evaluate(store.engine, one, commit_ts=Ts(0), ts_limit=Ts(0)) for one in step.requests]
+        replies = [evaluate(watched, one, commit_ts=Ts(0), ts_limit=Ts(0)) for one in step.requests]
         assert sum(reply.removed for reply in replies) <= 2 * limits.records  # deletions are not counted
         cursor, requests = step.cursor, requests + len(replies)
     left = [decode_key(key[:-TS_BYTES]) for key, _raw in store.engine.scan(ColumnFamily.WRITE, b"", b"")]

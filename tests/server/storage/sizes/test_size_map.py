@@ -194,7 +194,7 @@ def test_a_key_with_many_versions_is_split_off_only_from_enough_other_data(
     for ts, key in enumerate(keys):
         store.put(key, ts, 10)
     sizes.cut_large(Budget(PLENTY))
-    assert store.measure()[1:] == (below + 1 + above, middle)
+    assert store.measure()[1:] == (below + 1 + above, middle, None)
     budget = Budget(PLENTY)
     sizes.measure(b"", b"", budget)
     assert budget.cost == PLENTY, "the search for a better key must not be repeated"
@@ -264,7 +264,7 @@ def test_an_emptied_range_has_no_size_and_leaves_no_buckets(store: Store) -> Non
     assert len(buckets_of(store.engine).items) > 30
     store.clear()
     store.engine.checkpoint()
-    assert store.measure() == (0, 0, b"")
+    assert store.measure() == (0, 0, b"", None)
     assert len(buckets_of(store.engine).items) == 1
     assert len(list(store.engine.scan(ColumnFamily.META, *prefix_bounds(BUCKETS_KEY)))) == 2
 

@@ -1,6 +1,6 @@
 """Measures how many times as many calls eight workers serve as one, also on a machine with few cores.
 
-    python -m ops.bench.scaling.workers [--rounds 3] [--automatic] [LOAD...]
+    python -m ops.bench.scaling.workers [--rounds 3] [--automatic] [--own-clients] [LOAD...]
 
 A control group limits each worker of a real node to a share of a core, which needs root. So the workers are the
 bottleneck, and the real cores suffice for the routers, the oracle and the clients. The keys are cut into one region of
@@ -11,12 +11,16 @@ equal size for each worker. The program prints a JSON line for each load, and ex
     owned          inserts into one table with the key (shop, id) and two local indexes
     owned-get      reads of its records by key
     owned-find     reads by its unique index
+    owned-update   transactions that read a record and change an indexed field
     global         inserts into one table with a growing id and two global indexes
     global-find    reads by its unique index
 
+Two asyncio clients make the calls, so concurrent calls may share requests. With --own-clients, each concurrent call has
+its own client, as each blocking process has.
+
 With --automatic, a further run begins with one region and leaves all cuts to the schedulers. Their CPU threshold is
-scaled to the share, and all other settings have their defaults. The calls in flight grow with the regions, because the
-calls for eight workers would wait for seconds at one limited worker. --crowd sends all of them from the start.
+scaled to the share, and all other settings have their defaults. The calls for eight workers then wait for seconds at
+the first worker.
 """
 
 import argparse
@@ -27,15 +31,17 @@ import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, MutableSequence, Sequence
-from contextlib import ExitStack, contextmanager
-from ctypes import c_int
-from dataclasses import dataclass
-from itertools import accumulate, count
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate, count, cycle, islice
 from multiprocessing.synchronize import Event
 from pathlib import Path
 from random import Random
 from statistics import mean, median
 from typing import Any, Final, NamedTuple
+
+import psutil
 
 import nokv
 from nokv.config import ScheduleSection
@@ -49,6 +55,7 @@ FACTORS_MIN: Final = {
     "owned": 5.5,
     "owned-get": 5.0,
     "owned-find": 5.5,
+    "owned-update": 5.0,
     "global": 1.2,
     "global-find": 2.5,
 }
@@ -65,6 +72,8 @@ TABLES: Final = 8
 PROCESSES: Final = 2
 CALLS_PER_WORKER: Final = 64
 """Concurrent calls, which saturate a worker."""
+OWN_CLIENTS_PER_WORKER: Final = 16
+"""Fewer calls saturate a worker if they share no requests."""
 WARM_UP_S: Final = 4.0
 PAUSE_S: Final = 7.0
 """The schedulers forget the load of the preparation in this time, which has no limit of CPU time."""
@@ -103,10 +112,14 @@ def tables_of(db: nokv.AsyncClient, load: str) -> list[nokv.AsyncTable[Any, Orde
     return [nokv.AsyncTable(db, name, nokv.Json(Order), key=("shop", "id"), indexes=indexes) for name in names]
 
 
-def call_of(db: nokv.AsyncClient, load: str, process: int) -> Callable[[], Awaitable[None]]:
+def call_of(db: nokv.AsyncClient, load: str, random: Random, new_ids: Iterator[int]) -> Callable[[], Awaitable[None]]:
     """The call of a load, which checks its result."""
-    pick, tables = Random(process).randrange, tables_of(db, load)
-    new_ids = count(ORDERS + process, PROCESSES)
+    pick, tables = random.randrange, tables_of(db, load)
+
+    async def change_state(key: tuple[int, int], tx: nokv.AsyncTxn) -> None:
+        order = await tables[0].on(tx).get(key)
+        assert order is not None
+        await tables[0].on(tx).put(replace(order, state=f"s{pick(1000)}"))
 
     async def call() -> None:
         if load == "put":
@@ -120,6 +133,9 @@ def call_of(db: nokv.AsyncClient, load: str, process: int) -> Callable[[], Await
             known = order_of(pick(ORDERS))
             value = (known.shop, known.number) if load == "owned-find" else (known.number,)
             assert await tables[0].find("number", *value).first() == known
+        elif load == "owned-update":
+            known = order_of(pick(ORDERS))
+            await db.run(partial(change_state, (known.shop, known.id)))
         else:
             new = order_of(next(new_ids) * SHOPS + pick(SHOPS))
             await tables[new.id % len(tables)].insert(new)
@@ -158,25 +174,30 @@ def equal_parts(sizes: dict[bytes, int], parts: int) -> list[bytes]:
     return list(first_keys.values())[1:]
 
 
-def _client(url: str, load: str, process: int, tasks: c_int, calls: MutableSequence[int], stop: Event) -> None:
-    """Keep `tasks` calls in flight, a number that may grow, and count them in `calls`."""
+def _client(
+    url: str, load: str, process: int, tasks: int, clients: int, calls: MutableSequence[int], stop: Event
+) -> None:
+    """Keep `tasks` calls in flight with some clients, and count them in `calls`."""
+    random, new_ids, is_running = Random(process), count(ORDERS + process, PROCESSES), True
+
+    async def repeat(call: Callable[[], Awaitable[None]]) -> None:
+        while is_running:
+            await call()
+            calls[process] += 1
 
     async def main() -> None:
-        async with nokv.AsyncClient(url, timeout=60, txn_timeout=60) as db:
-            call, is_running, started = call_of(db, load, process), True, 0
-
-            async def repeat() -> None:
-                while is_running:
+        nonlocal is_running
+        async with AsyncExitStack() as stack:
+            of_clients = []
+            for _ in range(clients):
+                db = await stack.enter_async_context(nokv.AsyncClient(url, timeout=60, txn_timeout=60))
+                of_clients.append(call := call_of(db, load, random, new_ids))
+                for _ in range(24 if clients == 1 else 2):  # the first calls of a table read more
                     await call()
-                    calls[process] += 1
-
-            for _ in range(24):  # the first calls of a table read more
-                await call()
             async with asyncio.TaskGroup() as group:
+                for call in islice(cycle(of_clients), tasks):
+                    group.create_task(repeat(call))
                 while not stop.is_set() and os.getppid() != 1:
-                    while started < tasks.value:
-                        group.create_task(repeat())
-                        started += 1
                     await asyncio.sleep(0.2)
                 is_running = False
 
@@ -203,16 +224,18 @@ def limited(pid: int, share: float) -> Iterator[None]:
 
 
 class Period(NamedTuple):
-    """A measurement. `busy`: the part of its share that each worker has used."""
+    """A measurement. `busy`: the part of its share that each worker has used. The times are CPU time per call."""
 
     per_s: float
     busy: list[float]
     regions: int
+    workers_us: float
+    routers_us: float
 
 
 @contextmanager
 def under_load(
-    load: str, workers: int, share: float, *, automatic: bool = False, crowd: bool = True
+    load: str, workers: int, share: float, *, automatic: bool = False, own_clients: bool = False
 ) -> Iterator[Callable[[float], Period]]:
     """Saturate a new node. Yields a function that measures for some seconds. `share` 1: the workers are not limited."""
     settings = {"schedule.worker_busy_min": ScheduleSection().worker_busy_min * share} if automatic else {}
@@ -223,9 +246,12 @@ def under_load(
         asyncio.run(prepare(cluster.url, load, 1 if automatic else workers))
         time.sleep(PAUSE_S * automatic)
         pids = [worker.pid for worker in cluster.status(cluster.nodes[0]).node.workers]
-        tasks = spawn.RawValue(c_int, CALLS_PER_WORKER * (workers if crowd else 1) // PROCESSES)
+        node = psutil.Process(psutil.Process(pids[0]).ppid())
+        routers = [one.pid for one in node.children() if " router" in " ".join(one.cmdline())]
+        tasks = (OWN_CLIENTS_PER_WORKER if own_clients else CALLS_PER_WORKER) * workers // PROCESSES
+        shape = tasks, tasks if own_clients else 1
         clients = [
-            spawn.Process(target=_client, args=(cluster.url, load, process, tasks, calls, stop), daemon=True)
+            spawn.Process(target=_client, args=(cluster.url, load, process, *shape, calls, stop), daemon=True)
             for process in range(PROCESSES)
         ]
         for client in clients:
@@ -237,13 +263,14 @@ def under_load(
 
         def measure(seconds: float) -> Period:
             began, calls_before, cpu_before = time.monotonic(), sum(calls), list(map(cpu_seconds, pids))
+            routers_before = sum(map(cpu_seconds, routers))
             time.sleep(seconds)
             seconds, made = time.monotonic() - began, sum(calls) - calls_before
             busy = [(cpu_seconds(pid) - old) / seconds / share for pid, old in zip(pids, cpu_before, strict=True)]
             assert all(client.is_alive() for client in clients), "a call has failed"
-            regions = len(cluster.routes())
-            tasks.value = max(tasks.value, CALLS_PER_WORKER * min(regions, workers) // PROCESSES)
-            return Period(made / seconds, [round(one, 1) for one in busy], regions)
+            used_s = sum(busy) * share * seconds, sum(map(cpu_seconds, routers)) - routers_before
+            costs = (one * 1e6 / max(1, made) for one in used_s)
+            return Period(made / seconds, [round(one, 1) for one in busy], len(cluster.routes()), *costs)
 
         while not all(calls):
             measure(0.1)
@@ -253,17 +280,17 @@ def under_load(
 
 def with_manual_cuts(load: str, workers: int, options: argparse.Namespace) -> Period:
     """Measure a load with one region for each worker."""
-    with under_load(load, workers, options.share) as measure:
+    with under_load(load, workers, options.share, own_clients=options.own_clients) as measure:
         return measure(options.seconds)
 
 
 def with_schedulers(load: str, goal_per_s: float | None, options: argparse.Namespace) -> dict[str, int]:
     """Leave the cuts to the schedulers until a rate is reached, or the time is over. The result is the last rate."""
     rates: list[float] = []
-    with under_load(load, options.workers, options.share, automatic=True, crowd=options.crowd) as measure:
+    with under_load(load, options.workers, options.share, automatic=True, own_clients=options.own_clients) as measure:
         began = time.monotonic() - WARM_UP_S
         while time.monotonic() - began + WINDOW_S <= options.within or not rates:
-            per_s, busy, regions = measure(WINDOW_S)
+            per_s, busy, regions, *_costs = measure(WINDOW_S)
             rates.append(per_s)
             seconds = round(time.monotonic() - began)
             print(f"{load} after {seconds} s: {per_s:.0f} calls/s, {regions} regions, busy {busy}", file=sys.stderr)
@@ -280,7 +307,10 @@ def run(load: str, options: argparse.Namespace) -> dict[str, Any]:
     one, many = (round(median(pair[at].per_s for pair in rounds)) for at in (0, 1))
     factor = round(median(several.per_s / single.per_s for single, several in rounds), 2)
     result = {"load": load, "one_worker": one, "all_workers": many, "factor": factor, "busy": rounds[-1][1].busy}
-    missed = [f"the factor is below {FACTORS_MIN[load]}"] if options.workers == 8 and factor < FACTORS_MIN[load] else []
+    for name in ("workers_us", "routers_us"):
+        result[name] = round(median(getattr(several, name) for _single, several in rounds))
+    has_limit = options.workers == 8 and not options.own_clients
+    missed = [f"the factor is below {FACTORS_MIN[load]}"] if has_limit and factor < FACTORS_MIN[load] else []
     if options.automatic:
         goal_per_s = None if load.startswith("global") else max(OF_MANUAL_MIN * many, one)
         automatic = with_schedulers(load, goal_per_s, options)
@@ -299,7 +329,7 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     parser.add_argument("--seconds", type=float, default=6, help="of each measurement")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--automatic", action="store_true", help="also measure the cuts of the schedulers")
-    parser.add_argument("--crowd", action="store_true", help="with --automatic: all calls from the start")
+    parser.add_argument("--own-clients", action="store_true", help="a client for each concurrent call")
     parser.add_argument("--within", type=float, default=300, help="seconds that the schedulers get")
     options, is_missed = parser.parse_args(arguments), False
     if unknown := set(options.loads) - FACTORS_MIN.keys():

@@ -256,8 +256,8 @@ class CallContext:
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
-    def attempt_due(self, now: float) -> float:
-        """When an attempt that starts now is given up.
+    def attempt_due(self, now: float, at_least_s: float = 0.0) -> float:
+        """When an attempt that starts now is given up. `at_least_s` applies as far as the deadline allows.
 
         Raises:
             NokvError: the deadline has passed; see `expired`.
@@ -268,6 +268,8 @@ class CallContext:
             raise self.expired()
         share_s = left_s / 2 if left_s > ATTEMPT_S_MIN else left_s
         limit_s = ATTEMPT_S if not self.timeouts else ATTEMPT_S * (1 << min(self.timeouts, ATTEMPT_DOUBLINGS_MAX))
+        if at_least_s > limit_s:
+            limit_s = at_least_s
         return now + (limit_s if limit_s < share_s else share_s)
 
     def pause(self, delay_s: float, now: float) -> float:

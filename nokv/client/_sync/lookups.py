@@ -195,7 +195,7 @@ class Lookups:
             stable = query.stable if query.stable < region.start else b""
             if cursor.done:
                 return encode_body(LookupRequest(region.epoch, keys, at, stable=stable))
-            if query.stable:
+            if query.stable and self._coalescer.batches:
                 self._is_spread[query.stable] = query.stable < region.start or region.end.startswith(query.stable)
             page = requested.start, requested.end, min(query.limit, limits.scan_page_keys_max), query.reverse
             return encode_body(LookupRequest(region.epoch, keys, at, *page, query.follow, is_wide, stable))

@@ -184,6 +184,9 @@ SendOne = Callable[[CallContext, T], Awaitable[R]]
 class AsyncCoalescer(Forkable, Generic[T, R]):
     """Batches the calls of one client that are of one kind: reads or writes."""
 
+    batches: Final = True
+    """Whether calls may share a request. Callers otherwise skip their preparations for that."""
+
     def __init__(
         self,
         net: AsyncNet,

@@ -4,7 +4,7 @@ A thread that waits would have to be woken by the one that sends the batch, whic
 """
 
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import BlockingNet
@@ -20,6 +20,8 @@ SendOne = Callable[[CallContext, T], R]
 
 class BlockingCoalescer(Generic[T, R]):
     """Has the interface of `AsyncCoalescer`."""
+
+    batches: Final = False
 
     def __init__(
         self,

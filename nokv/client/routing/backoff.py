@@ -9,6 +9,10 @@ from typing import Final
 
 BACKOFF_S_MIN: Final = 0.010
 BACKOFF_S_MAX: Final = 1.0
+SLOW_S: Final = 0.3
+"""An answer that takes longer comes close to the time limit of a first attempt."""
+SLOW_MEMORY_S: Final = 10.0
+"""How long a slow answer extends the time limits of attempts."""
 
 
 class Backoff:
@@ -25,6 +29,33 @@ class Backoff:
         delay_s = self._random.uniform(0.0, min(self._ceiling_s, at_most_s))
         self._ceiling_s = min(BACKOFF_S_MAX, 2 * self._ceiling_s)
         return max(delay_s, at_least_s)
+
+
+class Patience:
+    """The time that attempts get while the cluster answers slowly.
+
+    The repetition of a request that only waits in a worker's queue adds to that queue, until the worker does nothing
+    else. So after a timeout the client measures its answers, and all its calls wait three times as long as the slowest
+    recent answer took (`python -m ops.bench.scaling.workers --automatic`). A silent node gives no answers, so calls
+    leave it as early as ever.
+    """
+
+    __slots__ = ("_until", "attempt_s")
+
+    def __init__(self) -> None:
+        self.attempt_s = 0.0
+        """0 while answers are fast. They are then measured only in calls that have had a timeout."""
+        self._until = 0.0
+
+    def answered(self, sent: float, now: float) -> None:
+        """Record the times of a successful attempt."""
+        attempt_s = 3 * (now - sent) if now - sent > SLOW_S else 0.0
+        if attempt_s > self.attempt_s or now >= self._until:
+            self.attempt_s, self._until = attempt_s, now + SLOW_MEMORY_S
+
+    def at(self, now: float) -> float:
+        """The time for an attempt that starts now, or 0 for the usual time."""
+        return self.attempt_s if now < self._until + SLOW_MEMORY_S else 0.0
 
 
 def pause_for_lock(ttl_s: float) -> float:

@@ -83,6 +83,22 @@ def test_each_insert_with_an_unknown_outcome_resolves_to_its_own_outcome(loss: F
     run(scenario, timeout=3.0, txn_timeout=3.0)
 
 
+def test_an_insert_needs_no_locks_after_a_split_has_cut_off_only_the_definition() -> None:
+    sim = Simulation(FakeCluster(limits={"data_format": 5}))
+
+    async def main() -> None:
+        async with sim.client() as db:
+            await (table := nokv.AsyncTable(db, "t", nokv.Json(dict), key="id")).create()
+            await table.insert(user(1))
+            sim.cluster.split(b"_table/t/r/")
+            sim.cluster.received.clear()
+            await table.insert(user(2))
+            assert set(data_requests(sim.cluster)) == {Kind.KV_CONDITIONAL_WRITE}  # refused at first, then with a lease
+            assert await table.get(2) == user(2)
+
+    sim.run(main())
+
+
 def test_a_cancelled_insert_does_not_stop_the_others() -> None:
     async def scenario(table, cluster, db) -> None:
         tasks = [asyncio.create_task(table.insert(user(number))) for number in range(3)]
@@ -102,7 +118,7 @@ def test_concurrent_finds_share_requests_and_return_what_separate_finds_do() -> 
         separate = [await find() for find in finds]
         cluster.received.clear()
         assert await asyncio.gather(*(find() for find in finds)) == separate
-        assert data_requests(cluster).count(Kind.KV_LOOKUP) == 3
+        assert data_requests(cluster).count(Kind.KV_LOOKUP) == 2  # the entries, then the records
 
     run(scenario)
 

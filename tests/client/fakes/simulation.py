@@ -58,6 +58,7 @@ class VirtualNet:
         self.full = False
         self.handshake_s = LATENCY_S
         """The latency of the first message of a connection."""
+        self.reply_s = LATENCY_S
 
     def __call__(self, endpoint: Endpoint, listener: Listener) -> "_VirtualConnection":
         by_address = {store.client_addr: store.id for store in self.cluster.stores.values()}
@@ -117,7 +118,7 @@ class _VirtualConnection:
             return
         reply = net.cluster.receive(store_id, message)
         if reply:
-            self._loop.call_later(LATENCY_S, self._reply, reply)
+            self._loop.call_later(net.reply_s, self._reply, reply)
 
     def _reply(self, reply: bytes) -> None:
         if self._open and self.store_id not in self._net.stalled:

@@ -219,12 +219,12 @@ class Commits:
         if not self._sender.older_nodes.allows(Kind.KV_LEASED_WRITE):
             return write
         inside = [one for one in write.stable if region.covers(one.key)]
-        leased = [one for one in write.stable if not region.covers(one.key)]
+        leased = [*write.leased, *[one for one in write.stable if not region.covers(one.key)]]
         return replace(write, stable=inside, leased=leased, leased_until=min(map(self._lookups.leased_until, leased)))
 
     def _send(self, ctx: CallContext, write: Write) -> None:
         result: object = Declined.TOO_LARGE
-        limits = self._sender.session.limits
+        limits, attempts = self._sender.session.limits, ctx.attempts
         fits_request = len(write.mutations) <= limits.txn_keys_max and write.size_bytes <= limits.txn_bytes_max
         try:
             # Plain puts may fill a whole request, because locks would cost them more than a large entry.
@@ -234,10 +234,16 @@ class Commits:
             if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
                 (machine := CommitMachine(write, None, limits)).give_up()  # the rollback stops duplicate requests
                 self._background.clean_up(machine, ctx.trace)
+        if result is Declined.MANY_REGIONS and write.stable and ctx.attempts > attempts and not write.snapshot_ts:
+            # A split may have cut off only the stable keys. Two phases would add to the load that has caused the split.
+            write = self._with_leases(ctx, write)
+            if not write.stable:
+                return self._send(ctx, write)
         if isinstance(result, Declined):
             general = self._commit_generally if write.snapshot_ts else self._commit_blindly
             lacks_lease = result is Declined.NOT_STAMPED and bool(write.leased)
             general(ctx, write, two_phases=result is Declined.TOO_LARGE or lacks_lease)
+        return None
 
     # ---- the general protocol ---------------------------------------------------------------------------------------
 
@@ -268,6 +274,9 @@ class Commits:
     def _try_without_reads(self, ctx: CallContext, write: Write) -> None:
         """Try steps b to d alone, as for an insert. After a refusal, step a of the next attempt finds the cause."""
         if not self._sender.older_nodes.allows(Kind.KV_CONDITIONAL_WRITE):
+            return
+        if not self._coalescer.batches:
+            self._try_alone(ctx, write)
             return
         # A shared transaction stays small enough for the leaders to commit its secondaries.
         weight = max(len(write.mutations) / SECONDARIES_MAX, write.size_bytes / BATCH_BYTES_MAX)

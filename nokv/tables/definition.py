@@ -43,6 +43,7 @@ FORMATS: Final[Mapping[str, Format]] = {
 """By the codec of the definition."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_LOCAL: Final = "/local"
 
 IndexState = Literal["building", "ready", "dropping"]
 """Writers maintain an index that is building or ready. Lookups need an index that is ready."""
@@ -176,8 +177,21 @@ class Annex(Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, fields={name: field for name, field in self.fields.items() if name in used})
 
     def encode(self) -> bytes:
-        """The stored bytes."""
-        return msgspec.json.encode(self)
+        """The stored bytes. A dropped index is marked as local in its name, so that clients of 0.5 can read them."""
+        dropped: dict[str, list[IndexDefinition]] = {}
+        for name, indexes in self.dropped.items():
+            for index in indexes:
+                dropped.setdefault(name + _LOCAL * index.local, []).append(structs.replace(index, local=False))
+        return msgspec.json.encode(structs.replace(self, dropped=dropped))
+
+    @classmethod
+    def decode(cls, raw: bytes) -> Self:
+        """The annex in stored bytes. Raises msgspec.DecodeError."""
+        stored, dropped = msgspec.json.decode(raw, type=cls), dict[str, list[IndexDefinition]]()
+        for name, indexes in stored.dropped.items():
+            marked = [structs.replace(index, local=name.endswith(_LOCAL)) for index in indexes]
+            dropped.setdefault(name.removesuffix(_LOCAL), []).extend(marked)
+        return structs.replace(stored, dropped=dropped)
 
 
 class TypeField(Struct, frozen=True, array_like=True):
@@ -301,7 +315,7 @@ class Layout:
     def decoded_annex(self, raw: bytes | None) -> Annex:
         """The annex in stored bytes. Tables of 0.3 have none. Raises TableError."""
         try:
-            return Annex() if raw is None else msgspec.json.decode(raw, type=Annex)
+            return Annex() if raw is None else Annex.decode(raw)
         except msgspec.DecodeError as error:
             raise TableError(f"has a damaged annex ({error})", table=self.name) from error
 

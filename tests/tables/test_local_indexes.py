@@ -125,8 +125,32 @@ def test_equal_numbers_are_one_partition(db: MemoryClient) -> None:
 
 def test_the_placement_of_an_index_cannot_change_under_its_name(db: MemoryClient) -> None:
     filled(db, "a", 1, state=nokv.Index("shop", "state"))
-    with pytest.raises(nokv.TableError, match="declares it local on shop, state: give the new index another name"):
+    with pytest.raises(nokv.TableError, match=r"is global on shop, state, .* it local on shop, state: give the new"):
         orders_with(db, state=STATE).create()
+
+
+def test_a_dropped_local_index_is_remembered_in_a_form_that_older_libraries_read(db: MemoryClient) -> None:
+    filled(db, "a", 1, state=STATE).drop_index("state")
+    assert b'"local"' not in db.get(b"_table/orders/") + db.get(b"_table/orders/a")
+    orders_with(db, state=STATE).create()
+    assert orders_with(db).check().entries == {}
+    orders_with(db, state=nokv.Index("shop", "state")).create()
+    assert orders_with(db).check().entries == {"state": 1}
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@pytest.mark.parametrize("shops", [1, 700])
+def test_a_build_removes_entries_that_an_import_of_an_older_table_has_left(db, is_local: bool, shops: int) -> None:
+    filled(db, [f"a{number}" for number in range(shops)], 1)
+    exported, late = dict(db.scan()), nokv.Index("shop", where={"state": "late"}, local=is_local)
+    (orders := orders_with(db, late=late)).create()
+    orders.put(Order("a99" if shops > 1 else "a0", 0, "late"))
+    db.put_many(exported)
+
+    (orders := orders_with(db, late=late)).create()
+
+    assert orders.find("late").all() == []
+    assert orders.check().ok
 
 
 def test_the_plan_reports_that_older_libraries_refuse_the_first_local_index(db: MemoryClient) -> None:

@@ -5,6 +5,8 @@
 
 - A new index is first tried on the record type and on some records, because all writers must maintain it. If its build
   fails all the same, the indexes of that call are removed again.
+- An import of an older definition can leave entries of an index that the table no longer has. They are dropped before
+  an index gets that name again.
 - The annex remembers dropped indexes, so that the start of an older program does not add them again.
 - A drop first sets the state "dropping", which stops all writers. Each later step confirms this state. Otherwise a
   slow program could delete the keys of a new table or index with the same name.
@@ -81,12 +83,13 @@ def define_and_build(
 ) -> Definition:
     """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
     those in `restored` are added."""
-    schema = trial.schema
+    schema, cleared = trial.schema, set[str | None]()
     while True:
-        definition, annex = run_step(db, _define, schema, restored)
+        definition, annex = run_step(db, _define, schema, restored, cleared)
         if drops := unfinished_drops(schema, definition):
             for index in drops:
                 _finish_drop(db, schema.layout, index)
+            cleared.update(drops)
             continue
         record(db, trial, definition)
         try:
@@ -106,8 +109,10 @@ def drop(db: Client, layout: Layout, index: str | None) -> bool:
     return existed
 
 
-def _define(tx: Txn, schema: Schema[Any, R], restored: Container[str]) -> tuple[Definition, Annex]:
-    """Add what the stored definition lacks, unless a drop has to be finished first."""
+def _define(
+    tx: Txn, schema: Schema[Any, R], restored: Container[str], cleared: Container[str | None]
+) -> tuple[Definition, Annex]:
+    """Add what the stored definition lacks, unless a drop has to be finished first. `cleared`: the finished drops."""
     layout = schema.layout
     found = tx.get_many([layout.definition, layout.annex])
     if (raw := found.get(layout.definition)) is not None and unfinished_drops(schema, stored := layout.decoded(raw)):
@@ -124,6 +129,12 @@ def _define(tx: Txn, schema: Schema[Any, R], restored: Container[str]) -> tuple[
         for indexer in schema.indexers(definition, annex):
             if indexer.name in added:
                 entries_of(schema, indexer, first.records)
+        for name in added:
+            walk = Walk(tx, layout.place(name, definition.indexes[name]), limit=1, pages=DROP_PAGES, keys_only=True)
+            if name not in cleared and ([key for key, _ in walk] or not walk.rest.is_empty):
+                definition = before.with_index(name, definition.indexes[name].in_state("dropping"))
+                tx.put(layout.definition, definition.encode())
+                return definition, annex
     if raw is None or added:
         definition = structs.replace(definition, created_ts=tx.start_ts)
         # A full disk accepts a definition, but no position. So no build begins that could not continue.

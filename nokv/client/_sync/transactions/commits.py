@@ -218,8 +218,9 @@ class Commits:
         self._lookups.follow_format()
         if not self._sender.older_nodes.allows(Kind.KV_LEASED_WRITE):
             return write
-        inside = [one for one in write.stable if region.covers(one.key)]
-        leased = [*write.leased, *[one for one in write.stable if not region.covers(one.key)]]
+        inside, leased = list[Condition](), [*write.leased]
+        for one in write.stable:
+            (inside if region.covers(one.key) else leased).append(one)
         return replace(write, stable=inside, leased=leased, leased_until=min(map(self._lookups.leased_until, leased)))
 
     def _send(self, ctx: CallContext, write: Write) -> None:

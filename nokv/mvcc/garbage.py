@@ -7,7 +7,7 @@ value without an expiry is NEVER due. All keys are encoded keys.
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from nokv.mvcc.records import decode_commit, expiry_of, is_deletion, is_lock, is_permanent_put, is_rollback
 from nokv.proto.ids import LATEST, Ts, ts_of
@@ -15,6 +15,8 @@ from nokv.storage.engine import SCAN_COST_BYTES, ColumnFamily, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
 
 NEVER: Final = LATEST
+RUN_KEYS_MIN: Final = 16
+"""Fewer deleted keys in a row are collected one by one."""
 VERSIONS_READ_MAX: Final = 6
 """Number of versions of a key that are read one by one before a seek skips to the oldest ones."""
 
@@ -72,31 +74,24 @@ def survey(reader: Reader, low: bytes, high: bytes, keys_max: int) -> tuple[dict
     return found, high
 
 
-class DeadRun(NamedTuple):
-    """Consecutive keys that have garbage, from `first` to `last`. `is_at_limit`: the run may continue."""
-
-    first: bytes
-    last: bytes
-    keys: int
-    records: int
-    is_at_limit: bool
-
-
-def dead_run(reader: Reader, low: bytes, high: bytes, safe_point: Ts, keys_max: int, records_max: int) -> DeadRun:
-    """The first keys of a range, as long as their newest records are deletions or LOCKs below the safe point."""
-    keys, counts, oldest = list[bytes](), list[int](), encode_ts(safe_point)
-    is_at_limit = False
-    for number, (stored, raw) in enumerate(reader.scan(_WRITE, low, high)):
-        if not keys or not stored.startswith(keys[-1]):
-            if stored[-TS_BYTES:] <= oldest or not (is_deletion(raw) or is_lock(raw)):  # newer timestamps sort first
-                break
-            keys.append(stored[:-TS_BYTES])
-            counts.append(0)
-        if is_at_limit := number >= records_max or len(keys) > keys_max:
-            del keys[-1], counts[-1]
-            break
-        counts[-1] += 1
-    return DeadRun(*(keys[0], keys[-1]) if keys else (b"", b""), len(keys), sum(counts), is_at_limit)
+def dead_run(
+    reader: Reader, low: bytes, high: bytes, safe_point: Ts, keys_max: int, records_max: int
+) -> tuple[list[bytes], list[_Record]]:
+    """The first keys of a range and their commit records, as long as `gc` removes all of these: the newest one is below
+    the safe point, and is a deletion or the only record and a LOCK."""
+    keys, records, oldest = list[bytes](), list[_Record](), encode_ts(safe_point)
+    key, first, is_deleted = b"", 0, False
+    for number, record in enumerate(reader.scan(_WRITE, low, high)):
+        stored, raw = record
+        if stored[:-TS_BYTES] != key:
+            key, first, is_deleted = stored[:-TS_BYTES], number, is_deletion(raw)
+            if len(keys) >= keys_max or stored[-TS_BYTES:] <= oldest or not (is_deleted or is_lock(raw)):
+                break  # newer timestamps sort first
+            keys.append(key)
+        if number >= records_max or not (is_deleted or number == first):
+            return keys[:-1], records[:first]
+        records.append(record)
+    return keys, records
 
 
 def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tuple[Ts, int]:

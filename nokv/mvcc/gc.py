@@ -14,29 +14,21 @@ all replicas refuse the same reads and writes. A new safe point takes effect whe
 A region that is made from another one, by a split or a snapshot, gets the GcState with the data.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
+from nokv.mvcc.garbage import RUN_KEYS_MIN, dead_run
 from nokv.mvcc.limits import ApplyLimits
-from nokv.mvcc.records import (
-    NO_TS,
-    CommitRecord,
-    TxnRecordTag,
-    WriteKind,
-    decode_commit,
-    decode_txn_record,
-    is_deletion,
-    is_lock,
-)
+from nokv.mvcc.records import NO_TS, CommitRecord, TxnRecordTag, WriteKind, decode_commit, decode_txn_record, txn_keys
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.kv import GcReply, GcRequest
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
-from nokv.storage.keys import TS_BYTES, decode_key, decode_ts, encode_bounds, encode_ts, gc_state_key
+from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_bounds, encode_ts, gc_state_key
 
-RUN_RECORDS_MIN: Final = 16
 NEWER_MAX: Final = 4
 """Number of versions above the safe point that are read one by one before a seek skips the remaining ones. Most keys
 have fewer versions than this number."""
@@ -45,7 +37,7 @@ have fewer versions than this number."""
 class _Commits:
     """Iterates over commit records in key order. Iterating is cheaper than a search for each key."""
 
-    __slots__ = ("_end", "_reader", "_records", "key", "raw", "steps")
+    __slots__ = ("_end", "_reader", "_records", "key", "raw")
 
     def __init__(self, reader: Reader, start: bytes, end: bytes) -> None:
         self._reader: Final = reader
@@ -53,7 +45,7 @@ class _Commits:
         self._records: Iterator[tuple[bytes, bytes]] = iter(())
         self.key = b""
         """b"" at the end."""
-        self.raw, self.steps = b"", 0
+        self.raw = b""
         self.seek(start)
 
     def seek(self, start: bytes) -> None:
@@ -64,24 +56,6 @@ class _Commits:
     def step(self) -> None:
         """Continue with the next record."""
         self.key, self.raw = next(self._records, (b"", b""))
-        self.steps += 1
-
-    def take_dead(self, suffix: bytes, budget: "_Budget") -> list[bytes]:
-        """Pass and return all records of the next key if it was deleted or only locked before `suffix`, and the budget
-        suffices. This saves decoding them. REQUIRES: the key has no transaction records."""
-        first, is_deleted = self.key, is_deletion(self.raw)
-        if first[-TS_BYTES:] <= suffix or not (is_deleted or is_lock(self.raw)):
-            return []
-        encoded, dead, size_bytes = first[:-TS_BYTES], [], 0
-        while self.key.startswith(encoded):
-            dead.append(self.key)
-            size_bytes += len(self.raw)
-            if len(dead) >= budget.records or size_bytes >= budget.bytes or (len(dead) > 1 and not is_deleted):
-                self.seek(first)
-                return []
-            self.key, self.raw = next(self._records, (b"", b""))
-        budget.records, budget.bytes = budget.records - len(dead), budget.bytes - size_bytes
-        return dead
 
     def down_to(self, encoded: bytes, suffix: bytes) -> None:
         """Skip the records of this key that are newer than `suffix`, an encoded timestamp."""
@@ -152,25 +126,18 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
     low, high = encode_bounds(max(request.start, region_start), region_end)
     limit = min(request.limit, limits.gc_visited_max)
     budget = _Budget(limits.gc_records_max, limits.gc_bytes_max)
+    visited, resume = 0, b""
+    if limit >= RUN_KEYS_MIN:
+        visited, low = _remove_dead_run(engine, low, high, request.safe_point, limit, budget)
     commits, txn_records = _Commits(engine, low, high), _TxnRecords(engine, low, high)
     found: list[_Garbage] = []
-    runs: list[list[bytes]] = [[]]  # adjacent commit records that are all removed
-    visited, resume, suffix = 0, b"", encode_ts(request.safe_point)
     while commits.key or txn_records.key:
         encoded = min(key for key in (commits.key, txn_records.key) if key)[:-TS_BYTES]
         if visited >= limit or budget.records <= 0 or budget.bytes <= 0:
             resume = decode_key(encoded)
             break
         visited += 1
-        if not txn_records.key.startswith(encoded) and (dead := commits.take_dead(suffix, budget)):
-            runs[-1] += dead
-            continue
-        steps = commits.steps
         garbage, done = _garbage_of(engine, commits, txn_records, encoded, request.safe_point, budget)
-        if done and commits.steps - steps == len(garbage.commits):
-            runs[-1] += [stored for stored, _start_ts in garbage.commits]
-        else:
-            runs += [[stored] for stored, _start_ts in garbage.commits] + [[]]
         if garbage:
             budget.records -= len(garbage)
             found.append(garbage)
@@ -178,10 +145,33 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
             resume = decode_key(encoded)
             break
     for garbage in found:  # remove the records only now, because writes during a scan are not allowed
-        _remove_txn_records(engine, garbage)
-    for run in runs:
-        _remove_commits(engine, run)
+        _remove(engine, garbage)
     return GcReply(limits.gc_records_max - budget.records, resume)
+
+
+def _remove_dead_run(
+    engine: Engine, low: bytes, high: bytes, safe_point: Ts, keys_max: int, budget: _Budget
+) -> tuple[int, bytes]:
+    """Remove the first keys of a range, as long as all their records are garbage. Returns their number and their end.
+
+    This has the same effect as `_garbage_of`, in a fraction of the time (ops/bench/scaling/queue_costs.py). Rollback
+    records and the key at which the budget ends are left to that function.
+    """
+    keys, records = dead_run(engine, low, high, safe_point, keys_max, budget.records - 1)
+    if len(keys) < RUN_KEYS_MIN:
+        return 0, low
+    owned, end = txn_keys(records), after_versions(keys[-1])
+    txn_records = engine.first_keys(ColumnFamily.DEFAULT, low, end, len(owned) + 1)
+    if not owned.issuperset(txn_records):
+        end = min(set(txn_records) - owned)[:-TS_BYTES]
+        del keys[bisect_left(keys, end) :], records[bisect_left(records, (end, b"")) :]
+    size_bytes = sum([len(raw) for _stored, raw in records])
+    if size_bytes >= budget.bytes:
+        return 0, low
+    engine.delete_run(ColumnFamily.DEFAULT, low, end, len(txn_records))
+    budget.records -= engine.delete_run(ColumnFamily.WRITE, low, end, len(records))
+    budget.bytes -= size_bytes
+    return len(keys), end
 
 
 def _garbage_of(
@@ -242,21 +232,12 @@ def _is_rollback(reader: Reader, stored: bytes, safe_point: Ts, budget: _Budget)
     )
 
 
-def _remove_commits(engine: Engine, run: list[bytes]) -> None:
-    """Remove adjacent commit records. A long run takes half the time (ops/bench/scaling/queue_costs.py)."""
-    if len(run) >= RUN_RECORDS_MIN:
-        removed = engine.delete_run(ColumnFamily.WRITE, min(run), max(run) + b"\0", len(run))
-        assert removed == len(run)
-    else:
-        for stored in run:
-            engine.delete(ColumnFamily.WRITE, stored)
-
-
-def _remove_txn_records(engine: Engine, garbage: _Garbage) -> None:
-    """Remove the rollback records, and the transaction record of each commit record."""
+def _remove(engine: Engine, garbage: _Garbage) -> None:
+    """Remove the records, and with each commit record its transaction record."""
     for stored, start_ts in garbage.commits:
         if start_ts is not None:
             engine.delete(ColumnFamily.DEFAULT, stored[:-TS_BYTES] + encode_ts(start_ts))
+        engine.delete(ColumnFamily.WRITE, stored)
     for stored in garbage.txn_records:
         engine.delete(ColumnFamily.DEFAULT, stored)
 

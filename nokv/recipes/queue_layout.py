@@ -48,7 +48,7 @@ class QueueKeys:
         The time only keeps the receipts in order, so that checkpoints and garbage collection touch few pages.
         """
         prefix = self.claims + beside + b":" if beside else self._receipts
-        return b"%s%08x%s" % (prefix, int(time()), os.urandom(10).hex().encode())
+        return b"%s%011x%s" % (prefix, int(time() * 1000), os.urandom(10).hex().encode())
 
     def attempts(self, job_id: bytes) -> bytes:
         """The key that counts the attempts of a job."""

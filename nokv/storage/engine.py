@@ -145,8 +145,8 @@ class Watcher(Protocol):
         """The open transaction contains this new value."""
         ...
 
-    def removed(self, key: bytes) -> None:
-        """The open transaction no longer has this key."""
+    def removed(self, keys: Sequence[bytes]) -> None:
+        """The open transaction no longer has these keys. They ascend, and no stored key lies between them."""
         ...
 
     def before_checkpoint(self) -> None:
@@ -234,6 +234,10 @@ class Engine(Reader, Protocol):
         """The tracker that `track` has set, or None."""
         ...
 
+    def first_keys(self, cf: ColumnFamily, start: bytes, end: bytes, count: int) -> list[bytes]:
+        """The first `count` keys with start <= key < end (b"" as end: no bound). No value is read."""
+        ...
+
     def record_sizes(
         self, cf: ColumnFamily, start: bytes, end: bytes, cost: int
     ) -> tuple[list[tuple[bytes, int]], bytes]:
@@ -268,7 +272,7 @@ class Engine(Reader, Protocol):
 
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first `records_max` keys with start <= key < end (b"" as end: no bound), and return how many there
-        were. Long values are not read, because reading a thousand of them would take seconds."""
+        were. Only a few long values are read, because a thousand of them would take seconds."""
         ...
 
     def dirty_bytes(self) -> int:

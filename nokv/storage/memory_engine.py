@@ -184,7 +184,7 @@ class MemoryEngine(_Tables):
         if self._tally is not None and cf in COUNTED_FAMILIES:
             self._tally.removed(key, len(key) + len(before), was_last=self._is_only_version(cf, key), estimated=False)
         if cf is self._watched and self._watcher is not None:
-            self._watcher.removed(key)
+            self._watcher.removed([key])
         return True
 
     def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
@@ -205,9 +205,8 @@ class MemoryEngine(_Tables):
         for key in keys:
             self.delete(cf, key)
         self._watcher = watcher
-        if cf is self._watched and watcher is not None:
-            for key in keys:
-                watcher.removed(key)
+        if keys and cf is self._watched and watcher is not None:
+            watcher.removed(keys)
         return len(keys)
 
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
@@ -253,6 +252,10 @@ class MemoryEngine(_Tables):
             if other != key:
                 return not other.startswith(encoded)
         return True
+
+    def first_keys(self, cf: ColumnFamily, start: bytes, end: bytes, count: int) -> list[bytes]:
+        """The first keys of a range."""
+        return [key for key, _value in islice(self.scan(cf, start, end), count)]
 
     def record_sizes(
         self, cf: ColumnFamily, start: bytes, end: bytes, cost: int

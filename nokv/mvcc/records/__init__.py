@@ -17,6 +17,7 @@ from nokv.mvcc.records.encoding import (
     is_permanent_put,
     is_rollback,
     permanent_short_value,
+    txn_keys,
 )
 from nokv.mvcc.records.types import (
     NO_TS,
@@ -56,4 +57,5 @@ __all__ = [
     "is_permanent_put",
     "is_rollback",
     "permanent_short_value",
+    "txn_keys",
 ]

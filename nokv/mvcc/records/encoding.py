@@ -27,11 +27,13 @@ Kinds, flags and tags are on disks and must not change. Decoding is strict and r
 """
 
 import struct
+from collections.abc import Iterable
 from typing import Final
 
 from nokv.mvcc.records.types import NO_TS, CommitRecord, LockRecord, TxnRecord, TxnRecordTag, WriteKind
 from nokv.proto.ids import Ts
 from nokv.storage.engine import CorruptionError
+from nokv.storage.keys import TS_BYTES
 
 _KIND_MASK: Final = 0x03
 _INLINE: Final = 0x04
@@ -51,6 +53,8 @@ _DELETE: Final = int(WriteKind.DELETE)
 _LOCKED: Final = int(WriteKind.LOCK)
 """Python 3.11 needs over ten times as long to look up a member of an enum as a global name."""
 _COMMIT_BYTES: Final = _COMMIT.size
+_DESCENDING: Final = bytes(range(255, -1, -1))
+"""Translates a timestamp of a record into that of a key."""
 _VALUE: Final = bytes([TxnRecordTag.VALUE])
 ROLLBACK_RECORD: Final = bytes([TxnRecordTag.ROLLED_BACK])
 """The transaction record of a rolled back transaction."""
@@ -187,6 +191,15 @@ def is_lock(raw: bytes) -> bool:
 
 
 # ---- transaction records --------------------------------------------------------------------------------------------
+
+
+def txn_keys(commits: Iterable[tuple[bytes, bytes]]) -> set[bytes]:
+    """The stored keys of the transaction records that belong to these commit records, each with its stored key."""
+    return {
+        stored[:-TS_BYTES] + raw[1:_COMMIT_BYTES].translate(_DESCENDING)
+        for stored, raw in commits
+        if raw[0] & _RAISED or not raw[0] & (_KIND_MASK | _INLINE)
+    }
 
 
 def encode_value_record(value: bytes) -> bytes:

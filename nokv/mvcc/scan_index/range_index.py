@@ -24,6 +24,8 @@ Invariant: every range is correct (see empty_ranges.py) after every single write
 installed or a replica is deleted.
 """
 
+from bisect import bisect_left
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from nokv.mvcc.key_state import newest_version
@@ -184,15 +186,20 @@ class RangeIndex:
             self.explore(key)
             reached = self.ranges.skip_up(key, LATEST)
 
-    def removed(self, stored: bytes) -> None:
-        """Update the index after a commit record was removed. An older version of the key may have a value, and the
-        range may have no keys left."""
-        key = stored[:-TS_BYTES]
-        found = self.ranges.covering(key)
-        if found is None or self._update_range(found, key):
-            return
-        if not self._has_records(found):
-            self.ranges.replace(found)
+    def removed(self, keys: Sequence[bytes]) -> None:
+        """Update the index after adjacent commit records were removed. A range may have no keys left. Only the first
+        and the last key may have other versions, and so a value."""
+        at, last = 0, len(keys) - 1
+        while at <= last:
+            key = keys[at][:-TS_BYTES]
+            found, following = self.ranges.around(key)
+            if found is None or key >= found.end:
+                end = END if following is None else following.start
+            else:
+                end = found.end
+                if not self._update_range(found, key) and not self._has_records(found):
+                    self.ranges.replace(found)
+            at = bisect_left(keys, end, at + 1, last)
 
     def _update_range(self, found: EmptyRange, key: bytes, *, new: bool = False) -> bool:
         """Update the range after a record of a key in it was written or removed. `new`: the key was not counted

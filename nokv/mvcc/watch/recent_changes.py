@@ -143,13 +143,25 @@ class _RecordingEngine:
     """Wraps the engine methods that commands use, and reports each commit record that a command writes.
     A committed LOCK changes no value and is not reported."""
 
-    __slots__ = ("_put", "_record", "delete", "delete_run", "get", "scan", "seek", "seek_back", "seek_key")
+    __slots__ = (
+        "_put",
+        "_record",
+        "delete",
+        "delete_run",
+        "first_keys",
+        "get",
+        "scan",
+        "seek",
+        "seek_back",
+        "seek_key",
+    )
 
     def __init__(self, engine: Engine, record: Callable[[Entry], None]) -> None:
         self._put: Final = engine.put
         self._record: Final = record
         self.delete: Final = engine.delete
         self.delete_run: Final = engine.delete_run
+        self.first_keys: Final = engine.first_keys
         self.get: Final = engine.get
         self.scan: Final = engine.scan
         self.seek: Final = engine.seek

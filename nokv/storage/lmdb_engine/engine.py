@@ -21,9 +21,11 @@ transaction is unchanged. Any other failure of a checkpoint closes the engine.
 """
 
 import os
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from itertools import islice
 from operator import add, ne
 from pathlib import Path
 from threading import Event
@@ -317,7 +319,7 @@ class LmdbEngine(LmdbReads):
             if self.copy is not None:
                 self.copy.delete(cf, key)
             if cf is self._watched and self._watcher is not None:
-                self._watcher.removed(key)
+                self._watcher.removed([key])
         return found
 
     def _delete_counted(self, cf: ColumnFamily, key: bytes, tally: Tally) -> bool:
@@ -377,15 +379,16 @@ class LmdbEngine(LmdbReads):
         """Remove the first keys of a range, and return their number."""
         keys: list[bytes] = []
         sizes: list[int] = []
-        has_short_values = cf is _WRITE
         self._ahead.begin_bulk()
         try:
             cursor, before = self._cursors[cf], self._txn.stat(self._dbs[cf])
             cursor.set_range(start)
             # a deletion moves the cursor to the next key, which is b"" at the end
             while len(keys) < records_max and (key := cursor.key()) and (not end or key < end):
-                if has_short_values:
-                    sizes.append(len(key) + len(cursor.value()) - CHECKSUM_BYTES)
+                if cf is _WRITE or self._long_read_bytes < LONG_READ_BYTES_MAX:
+                    sizes.append(len(key) + (value_bytes := len(cursor.value()) - CHECKSUM_BYTES))
+                    if value_bytes >= LONG_VALUE_BYTES:
+                        self._long_read_bytes += value_bytes
                 cursor.delete()
                 keys.append(key)
             freed = {name: max(0, before[name] - now) for name, now in self._txn.stat(self._dbs[cf]).items()}
@@ -398,14 +401,12 @@ class LmdbEngine(LmdbReads):
             for key in keys:
                 self.copy.delete(cf, key)
         if (tally := self._tallies[cf]) is not None:
-            if not has_short_values:
+            if estimated := len(sizes) < len(keys):
                 freed_bytes = int((freed["leaf_pages"] * PAGE_FILL + freed["overflow_pages"]) * self._page_bytes)
                 sizes = [freed_bytes // len(keys)] * len(keys)
-            tally.removed_run(keys, sizes, self._only_versions(cf, keys), estimated=not has_short_values)
+            tally.removed_run(keys, sizes, self._only_versions(cf, keys), estimated=estimated)
         if cf is self._watched and self._watcher is not None:
-            removed = self._watcher.removed
-            for key in keys:
-                removed(key)
+            self._watcher.removed(keys)
         return len(keys)
 
     def _only_versions(self, cf: ColumnFamily, keys: Sequence[bytes]) -> list[bool]:
@@ -457,6 +458,16 @@ class LmdbEngine(LmdbReads):
     def tally(self) -> Tally | None:
         """The tally, or None."""
         return self._tallies[_WRITE]
+
+    def first_keys(self, cf: ColumnFamily, start: bytes, end: bytes, count: int) -> list[bytes]:
+        """The first keys of a range."""
+        cursor = self._cursors[cf]
+        self._ahead.begin_bulk()
+        try:
+            keys = list(islice(cursor.iternext(values=False), count)) if cursor.set_range(start) else []
+        except lmdb.Error as error:
+            raise self._failed(error) from None
+        return keys[: bisect_left(keys, end)] if end else keys
 
     def record_sizes(
         self, cf: ColumnFamily, start: bytes, end: bytes, cost: int

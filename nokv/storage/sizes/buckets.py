@@ -135,8 +135,8 @@ class Buckets:
 
     def added_run(self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool]) -> None:
         """See Tally."""
-        bucket = self._bucket_of_run(keys)
-        if bucket is None:
+        bucket = self.items[self.index(keys[-1])]
+        if bucket.start > keys[0][:-TS_BYTES]:  # several buckets count these records and their keys
             for key, size_bytes, is_first in zip(keys, sizes, are_first, strict=True):
                 self.added(key, size_bytes, is_first)
             return
@@ -151,21 +151,18 @@ class Buckets:
         self, keys: Sequence[bytes], sizes: Sequence[int], were_last: Sequence[bool], *, estimated: bool
     ) -> None:
         """See Tally."""
-        bucket = self._bucket_of_run(keys)
-        if bucket is None or bucket.records <= len(keys):
-            for key, size_bytes, was_last in zip(keys, sizes, were_last, strict=True):
-                self.removed(key, size_bytes, was_last=was_last, estimated=estimated)
-            return
-        bucket.size_bytes = max(bucket.size_bytes - sum(sizes), 0)
-        bucket.records -= len(keys)
-        bucket.keys = max(bucket.keys - sum(were_last), 0)
-        bucket.estimated |= estimated
-        self._changed.add(bucket.start)
-
-    def _bucket_of_run(self, keys: Sequence[bytes]) -> Bucket | None:
-        """The bucket that counts all of these records and their keys. None if several buckets do."""
-        bucket = self.items[self.index(keys[-1])]
-        return bucket if bucket.start <= keys[0][:-TS_BYTES] else None
+        at = 0
+        while at < len(keys):
+            index = self.index(keys[at])
+            bucket, end = self.items[index], self.end(index)
+            last = min(bisect_left(keys, end, at) if end else len(keys), at + bucket.records) - 1
+            if at < last and bucket.start <= keys[at][:-TS_BYTES]:
+                bucket.size_bytes = max(bucket.size_bytes - sum(sizes[at:last]), 0)
+                bucket.records -= last - at
+                bucket.keys = max(bucket.keys - sum(were_last[at:last]), 0)
+                at = last
+            self.removed(keys[at], sizes[at], was_last=were_last[at], estimated=estimated)  # it may empty the bucket
+            at += 1
 
     def _bucket_of_key(self, key: bytes) -> Bucket:
         """The bucket that counts the key of a record. The caller changes the bucket."""

@@ -39,6 +39,9 @@ STEPS_PER_TURN: Final = 4
 """The `gc.keys_per_turn` of one `gc.turn_ms` are divided into this many steps."""
 IDLE_SPEEDUP: Final = 4
 """Factor by which steps are more frequent while the node serves no requests."""
+RUN_SPEEDUP: Final = 16
+"""A record in a run of deleted keys is collected about this many times as fast as a single key. So a step in a run
+waits for this many times the credit, and takes as long as other steps."""
 CATCH_UP_FACTOR: Final = 2
 CREDIT_MAX: Final = 16_384
 """Most records of a step that keeps up with writes. This is about what the writes of two passes can produce."""
@@ -97,6 +100,7 @@ class GarbageCollector(Job):
         self.collecting: Final[dict[RegionId, Replica]] = {}
         """Regions with garbage that is due, in the order of their turns."""
         self._next_step_ms = 0
+        self._speedup = 1  # of the last step
         self._paid = 0
         """The part of CATCH_UP_FACTOR times the produced garbage for which steps were made."""
         self._sending_since_ms: int | None = None
@@ -220,7 +224,7 @@ class GarbageCollector(Job):
         host, earned = self._host, CATCH_UP_FACTOR * self._garbage.produced
         self._paid = max(self._paid, earned - CREDIT_MAX)
         credit = earned - self._paid
-        if now_ms >= self._next_step_ms or credit * STEPS_PER_TURN >= self._config.keys_per_turn:
+        if now_ms >= self._next_step_ms or credit * STEPS_PER_TURN >= self._config.keys_per_turn * self._speedup:
             serves = host.pacer.serving or host.pacer.node_serving
             pause_ms = self._config.turn_ms // (STEPS_PER_TURN * (1 if serves else IDLE_SPEEDUP))
             if host.checkpoint.transaction_full or self._waits_for_snapshots(now_ms):
@@ -256,7 +260,7 @@ class GarbageCollector(Job):
         limits = StepLimits(keys, max(per_turn, credit), max(host.config.limits.proposals_max // 2, 1))
         region, safe_points = replica.region, self.safe_points
         step = plan_step(self._engine, self._garbage, region, progress.cursor, safe_points.collect_ts, limits)
-        progress.cursor = step.cursor
+        progress.cursor, self._speedup = step.cursor, RUN_SPEEDUP if step.is_run else 1
         if step.requests and progress.safe_point(_machine(replica)) < safe_points.safe_point:
             # A region that always has a step in flight would not get to propose the safe point by itself.
             step.requests.append(GcRequest(region.epoch, safe_points.safe_point, b"", 0))

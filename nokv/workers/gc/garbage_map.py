@@ -141,17 +141,15 @@ class GarbageMap:
         """If a range begins with deleted keys: the oldest timestamp of its first records, before which none of their
         keys is due, and the end of these keys. Otherwise UNKNOWN. This is much cheaper than reading the records."""
         engine, count = self._engine, self._limits.listed_max
-        if dead_run(engine, low, high, NEVER, count, 4 * count).keys < count:
+        if len(dead_run(engine, low, high, NEVER, count, 4 * count)[0]) < count:
             return UNKNOWN, high
-        sizes, resume = engine.record_sizes(ColumnFamily.WRITE, low, high, 8 * count + self._limits.survey_keys)
-        end, suffixes = resume[:-TS_BYTES] or high, [stored[-TS_BYTES:] for stored, _size in sizes]
-        stored = engine.seek_key(ColumnFamily.DEFAULT, low)
-        while stored is not None and (not end or stored < end):
-            if len(suffixes) > 4 * len(sizes):
-                return UNKNOWN, high
-            suffixes.append(stored[-TS_BYTES:])
-            stored = engine.seek_key(ColumnFamily.DEFAULT, stored + b"\0")
-        return decode_ts(b"\0" + max(suffixes)), end
+        records_max = 8 * count + self._limits.survey_keys
+        commits = engine.first_keys(ColumnFamily.WRITE, low, high, records_max + 1)
+        end = commits.pop()[:-TS_BYTES] if len(commits) > records_max else high
+        txn_records = engine.first_keys(ColumnFamily.DEFAULT, low, end, records_max + 1)
+        if len(txn_records) > records_max:
+            return UNKNOWN, high
+        return decode_ts(b"\0" + max([stored[-TS_BYTES:] for stored in commits + txn_records])), end
 
     def _mark(self, key: bytes, due: Ts) -> None:
         """Record that a key may be due from this timestamp on."""

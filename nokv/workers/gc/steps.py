@@ -1,24 +1,26 @@
 """Plans one step of collection in a region: the requests that remove a bounded amount of the garbage in the map.
 
 A step consists of ordinary GcRequests, which replicas of every version apply in the same way. A key with more garbage
-than the step allows is collected at a lower timestamp, which removes only its oldest records. A long
-run of deleted keys, as a queue leaves it, is read once and becomes one request (ops/bench/scaling/queue_costs.py).
+than the step allows is collected at a lower timestamp, which removes only its oldest records. A long run of deleted
+keys, as a queue leaves it, becomes one request, and its values are not read (ops/bench/scaling/queue_costs.py).
 """
 
+from bisect import bisect_left
+from itertools import islice
 from typing import Final, NamedTuple
 
-from nokv.mvcc.garbage import dead_run, due_of, portion
+from nokv.mvcc.garbage import RUN_KEYS_MIN, dead_run, due_of, portion
 from nokv.proto.ids import Ts
 from nokv.proto.kv import GcRequest
 from nokv.proto.region import Region
-from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.keys import TS_BYTES, after_versions, decode_key, encode_bounds, next_key
+from nokv.storage.engine import ColumnFamily, Engine, Reader
+from nokv.storage.keys import TS_BYTES, after_versions, decode_key, encode_bounds, encode_ts, next_key
 from nokv.workers.gc.garbage_map import GarbageMap
 
 SURVEY_COST: Final = 32
 """A survey takes about as long as the collection of this many keys."""
-RUN_KEYS_MIN: Final = 16
-"""Fewer deleted keys in a row are left to a survey."""
+RUN_RECORDS_MAX: Final = 2048
+"""Most records of one request. `gc` would not complete twice as many (ApplyLimits)."""
 DISTANCE_MAX: Final = 4
 """A request is extended by up to this many keys to reach the next due key, which is cheaper than another request."""
 
@@ -33,15 +35,16 @@ class StepLimits(NamedTuple):
 
 class Step(NamedTuple):
     """`cursor`: where the next step continues; b"" is the start of the region. `records`: about how many the requests
-    remove, and SURVEY_COST for each survey."""
+    remove, and SURVEY_COST for each survey. `is_run`: it ends in a run of deleted keys."""
 
     requests: list[GcRequest]
     cursor: bytes
     records: int
+    is_run: bool = False
 
 
 def plan_step(
-    reader: Reader, garbage: GarbageMap, region: Region, cursor: bytes, collect_ts: Ts, limits: StepLimits
+    engine: Engine, garbage: GarbageMap, region: Region, cursor: bytes, collect_ts: Ts, limits: StepLimits
 ) -> Step:
     """The next step from `cursor` on. It has no requests if the visited keys turn out to have no garbage."""
     low, high = encode_bounds(region.start, region.end)
@@ -49,7 +52,7 @@ def plan_step(
         cursor = low
     requests: list[GcRequest] = []
     waiting: list[bytes] = []
-    keys, records, last = 0, 0, b""
+    keys, records, last, is_run = 0, 0, b"", False
     while keys < limits.keys and records < limits.records and len(requests) < limits.requests:
         if not waiting:
             work = None if high and cursor >= high else garbage.first_due(cursor, high, collect_ts)
@@ -57,32 +60,46 @@ def plan_step(
                 return Step(requests, b"", records)
             cursor, waiting = work.start, work.keys[::-1]
         if not waiting:
-            run = dead_run(reader, cursor, high, collect_ts, limits.keys - keys, limits.records - records)
-            if run.keys >= RUN_KEYS_MIN or (run.is_at_limit and requests):
-                if run.keys:
-                    requests.append(GcRequest(region.epoch, collect_ts, decode_key(run.first), run.keys))
-                    cursor, last = next_key(run.last), run.last
-                    keys, records = keys + run.keys, records + run.records
-                if run.is_at_limit:
-                    break
+            if run := _old_run(engine, cursor, high, collect_ts, limits.keys - keys, limits.records - records):
+                count, last, is_run = len(set(run)), run[-1], True
+                requests.append(GcRequest(region.epoch, collect_ts, decode_key(run[0]), count))
+                cursor, keys, records = next_key(last), keys + count, records + len(run)
                 continue
+            if requests:
+                break  # the rest of the limits may have been too small for a run
             garbage.survey(cursor, high, collect_ts)
             keys, records = keys + SURVEY_COST, records + SURVEY_COST
             continue
-        key = waiting.pop()
-        keys, cursor, due = keys + 1, next_key(key), due_of(reader, key)
+        key, is_run = waiting.pop(), False
+        keys, cursor, due = keys + 1, next_key(key), due_of(engine, key)
         if due > collect_ts:
             garbage.refresh(key, cursor)
             records += 1
             continue
-        ts, count = portion(reader, key, collect_ts, limits.records - records)
+        ts, count = portion(engine, key, collect_ts, limits.records - records)
         ts, records = max(ts, due), records + count
-        if requests and requests[-1].safe_point == ts and (distance := _distance(reader, last, key)):
+        if requests and requests[-1].safe_point == ts and (distance := _distance(engine, last, key)):
             requests[-1] = GcRequest(region.epoch, ts, requests[-1].start, requests[-1].limit + distance)
         else:
             requests.append(GcRequest(region.epoch, ts, decode_key(key), 1))
         last = key
-    return Step(requests, cursor, records)
+    return Step(requests, cursor, records, is_run)
+
+
+def _old_run(engine: Engine, low: bytes, high: bytes, collect_ts: Ts, keys_max: int, records_max: int) -> list[bytes]:
+    """If a range begins with deleted keys: the key of each commit record, up to the first key that has a record at or
+    above `collect_ts`. Only the first keys are checked, because `gc` keeps the keys with a value anyway."""
+    records_max = min(records_max, RUN_RECORDS_MAX)
+    if len(dead_run(engine, low, high, collect_ts, min(keys_max, RUN_KEYS_MIN), records_max)[0]) < RUN_KEYS_MIN:
+        return []
+    commits, oldest = engine.first_keys(ColumnFamily.WRITE, low, high, records_max + 1), encode_ts(collect_ts)
+    run = [stored[:-TS_BYTES] for stored in commits]
+    count = next((at for at, stored in enumerate(commits) if stored[-TS_BYTES:] <= oldest), records_max)
+    if count < len(run):
+        del run[bisect_left(run, run[count]) :]
+    if len(run) > keys_max and (excess := next(islice(dict.fromkeys(run), keys_max, None), b"")):
+        del run[bisect_left(run, excess) :]
+    return run
 
 
 def _distance(reader: Reader, key: bytes, target: bytes) -> int:

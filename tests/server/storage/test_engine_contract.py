@@ -2,7 +2,7 @@
 
 import random
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -268,12 +268,20 @@ class Notes:
         assert self.engine.get(CF.WRITE, key) == value
         self.heard.append((key, value))
 
-    def removed(self, key: bytes) -> None:
-        assert self.engine.get(CF.WRITE, key) is None
-        self.heard.append(key)
+    def removed(self, keys: Sequence[bytes]) -> None:
+        assert all(self.engine.get(CF.WRITE, key) is None for key in keys)
+        self.heard += keys
 
     def before_checkpoint(self) -> None:
         self.engine.put(CF.META, b"heard", b"%d" % len(self.heard))
+
+
+def test_first_keys_end_at_the_count_or_the_bound(engine: Engine) -> None:
+    for key in (b"a", b"b", b"c"):
+        engine.put(CF.DEFAULT, key, bytes(9000))
+    assert engine.first_keys(CF.DEFAULT, b"", b"", 2) == [b"a", b"b"]
+    assert engine.first_keys(CF.DEFAULT, b"a\0", b"c", 9) == [b"b"]
+    assert engine.first_keys(CF.DEFAULT, b"d", b"", 9) == engine.first_keys(CF.WRITE, b"", b"", 9) == []
 
 
 def test_a_watcher_receives_each_change_of_its_column_family(engine: Engine) -> None:

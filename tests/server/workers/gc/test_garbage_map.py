@@ -7,6 +7,8 @@ from random import Random
 import pytest
 
 from nokv.mvcc.evaluate import evaluate
+from nokv.mvcc.limits import ApplyLimits
+from nokv.mvcc.scan_index.range_index import index_of
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto import kv
 from nokv.proto.ids import Ts, ts_of
@@ -205,6 +207,42 @@ def test_runs_of_deleted_keys_are_collected_in_few_bounded_requests(store: Store
     assert left == sorted(b"%04d" % at for at in (*kept, kept[0]))
     assert SizeMap(store.engine).measure(b"", b"", Budget(1 << 30))[:2] == true_size(store.engine, b"", b"")
     assert requests < 40
+
+
+def finish_jobs(store: Store, rng: Random) -> None:
+    """Leave runs of deleted keys and receipts, between which a few keys have other records."""
+    for number in range(0, 800, 2):
+        key, value = b"%04d" % number, bytes(rng.choice((1, 300, 5000)))
+        put, lock, delete = kv.Mutation(PUT, key, value), kv.Mutation(LOCK, key), kv.Mutation(DELETE, key)
+        usual = rng.choice(([put, delete], [put, lock, put, delete], [lock]))
+        for mutation in usual if rng.random() < 0.98 else rng.choice(([put], [put, lock], [delete, put])):
+            start_ts = store.ts()
+            if mutation is delete:  # a blind write above newer commits
+                start_ts = Ts(start_ts - ts_of(50) + 16)
+            store.apply(kv.OnePhaseRequest(FIRST_EPOCH, (mutation,), start_ts, mutation is delete))
+        if rng.random() < 0.02:
+            store.apply(kv.BatchRollbackRequest(FIRST_EPOCH, (b"%04d" % (number + rng.randrange(2)),), store.ts()))
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60))])
+def test_a_run_is_collected_exactly_like_single_keys(store: Store, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replicas of older versions collect all keys one by one, and must stop at the same record."""
+    rng, reference, index = Random(seed), MemoryEngine(), index_of(store.engine)
+    finish_jobs(store, rng)
+    store.cut_buckets(*(b"%04d" % rng.randrange(800) for _ in range(12)))
+    for record in records(store.engine):
+        reference.put(*record)
+    for _ in range(40):
+        ts, start = ts_of(store.now_ms - rng.randrange(300)), b"%04d" % rng.randrange(800)
+        request = kv.GcRequest(FIRST_EPOCH, ts, start, rng.choice((16, 25, 99)))
+        limits = ApplyLimits(gc_records_max=rng.randrange(30, 90), gc_bytes_max=rng.choice((400, 1 << 20)))
+        with monkeypatch.context() as patch:
+            patch.setattr("nokv.mvcc.gc.RUN_KEYS_MIN", 1 << 30)
+            expected = evaluate(reference, request, limits=limits)
+        assert evaluate(store.engine, request, limits=limits) == expected
+        assert records(store.engine) == records(reference)
+        assert SizeMap(store.engine).measure(start, b"", Budget(1 << 30))[:2] == true_size(store.engine, start, b"")
+        assert all(next(store.engine.scan(ColumnFamily.WRITE, one.start, one.end), None) for one in index.ranges)
 
 
 def test_loaded_keys_are_never_visited(store: Store) -> None:

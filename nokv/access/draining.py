@@ -41,7 +41,7 @@ def purpose_of(request: object, *, drains: bool, counts: Callable[[bytes], bool]
         return Purpose.DELETES if isinstance(request, begins) else Purpose.ENDS
     if isinstance(request, kv.OnePhaseRequest | kv.PrewriteRequest):
         removes = all(
-            tracks_collection(key, value) or (len(value) <= DEFINITION_BYTES_MAX and defines_table(key))
+            tracks_collection(key, value) or (len(value) <= DEFINITION_BYTES_MAX and bool(defines_table(key)))
             for key, value in stored
         )
     else:

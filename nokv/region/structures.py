@@ -83,10 +83,8 @@ def is_costly_cut(key: bytes, region: Region) -> bool:
     return any(one.kind in kinds or one.lies_in(region) for one in structures_cut_by(key))
 
 
-def defines_table(key: bytes) -> bool:
-    """Whether a key is the definition, the annex or the history of a table."""
-    found = _TABLE.match(key)
-    return found is not None and key[found.end() :] in (b"", b"a", b"H")
+defines_table: Final = re.compile(_TABLE.pattern + rb"[aH]?").fullmatch
+"""Matches a key that is the definition, the annex or the history of a table."""
 
 
 def tracks_collection(key: bytes, value: bytes) -> bool:

@@ -102,12 +102,13 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         """The same index in another state."""
         return structs.replace(self, state=state)
 
-    def describe(self) -> str:
-        """Everything but the state, for people."""
+    def describe(self, compared_with: "IndexDefinition | None" = None) -> str:
+        """Everything but the state, for people. "global" is said only in comparison with a local index."""
+        place = "local " if self.local else "global " if compared_with and compared_with.local else ""
         fields = [f"{field} descending" if at in self.descending else field for at, field in enumerate(self.fields)]
         where = " and ".join(f"{field} = {value!r}" for field, value in self.constants.items())
         parts = {
-            f"{'local ' * self.local}{'unique ' * self.unique}on {', '.join(fields) or 'a function'}": True,
+            f"{place}{'unique ' * self.unique}on {', '.join(fields) or 'a function'}": True,
             f"descending at {list(self.descending)}": self.descending and not fields,
             f"for each element{f' of {self.each}' if fields else ''}": self.each,
             f"where {where or 'a function is true'}": self.where,

@@ -256,9 +256,8 @@ class Schema(Generic[K, R]):
         if declared is None or may_differ:
             return self.in_own_names(stored, definition)
         text = (
-            f"is {'global ' * (declared.definition.local > stored.local)}{stored.describe()}, but this program "
-            f"declares it {'global ' * (stored.local > declared.definition.local)}{declared.definition.describe()}: "
-            "give the new index another name, or drop the old index"
+            f"is {stored.describe(declared.definition)}, but this program declares it "
+            f"{declared.definition.describe(stored)}: give the new index another name, or drop the old index"
         )
         raise TableError(text, table=table, index=name)
 

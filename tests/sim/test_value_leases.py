@@ -209,6 +209,26 @@ def test_a_commit_in_two_phases_does_not_check_a_leased_definition(run: Any) -> 
     run(scenario)
 
 
+def test_frequent_commits_in_two_phases_get_a_lease_without_any_lookup(run: Any) -> None:
+    async def scenario(shop: Shop) -> None:
+        async def order(tx: nokv.AsyncTxn, number: int) -> None:
+            await table.on(tx).insert({"shop": 1, "id": number, "a": number})
+            await tx.add(b"stock")
+            await tx.add(b"zone")
+
+        await shop.admin.cluster.split(b"t")
+        table = table_of(shop.admin, "a")
+        await shop.admin.run(order, -1)
+        shop.requests.clear()
+        for number in range(200):
+            await shop.admin.run(order, number)
+            await asyncio.sleep(0.01)
+        assert shop.requests[False, Kind.KV_PREWRITE_UPDATES] >= 400
+        assert shop.requests[True, Kind.KV_REFRESH] <= 40
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("counters", [(), (b"stock",), (b"0", b"stock")], ids=["table", "one counter", "two regions"])
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_the_end_of_a_lease_repeats_a_function_only_if_the_definition_has_changed(

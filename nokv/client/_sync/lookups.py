@@ -12,7 +12,8 @@ worker with an index would otherwise limit the whole table (`python -m ops.bench
 step is tried once. A lookup that it leaves incomplete is then read separately, so a lock delays no other call.
 """
 
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from itertools import chain
@@ -24,6 +25,7 @@ from nokv.client._sync.reads import BATCH_KEYS, CALL_KEYS, Reads
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
+from nokv.client.errors import NokvError
 from nokv.client.lookup import NO_RANGE, Found, Query, are_one_snapshot, missing_keys
 from nokv.client.older_nodes import UnsupportedError
 from nokv.client.results import pairs_of
@@ -41,6 +43,9 @@ NEW: Final = Ts(0)
 """Asks for a new timestamp that nobody else gets."""
 WIDE_KEYS_MAX: Final = 128
 """Keys of several regions in one request. With more keys, a request for each region adds little."""
+
+OFTEN_S: Final = 0.25
+"""Commits at this distance get several uses from one lease."""
 
 SHARED_PAIRS_MAX: Final = 64
 """The longest page that shares a request. A request adds little to the cost of a longer page."""
@@ -72,6 +77,9 @@ class Lookups:
         self._groups: dict[RegionId, int] = {}  # the last LookupReply.group of each region
         self._leases: dict[bytes, tuple[tuple[bytes | None, int], Ts]] = {}
         """For each stable key: its last value with `Session.new_nodes` at that time, and the end of the lease."""
+        self._missed_s: dict[bytes, float] = {}  # when a commit has last lacked the lease of a stable key
+        self._wanted_leases: dict[bytes, bytes] = {}  # for a stable key, a key whose worker is to be asked
+        self._leases_task = BlockingBackgroundTask(sender.net, self._ask_for_leases)
         self._limits_task = BlockingBackgroundTask(sender.net, sender.refresh_limits)
         self._is_spread: dict[bytes, bool] = {}  # whether the table of a stable key had several regions at last
         self._coalescer: BlockingCoalescer[_Shared, Found | None] = BlockingCoalescer(
@@ -82,6 +90,22 @@ class Lookups:
         """The end of the lease from which the last lookup has got the expected value of a stable key, or 0."""
         known, until = self._leases.get(stable.key, (None, Ts(0)))
         return until if known == (stable.value, self._sender.session.new_nodes) else Ts(0)
+
+    def miss_lease(self, stable: Condition, written: Iterable[bytes], ts: Ts) -> None:
+        """Record a commit at `ts` that has to check a stable key. If that happens often, the worker of a written key
+        is asked for its lease in the background. A transaction that only inserts has no lookup that would do so."""
+        key, now = stable.key, self._sender.net.now()
+        if self.leased_until(stable) <= ts and self._may_combine(2):
+            last_s, self._missed_s[key] = self._missed_s.get(key, -math.inf), now
+            if now - last_s < OFTEN_S and (near := next((one for one in written if one.startswith(key)), None)):
+                self._wanted_leases[key] = near + b"\0"  # the written key may be locked
+                self._leases_task.wake()
+
+    def _ask_for_leases(self) -> None:
+        while self._wanted_leases:
+            stable, near = self._wanted_leases.popitem()
+            with suppress(NokvError):
+                self.read(partial(self._sender.context, "lease", 1.0), Query([near, stable], stable=stable), NEW)
 
     def follow_format(self) -> None:
         """Ask in the background whether an old data format was raised, which makes calls in several regions cheaper."""

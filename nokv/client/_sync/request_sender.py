@@ -32,7 +32,7 @@ from nokv.client.connections.link import UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.older_nodes import OlderNodes
-from nokv.client.routing.backoff import Patience
+from nokv.client.routing.backoff import AttemptTimeout
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
@@ -86,7 +86,7 @@ class RequestSender:
         )
         self.older_nodes: Final = OlderNodes(self.net.now)
         self._local_reads: Final = LocalReads(self.cache, config.zone)
-        self._patience: Final = Patience()
+        self._attempt_timeout: Final = AttemptTimeout()
 
     def call(
         self,
@@ -116,7 +116,7 @@ class RequestSender:
         Raises:
             NokvError: a retry cannot help, or the deadline has passed.
         """
-        net, cache, patience, is_retry = self.net, self.cache, self._patience, False
+        net, cache, timeout, is_retry = self.net, self.cache, self._attempt_timeout, False
         while True:
             route, store_id, endpoint = self.find_leader(ctx, locate, at)
             if is_retry and renew_timestamp is not None:
@@ -127,7 +127,7 @@ class RequestSender:
                     self.routes.refresh(ctx)
                 store_id = self._local_reads.choose(route, ctx.trace, net.now())
                 endpoint = cache.endpoint(store_id) or endpoint
-            due = ctx.attempt_due(sent := net.now(), patience.attempt_s and patience.at(sent))
+            due = ctx.attempt_due(sent := net.now(), timeout.attempt_s and timeout.at(sent))
             ctx.attempts += 1
             answer = net.request(
                 endpoint,
@@ -141,8 +141,8 @@ class RequestSender:
                 renew_timestamp=renew_timestamp,
             )
             if answer[0] == _OK:
-                if ctx.timeouts or patience.attempt_s:
-                    patience.answered(sent, net.now())
+                if ctx.timeouts or timeout.attempt_s:
+                    timeout.answered(sent, net.now())
                 if route.leader_store != store_id and not follower_first:
                     cache.leader_answered(route, store_id)
                 return ctx.decode(decode, answer[1])
@@ -188,9 +188,9 @@ class RequestSender:
     ) -> list[tuple[RegionRequest, StoreId, Answer]]:
         """Send requests once, and wait until `due` (0: for the time of an attempt). Raises as `find_leader`."""
         leaders = [self._leader_for(ctx, request.route) for request in requests]
-        patience, sent, frames, store_ids = self._patience, self.net.now(), [], []
-        is_measured = not due and (ctx.timeouts or patience.attempt_s)
-        due = due or ctx.attempt_due(sent, patience.attempt_s and patience.at(sent))
+        timeout, sent, frames, store_ids = self._attempt_timeout, self.net.now(), [], []
+        is_measured = not due and (ctx.timeouts or timeout.attempt_s)
+        due = due or ctx.attempt_due(sent, timeout.attempt_s and timeout.at(sent))
         for request, (store_id, endpoint) in zip(requests, leaders, strict=True):
             kind, route, body, trace = request
             frames.append((endpoint, kind, route.region.id, encode_request(body), due, trace or ctx.trace))
@@ -200,7 +200,7 @@ class RequestSender:
         ctx.attempts += len(frames)
         answers = self.net.request_many(frames)
         if is_measured and all(code == _OK for code, _body in answers):
-            patience.answered(sent, self.net.now())
+            timeout.answered(sent, self.net.now())
         return list(zip(requests, store_ids, answers, strict=True))
 
     def ask_stores(

@@ -31,13 +31,13 @@ class Backoff:
         return max(delay_s, at_least_s)
 
 
-class Patience:
+class AttemptTimeout:
     """The time that attempts get while the cluster answers slowly.
 
     The repetition of a request that only waits in a worker's queue adds to that queue, until the worker does nothing
     else. So after a timeout the client measures its answers, and all its calls wait three times as long as the slowest
-    recent answer took (`python -m ops.bench.scaling.workers --automatic`). A silent node gives no answers, so calls
-    leave it as early as ever.
+    recent answer took (`python -m ops.bench.scaling.workers --automatic`). A silent node gives no answers, so it
+    extends nothing. The usual time applies again at most 2 * SLOW_MEMORY_S after the last slow answer.
     """
 
     __slots__ = ("_until", "attempt_s")

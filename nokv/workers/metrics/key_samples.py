@@ -10,7 +10,7 @@ The key avoids the inside of a table, a partition, a queue or a lock (nokv.regio
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Sequence
-from itertools import accumulate, chain, islice
+from itertools import accumulate, chain, filterfalse, islice
 from operator import itemgetter
 from typing import Final
 
@@ -135,7 +135,7 @@ class CallSamples(Struct, gc=False):
         if isinstance(request, kv.LookupRequest) and request.pages:  # the first page stands for all calls
             footprint = Footprint(request, request.keys, bounds=(request.pages[0].start, request.pages[0].end))
         named = islice(chain(footprint.keys, map(_key_of, footprint.spans)), KEYS_EXAMINED_MAX)
-        used = {key for key in named if not defines_table(key)}  # workers lease a definition in another region
+        used = set(filterfalse(defines_table, named))  # workers lease a definition in another region
         keys = len(used)
         separate = 1 if is_write and footprint.has_snapshot else calls  # the keys of a transaction are one call
         if isinstance(request, kv.PrewriteRequest | kv.CommitRequest) or (
@@ -172,8 +172,9 @@ def _committed_keys(footprint: Footprint) -> int:
     request = footprint.request
     if isinstance(request, kv.PrewriteRequest):
         return request.txn_size if request.primary in footprint.keys else 0
-    secondaries = request.secondaries if isinstance(request, kv.ConditionalWriteRequest) else ()
-    return len(footprint.keys) + sum([len(keys) for _, _, keys in secondaries]) if isinstance(request, _COMMITS) else 0
+    if isinstance(request, kv.ConditionalWriteRequest) and request.secondaries:
+        return len(footprint.keys) + sum([len(keys) for _, _, keys in request.secondaries])
+    return len(footprint.keys) if isinstance(request, _COMMITS) else 0
 
 
 def _share_below(key: bytes, samples: Sequence[_Sample]) -> float:

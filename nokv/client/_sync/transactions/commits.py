@@ -397,6 +397,8 @@ class Commits:
                     machine.committed(result.commit_ts, last.secondaries if request.was_stamped else ())
             elif machine.phase is Phase.TIMESTAMP:
                 machine.set_timestamp(self._parts.oracle.get_timestamp(ctx))
+                for stable in machine.write.leased if machine.commit_ts >= machine.write.leased_until else ():
+                    self._lookups.miss_lease(stable, machine.locked, machine.commit_ts)
             else:
                 if self._now() > until_s:
                     machine.delayed()

@@ -29,6 +29,7 @@ from nokv.mvcc.records import (
     decode_txn_record,
     is_deletion,
     is_lock,
+    permanent_long_value_key,
     permanent_short_value,
 )
 from nokv.proto.errors import KeyIsLocked, WriteConflict
@@ -40,6 +41,7 @@ from nokv.storage.keys import TS_BYTES, decode_ts, encode_key, encode_ts
 _LOCK: Final = ColumnFamily.LOCK
 _WRITE: Final = ColumnFamily.WRITE
 _DEFAULT: Final = ColumnFamily.DEFAULT
+_VALUE: Final = int(TxnRecordTag.VALUE)
 _NO_VERSION: Final = (NO_TS, None, 0)
 ROLLED_BACK: Final = Ts(0)
 """The outcome of a transaction that was rolled back on a key."""
@@ -219,6 +221,9 @@ def value_at(reader: Reader, encoded: bytes, commit: StoredCommit | None, ts: Ts
         return _NO_VERSION
     if (value := permanent_short_value(commit[1])) is not None:  # saves decoding: case `get-many` of the benchmarks
         return decode_ts(commit[0]), value, 0
+    txn_key = permanent_long_value_key(commit[0], commit[1])  # as for most definitions of tables: load `owned-find`
+    if txn_key is not None and (raw := reader.get(_DEFAULT, txn_key)) and raw[0] == _VALUE:
+        return decode_ts(commit[0]), raw[1:], 0
     version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))
     if version is None:
         return _NO_VERSION

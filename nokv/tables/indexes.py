@@ -93,8 +93,10 @@ class Index(Generic[R_contra]):
         fields = checked_fields("an index", sources) if self.function is None else ()
         if type(version) is not int:
             raise TypeError(f"the version of an index must be an int, not {type(version).__name__}")
+        if type(local) is not bool:
+            raise UsageError(f"local is {local!r}: pass True or False")
         options = _positions(descending, fields), _checked_each(each, fields), callable(where) or _constants(where)
-        self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready", *options, bool(local))
+        self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready", *options, local)
 
     def __repr__(self) -> str:
         return f"<Index {self.definition.describe()}>"

@@ -117,7 +117,9 @@ class HeldLeases:
     def for_lookup(self, replica: Replica, lookup: LookupRequest, now_ms: int) -> LookupRequest:
         """Count a lookup with a stable key. The returned request has a timestamp taken if it can rely on a lease."""
         key = lookup.stable
-        if not replica.leads or self._host.leads_key(key) or (holding := self._holding(key, now_ms)) is None:
+        # This worker can read its own definitions. But the lease saves a transaction a request of its commit.
+        is_useless = not replica.leads or (lookup.ts == LATEST and self._host.leads_key(key))
+        if is_useless or (holding := self._holding(key, now_ms)) is None:
             return lookup
         if now_ms - holding.used_ms >= LEASE_MS:
             holding.used_ms, holding.reads = now_ms, 0

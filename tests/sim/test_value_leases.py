@@ -209,14 +209,16 @@ def test_a_commit_in_two_phases_does_not_check_a_leased_definition(run: Any) -> 
     run(scenario)
 
 
-def test_frequent_commits_in_two_phases_get_a_lease_without_any_lookup(run: Any) -> None:
+@pytest.mark.parametrize("counter", [b"0", b"stock"], ids=["below the table", "above the table"])
+def test_frequent_commits_in_two_phases_get_a_lease_without_any_lookup(run: Any, counter: bytes) -> None:
     async def scenario(shop: Shop) -> None:
         async def order(tx: nokv.AsyncTxn, number: int) -> None:
             await table.on(tx).insert({"shop": 1, "id": number, "a": number})
-            await tx.add(b"stock")
+            await tx.add(counter)
             await tx.add(b"zone")
 
-        await shop.admin.cluster.split(b"t")
+        await shop.admin.cluster.split(b"1", b"t")
+        shop.definition_region = (await shop.admin.cluster.regions())[1].region.id
         table = table_of(shop.admin, "a")
         await shop.admin.run(order, -1)
         shop.requests.clear()

@@ -102,6 +102,11 @@ def test_a_wrong_declaration_names_its_correction(db, key, sources, options, cor
     assert correction in str(raised.value)
 
 
+def test_a_text_does_not_make_an_index_local() -> None:
+    with pytest.raises(nokv.UsageError, match="local is 'no': pass True or False"):
+        nokv.Index("shop", "state", local="no")
+
+
 def test_the_entries_lie_directly_before_the_records_of_their_partition(db: MemoryClient) -> None:
     filled(db, "a", 1, state=STATE, one=nokv.Index("shop", "state", unique=True, local=True))
     shop, primary, state = b"\x21a\0\1", b"\x21a\0\1\x12", b"\x21open\0\1"

@@ -13,7 +13,7 @@ step is tried once. A lookup that it leaves incomplete is then read separately, 
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from itertools import chain
@@ -91,14 +91,14 @@ class Lookups:
         known, until = self._leases.get(stable.key, (None, Ts(0)))
         return until if known == (stable.value, self._sender.session.new_nodes) else Ts(0)
 
-    def miss_lease(self, stable: Condition, written: Iterable[bytes], ts: Ts) -> None:
-        """Record a commit at `ts` that has to check a stable key. If that happens often, the worker of a written key
-        is asked for its lease in the background. A transaction that only inserts has no lookup that would do so."""
+    def miss_lease(self, stable: Condition, primary: bytes, ts: Ts) -> None:
+        """Record a commit at `ts` that has to check a stable key. If that happens often, the worker of the primary is
+        asked for its lease in the background. A transaction that only inserts has no lookup that would do so."""
         key, now = stable.key, self._sender.net.now()
         if self.leased_until(stable) <= ts and self._may_combine(2):
             last_s, self._missed_s[key] = self._missed_s.get(key, -math.inf), now
-            if now - last_s < OFTEN_S and (near := next((one for one in written if one.startswith(key)), None)):
-                self._wanted_leases[key] = near + b"\0"  # the written key may be locked
+            if now - last_s < OFTEN_S:
+                self._wanted_leases[key] = primary + b"\0"  # the primary is locked
                 self._leases_task.wake()
 
     def _ask_for_leases(self) -> None:
@@ -216,7 +216,7 @@ class Lookups:
             requested, has_keys = query.range if cursor.done else cursor.clip(region), len(keys) == len(query.keys)
             is_whole = has_keys and requested == query.range and query.limit <= limits.scan_page_keys_max
             at = ctx.read_ts or (ts if is_whole else NEW)
-            stable = query.stable if query.stable < region.start else b""
+            stable = query.stable if query.stable < region.start or b"" < region.end <= query.stable else b""
             if cursor.done:
                 return encode_body(LookupRequest(region.epoch, keys, at, stable=stable))
             if query.stable and self._coalescer.batches:

@@ -16,6 +16,7 @@ from nokv.mvcc.records.encoding import (
     is_lock,
     is_permanent_put,
     is_rollback,
+    permanent_long_value_key,
     permanent_short_value,
     txn_keys,
 )
@@ -56,6 +57,7 @@ __all__ = [
     "is_lock",
     "is_permanent_put",
     "is_rollback",
+    "permanent_long_value_key",
     "permanent_short_value",
     "txn_keys",
 ]

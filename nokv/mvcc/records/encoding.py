@@ -175,6 +175,11 @@ def permanent_short_value(raw: bytes) -> bytes | None:
     return raw[_COMMIT_BYTES:] if len(raw) >= _COMMIT_BYTES and raw[0] & ~_RAISED == _INLINE else None
 
 
+def permanent_long_value_key(stored: bytes, raw: bytes) -> bytes | None:
+    """The stored key of the VALUE record of a PUT that does not expire. None for any other commit record."""
+    return stored[:-TS_BYTES] + raw[1:].translate(_DESCENDING) if len(raw) == _COMMIT_BYTES and not raw[0] else None
+
+
 def expiry_of(raw: bytes) -> int:
     """The `expire_ms` of a commit record."""
     return int.from_bytes(raw[_COMMIT_BYTES : _COMMIT_BYTES + _U64.size]) if raw[0] & _EXPIRES else 0

@@ -395,7 +395,7 @@ class Commits:
             elif machine.phase is Phase.TIMESTAMP:
                 machine.set_timestamp(await self._parts.oracle.get_timestamp(ctx))
                 for stable in machine.write.leased if machine.commit_ts >= machine.write.leased_until else ():
-                    self._lookups.miss_lease(stable, machine.locked, machine.commit_ts)
+                    self._lookups.miss_lease(stable, machine.primary, machine.commit_ts)
             else:
                 if self._now() > until_s:
                     machine.delayed()

@@ -13,7 +13,7 @@ from nokv.mvcc.atomic import atomic
 from nokv.mvcc.delete_range import delete_range
 from nokv.mvcc.gc import gc
 from nokv.mvcc.limits import APPLY_LIMITS, LIMITS, ApplyLimits, Limits
-from nokv.mvcc.lookup import Leaders, lookup
+from nokv.mvcc.lookup import Leaders, NewestValues, lookup
 from nokv.mvcc.one_phase import one_phase
 from nokv.mvcc.reader import batch_get, get
 from nokv.mvcc.records import NO_TS
@@ -152,6 +152,7 @@ def evaluate_read(
     index: RangeIndex | None = None,
     recent: RecentChanges | None = None,
     leaders: Leaders | None = None,
+    newest: NewestValues | None = None,
 ) -> KvReply | ErrorDetail:
     """Answer one read request from the state of `reader`. Ranges are clipped to the region.
 
@@ -182,7 +183,7 @@ def evaluate_read(
                 index=index,
             )
         case LookupRequest():
-            return lookup(reader, request, region_start, region_end, limits, index, leaders)
+            return lookup(reader, request, region_start, region_end, limits, index, leaders, NO_TS, newest)
         case ChangesRequest():
             if request.after_ts < safe_point:  # versions above this timestamp may have been collected
                 return SnapshotTooOld(request.after_ts, safe_point)

@@ -23,6 +23,12 @@ from nokv.storage.keys import encode_bounds
 NEWEST_KEYS_MAX: Final = 128
 NEWEST_VISITED_MAX: Final = 512
 """Keys and records of a lookup at LATEST. A leader evaluates it on arrival, so it must take less than a millisecond."""
+NEWEST_VALUES_MAX: Final = 16
+NEWEST_VALUE_BYTES_MAX: Final = 4096
+"""Limits of the NewestValues of a region, which hold the definitions of its tables."""
+
+NewestValues = dict[bytes, GetReply | None]
+"""The newest versions of some keys without a lock or an expiry. Lookups fill it, and each write must empty it."""
 
 
 class Leaders(Protocol):
@@ -46,6 +52,7 @@ def lookup(
     index: RangeIndex | None = None,
     leaders: Leaders | None = None,
     issued_ts: Ts = NO_TS,
+    newest: NewestValues | None = None,
 ) -> LookupReply | KeyIsLocked:
     """The reply at `request.ts`. It lacks the keys that `leaders` cannot read, and those after `limits.scan_bytes_max`.
 
@@ -97,7 +104,10 @@ def lookup(
             if leaders is None or (region := leaders.join(key, ts)) is None:
                 continue
             ranges.append((start := region.start, region.end))
-        found = get(reader, key, ts)
+        if newest is not None and start == region_start and request.start.startswith(key):
+            found = _get_prefix(reader, key, ts, newest)
+        else:
+            found = get(reader, key, ts)
         if not isinstance(found, GetReply):
             if start == region_start or ts == LATEST:
                 return found
@@ -112,6 +122,17 @@ def lookup(
     passed_ts = NO_TS if (is_complete and request.limit) or leaders is None else leaders.issued_ts()
     group = leaders.group if leaders else 0
     return LookupReply(ts, values, expiries, page, is_complete, changed_ts, passed_ts, group, leased_until, pages)
+
+
+def _get_prefix(reader: Reader, key: bytes, ts: Ts, newest: NewestValues) -> GetReply | KeyIsLocked:
+    """`get` for a prefix of the range, such as the definition of a table. All lookups of the table read this key, which
+    would take a fifth of their time (`python -m ops.bench.scaling.workers owned-find`)."""
+    if key not in newest and len(newest) < NEWEST_VALUES_MAX:
+        found = get(reader, key, LATEST)
+        if isinstance(found, GetReply) and not (found.passed_ts or found.expire_ms):
+            newest[key] = found if 0 < len(found.value or b"") <= NEWEST_VALUE_BYTES_MAX else None
+    known = newest.get(key)
+    return known if known is not None and known.commit_ts <= ts else get(reader, key, ts)
 
 
 def _further_pages(
@@ -144,6 +165,7 @@ def newest_lookup(
     index: RangeIndex | None,
     leaders: Leaders | None,
     issued_ts: Ts,
+    newest: NewestValues | None = None,
 ) -> LookupReply | None:
     """The reply to a lookup at LATEST. None: the lookup needs a timestamp. The arguments are those of `lookup`."""
     if len(request.keys) + request.limit > NEWEST_KEYS_MAX:
@@ -153,7 +175,7 @@ def newest_lookup(
         locks = reader.scan(ColumnFamily.LOCK, *encode_bounds(request.start, request.end or region_end))
         if next(locks, None) is not None:
             return None
-    reply = lookup(reader, request, region_start, region_end, limits, index, leaders, issued_ts)
+    reply = lookup(reader, request, region_start, region_end, limits, index, leaders, issued_ts, newest)
     if isinstance(reply, KeyIsLocked) or reply.expiries or reply.page.expiries:
         return None
     has_page = not reply.page.more or len(reply.page.pairs) >= request.limit

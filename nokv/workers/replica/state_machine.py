@@ -16,7 +16,7 @@ import msgspec
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
 from nokv.mvcc.limits import Limits
-from nokv.mvcc.lookup import Leaders, newest_lookup
+from nokv.mvcc.lookup import Leaders, NewestValues, newest_lookup
 from nokv.mvcc.scan_index.range_index import RangeIndex, index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
@@ -143,6 +143,7 @@ class RegionStateMachine:
         self._engine: Final = engine
         self.limits = limits
         self._index: Final = index_of(engine)
+        self._newest: Final[NewestValues] = {}
         self._writer = engine
         self.recent: RecentChanges | None = None
         """The recent changes, while clients watch keys of the region (change_waits.py)."""
@@ -173,6 +174,7 @@ class RegionStateMachine:
         """See StateMachine. An entry that was proposed at another epoch has no effect."""
         outcome: msgspec.Struct
         stale = self._is_stale(origin)
+        self._newest.clear()
         if origin.marker == ADMIN:
             outcome = StaleCommand(self.region.id) if stale else self._admin(data)
             return [(_ERROR if type(outcome) in REMEDY else _OK, encode_body(outcome))] if answer else []
@@ -313,6 +315,7 @@ class RegionStateMachine:
         """See StateMachine."""
         self.region, self.gc_state = region, read_gc_state(self._engine, region.id)
         self.merging = merge_entries.read_merging(self._engine, region.id)
+        self._newest.clear()
         self.record_changes(None)
 
     def read(self, request: object) -> msgspec.Struct | None:
@@ -323,10 +326,8 @@ class RegionStateMachine:
         ):  # the region changed while the read waited, and another region may have newer versions of the keys
             return EpochNotMatch(self.region.id, (self.region,))
         if type(request) is LookupRequest and request.ts == LATEST:
-            region = self.region
-            return newest_lookup(
-                self._engine, request, region.start, region.end, self.limits, self._index, self._leaders, self.issued_ts
-            )
+            state = self._index, self._leaders, self.issued_ts, self._newest
+            return newest_lookup(self._engine, request, self.region.start, self.region.end, self.limits, *state)
         if self.recent is not None and isinstance(request, ChangesRequest) and request.recorder == self.recent.id:
             self.recent.known_at(request.ts)
         outcome = self._evaluate_read(self._engine, request, self._index)
@@ -353,6 +354,7 @@ class RegionStateMachine:
             index=index,
             recent=self.recent,
             leaders=self._leaders,
+            newest=self._newest if reader is self._engine else None,
         )
 
     def with_free_items(self, request: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]) -> SequenceRequest:

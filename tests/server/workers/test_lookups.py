@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from nokv.proto import kv
+from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts
 from nokv.proto.region import FIRST_EPOCH
@@ -124,3 +125,22 @@ def test_a_later_lock_commits_above_the_timestamp_that_a_part_names(cluster: Clu
 
     assert part.ts == LATEST
     assert msgspec.msgpack.decode(answer.frame.body, type=kv.PrewriteReply).min_commit_ts > part.issued_ts
+
+
+def test_a_prefix_of_the_range_has_the_value_of_the_lookups_moment(cluster: Cluster) -> None:
+    def lookup(ts: int) -> object:
+        request = kv.LookupRequest(FIRST_EPOCH, (b"i",), Ts(ts), b"i/", b"j", 1)
+        answer = cluster.answer(cluster.send(1, Kind.KV_LOOKUP, request))
+        return type(answer.detail) if answer.refused else decode(answer.frame.body).values[b"i"]
+
+    decode, before = msgspec.msgpack.Decoder(kv.LookupReply).decode, cluster.timestamp()
+    assert lookup(LATEST) == b"1"
+
+    regions.put(cluster, b"i", b"2")
+    assert [lookup(LATEST), lookup(before), lookup(0)] == [b"2", b"1", b"2"]
+
+    lock = kv.PrewriteRequest(
+        FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"i", b"3"),), b"i", cluster.timestamp(), 3000
+    )
+    cluster.answer(cluster.send(1, Kind.KV_PREWRITE, lock))
+    assert [lookup(LATEST), lookup(0)] == [KeyIsLocked, KeyIsLocked]

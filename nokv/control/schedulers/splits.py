@@ -14,6 +14,7 @@ overloaded, no whole replica can move instead, and another worker has room for a
 - The new regions are measured before they are split again, so there are no unnecessary splits.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
@@ -46,6 +47,8 @@ SPLIT_GAIN_MIN: Final = 0.05
 OTHER_NODE_FACTOR: Final = 3
 """If only other nodes have room, the worker must use this many times `schedule.worker_busy_min`. These nodes apply all
 writes as it is, so they relieve a worker less than another worker of its node does."""
+BUSIER_FACTOR: Final = 1.4
+"""A worker with this many times the calls of another worker is split first. Halves of regions differ by 1 or by 2."""
 TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
 """For the first split inside a table or a partition, and inside another structure: the multiple of
@@ -122,7 +125,7 @@ def _shifts_of_parts(
             continue
         if load.cost_us_per_s < SPLIT_COST_MIN * busy / 2:
             continue
-        if not _may_cut(region, source, view, loads, busy):
+        if not _may_cut(region, source, view, loads, busy) or _has_busier_part(region, view):
             continue
         # If no worker has room for a half, a second split makes a quarter.
         shares = (0.5, 0.25) if region.peak_us_per_s >= 2 * SPLIT_COST_MIN * busy else (0.5,)
@@ -163,6 +166,22 @@ def _load_keys(region: RegionView) -> tuple[bytes, ...]:
     partition, key = partition_of(region.load.hot_partition), region.load.load_key
     ends = () if partition is None else tuple(end for end in (partition.start, partition.end) if _cuts(region, end))
     return ends or ((key,) if _cuts(region, key) else ())
+
+
+def _has_busier_part(region: RegionView, view: ClusterView) -> bool:
+    """Whether another overloaded worker serves far more calls of the region's table, and can be relieved. Saturated
+    workers use the same CPU time, because the busier one puts more calls into each log entry."""
+    cut = structures_cut_by(_load_keys(region)[0])
+    if region.load is None or not cut or cut[0].kind is not StructureKind.TABLE:
+        return False
+    calls = defaultdict[Worker, float](float)
+    for part in view.between(cut[0].start, cut[0].end):
+        if part.load is not None:
+            worker, keys = Worker(part.leader, part.load.worker_id), _load_keys(part)
+            if worker in view.unmeasured or (keys and view.unsplittable.isdisjoint(structures_cut_by(keys[0]))):
+                calls[worker] += part.requests_per_s
+    own = calls[Worker(region.leader, region.load.worker_id)]
+    return any(calls[worker] > BUSIER_FACTOR * own for worker in view.overloaded)
 
 
 def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: WorkerLoads, busy: float) -> bool:

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nokv.config import MIB, ScheduleSection
-from nokv.control.cluster_view import ClusterView, RegionView, StoreView
+from nokv.control.cluster_view import ClusterView, RegionView, StoreView, Worker
 from nokv.control.load_history import LoadHistory
 from nokv.control.schedulers.merges import merge_small
 from nokv.control.schedulers.splits import split_by_load
@@ -86,6 +86,20 @@ def test_a_split_is_undone_unless_it_has_helped(cores: float, served: tuple[floa
     node = Node()
     assert node.plans(1) == SPLIT
     assert node.plans(2, cores, served) == plans
+
+
+@pytest.mark.parametrize(("second_per_s", "split"), [(1100, [1, 2]), (2000, [2])])
+def test_of_saturated_workers_the_one_with_far_more_calls_is_split_first(second_per_s: int, split: list[int]) -> None:
+    borders, regions, loads = (b"", KEY, b""), {}, {}
+    for at, (key, per_s) in enumerate([(b"_table/t/r/2", 1000), (b"_table/t/r/7", second_per_s)]):
+        id_ = RegionId(at + 1)
+        loads[id_] = RegionLoad(id_, WorkerId(at), 1e6, writes_per_s=per_s, leads=True, size_bytes=MIB, load_key=key)
+        description = region(id_, borders[at], borders[at + 1], stores=(1,))
+        regions[id_] = RegionView(description, STORE, load=loads[id_], peak_us_per_s=1e6)
+    busy = frozenset(Worker(STORE, WorkerId(at)) for at in range(2))
+    view = ClusterView({STORE: StoreView(STORE, 0, 8, loads=loads)}, regions, overloaded=busy)
+
+    assert [plan.region_id for plan in finish(split_by_load(view, ScheduleSection()))] == split
 
 
 def test_a_border_that_no_call_crosses_stays_when_the_load_gets_more_expensive() -> None:

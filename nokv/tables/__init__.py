@@ -31,6 +31,7 @@ indexes      a declared index, the types of its keys, and the entries of a recor
 records/     the stored form of records: types of fields, versions, and fields that a program does not know
 bounds       the ranges of keys that a lookup selects
 search       a lookup in an index that a migration replaces
+visits       the records that a loop or a change of many records visits
 changes      the plan of a write: the records and entries that it adds and removes
 comparison   the comparison of indexes with records
 results      pages, progress and reports

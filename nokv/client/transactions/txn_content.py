@@ -1,6 +1,7 @@
 """What one transaction has read and written, and how it has ended. `_async/transactions/txn.py` sends its requests."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, Literal, NamedTuple
 
 from nokv.client.transactions.read_set import (
@@ -37,6 +38,7 @@ class TxnContent:
     def __init__(self, isolation: Isolation) -> None:
         self._isolation = isolation
         self._buffer = WriteBuffer()
+        self._earlier: WriteBuffer | None = None
         self._reads = ReadSet()
         """The reads that have the level of the transaction."""
         self._serializable_reads = ReadSet(WRITTEN_READS_MAX)
@@ -80,6 +82,20 @@ class TxnContent:
     def mutations(self) -> Sequence[Mutation]:
         """What its commit has sent."""
         return self._write.mutations if self._write else ()
+
+    @property
+    def writes(self) -> WriteBuffer:
+        """What it has written so far."""
+        return self._buffer
+
+    @contextmanager
+    def reading_with(self, earlier: WriteBuffer) -> Iterator[None]:
+        """A block whose reads of ranges see an `earlier` copy of `writes`. They depend on no current assumption."""
+        assumptions, self.assumptions, self._earlier = self.assumptions, [], earlier
+        try:
+            yield
+        finally:
+            self.assumptions, self._earlier = assumptions + self.assumptions, None
 
     def may_assume(self, keys: Collection[bytes]) -> bool:
         """Whether a new `Assumption` may concern these keys. Only keys without a mutation can be taken back."""

@@ -43,6 +43,12 @@ class WriteBuffer:
         """The keys that are written or locked."""
         return self._by_key.keys()
 
+    def copy(self, wanted: KeyRange) -> "WriteBuffer":
+        """The mutations in a range, for reads only."""
+        part = WriteBuffer()
+        part._by_key = {found.key: found for found in self._within(wanted, reverse=False)}
+        return part
+
     def write(self, mutation: Mutation, limits: Limits) -> None:
         """Add a put, delete or lock of one key.
 

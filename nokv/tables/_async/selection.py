@@ -28,6 +28,7 @@ from nokv.tables.indexes import Indexer
 from nokv.tables.results import Page
 from nokv.tables.schema import UNSEEN, Schema
 from nokv.tables.search import Search
+from nokv.tables.visits import PAGED, Loop
 
 R = TypeVar("R")
 
@@ -77,8 +78,8 @@ class AsyncSelection(Generic[R]):
         raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
 
     async def __aiter__(self) -> AsyncIterator[R]:
-        """The records, from one snapshot, however long the iteration takes."""
-        after, size = None, FIRST_CHUNK
+        """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
+        after, size, loop = None, FIRST_CHUNK, None
         if isinstance(self._target, AsyncClient):  # a short selection needs no snapshot that lasts
             pairs, stored = await self._read(self._target, after, size)
             if len(pairs) < size:
@@ -87,8 +88,8 @@ class AsyncSelection(Generic[R]):
                 return
         async with one_snapshot(self._target) as view:
             while True:
-                pairs, stored = await self._read(view, after, size)
-                for record in self._records(pairs, stored):
+                pairs, stored, loop = await self._read_further(view, after, size, loop)
+                for record in self._records(pairs, stored, loop):
                     yield record
                 if len(pairs) < size:
                     return
@@ -135,10 +136,25 @@ class AsyncSelection(Generic[R]):
             raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
         if after is not None and self._selected.order.index is UNSEEN:
             await self._follow(self._target, await self._target.get(self._schema.layout.definition))
-        pairs, stored = await self._read(self._target, None if after is None else self._key_of(after), size + 1)
-        return Page(
-            list(self._records(pairs[:size], stored)), self._token(pairs[size - 1].key) if len(pairs) > size else None
-        )
+        target, key = self._target, None if after is None else self._key_of(after)
+        if isinstance(target, AsyncTxn):
+            loops = PAGED.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
+            pairs, stored, loop = await self._read_further(target, key, size + 1, loops.get(key))
+            loops.update({pair.key: loop for pair in pairs[size - 1 : -1]})
+        else:
+            (pairs, stored), loop = await self._read(target, key, size + 1), None
+        token = self._token(pairs[size - 1].key) if len(pairs) > size else None
+        return Page(list(self._records(pairs[:size], stored, loop)), token)
+
+    async def _read_further(
+        self, view: Target, after: bytes | None, limit: int, loop: Loop | None
+    ) -> tuple[list[KV], dict[bytes, bytes | None], Loop | None]:
+        """As `_read`. In a transaction, it continues a loop or begins one."""
+        with loop.tx.reading_with(loop.earlier) if loop else nullcontext():
+            pairs, stored = await self._read(view, after, limit)
+        if loop is None and pairs and isinstance(view, AsyncTxn):
+            loop = Loop(view, self._schema, self._selected)
+        return pairs, stored, loop
 
     async def _read(
         self, target: Target, after: bytes | None, limit: int
@@ -188,11 +204,13 @@ class AsyncSelection(Generic[R]):
                 search.add(key, raw)
         return search
 
-    def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None]) -> Iterator[R]:
+    def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Loop | None = None) -> Iterator[R]:
         prefix = self._schema.layout.records
         for key, value in pairs:
             primary = key[len(prefix) :] if self._index is None else value[1:]
             raw = value if self._index is None else stored[prefix + primary]
+            if loop is not None:
+                raw = loop.current(key, primary, raw)
             if raw is not None:  # an entry lacks its record while a restore is running
                 try:
                     record = self._schema.typed(primary, raw)

@@ -262,7 +262,8 @@ class Txn(TxnContent):
         """
         self._check_usable()
         reads, wanted = self._read_set(isolation), query.range
-        if not query.limit or self._buffer.next_written(wanted, reverse=query.reverse) is None:
+        buffer = self._buffer if self._earlier is None else self._earlier
+        if not query.limit or buffer.next_written(wanted, reverse=query.reverse) is None:
             return self._lookup("lookup", query, reads)
         scan = self.scan(
             wanted.start, wanted.end or None, limit=query.limit, reverse=query.reverse, isolation=isolation
@@ -299,7 +300,7 @@ class Txn(TxnContent):
         return TxnScan(
             self._view,
             self._parts.reads,
-            self._buffer,
+            self._buffer if self._earlier is None else self._earlier,
             self._check_usable,
             scan_range(start, end, prefix, after, reverse=reverse),
             limit=limit,

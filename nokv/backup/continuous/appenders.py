@@ -30,11 +30,14 @@ class Appender(Protocol):
     """Methods raise OSError if the storage fails, and may then be repeated. They raise BackupDamagedError if the log
     does not reach `end`."""
 
+    needs_whole_commits: bool
+    """False: a commit may be appended in parts, because nothing after the recorded end counts."""
+
     def recover(self, end: LogEnd) -> tuple[LogEnd, KeyChange | None]:
         """Prepare for appends. Returns the end to continue at, and the last change if the end has moved."""
 
     def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
-        """Write the commits above `position` durably. They are whole transactions."""
+        """Write the commits above `position` durably. `position` 0: they continue a commit that is partly written."""
 
 
 def appender_of(log: Log) -> Appender:
@@ -44,6 +47,8 @@ def appender_of(log: Log) -> Appender:
 
 class FileAppender:
     """Writes in place of anything that an earlier attempt left after the end. REQUIRES: the follower's lock."""
+
+    needs_whole_commits = False
 
     def __init__(self, log: Log, path: Path) -> None:
         self._log: Final = log
@@ -115,6 +120,8 @@ class ReplacingAppender:
     - A write is conditional, and extends the version that it replaces by the commits that this version lacks.
     - The name of the next segment follows from the content of a sealed segment.
     """
+
+    needs_whole_commits = True
 
     def __init__(self, log: Log) -> None:
         self._path: Final = log.path

@@ -11,10 +11,12 @@ base does not delay the reads, and the leaders can answer them from memory.
 
 import asyncio
 import time
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
+from operator import attrgetter
 from typing import Final, NoReturn, TypeVar
 
 from msgspec.structs import replace
@@ -24,6 +26,7 @@ from nokv.backup.clocks import ClusterTime, cluster_time
 from nokv.backup.continuous.appenders import appender_of
 from nokv.backup.continuous.archive import Archive, Span, SpanState, Witness
 from nokv.backup.continuous.locks import FOLLOW_LOCK, READ_LOCK
+from nokv.backup.continuous.log import LogEnd
 from nokv.backup.continuous.metrics import FollowerMetrics
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.dump import back_up
@@ -43,7 +46,7 @@ SYNC_S: Final = 0.1
 UPLOAD_S: Final = 1.0
 """The same pause if each write replaces a segment. Object stores charge for each request."""
 BUFFER_BYTES: Final = 16 << 20
-"""Changes that are read and not written yet, besides the last transaction."""
+"""Changes that are read and not written yet. For an object store, the last transaction comes on top."""
 RETRY_S: Final = 0.5
 """Pause after a failure."""
 SUSPECT_S: Final = 1.0
@@ -70,6 +73,8 @@ NEW_BASE_NAME: Final = "base.new"
 
 T = TypeVar("T")
 Tell = Callable[[str], None]
+
+_commit_ts: Final = attrgetter("commit_ts")
 
 
 class _SpanEndedError(Exception):
@@ -293,6 +298,8 @@ class _SpanFollower:
         self._lead_ms = span.state.lead_ms
         self._segments = 0
         self._appender: Final = appender_of(span.log)
+        self._partial_end: LogEnd | None = None
+        """The end of the log while it has only a part of its last commit. span.json never names such an end."""
         self._state_turn: Final = asyncio.Lock()
         """A write of span.json that has failed may have taken effect, so it is repeated before any other."""
 
@@ -343,10 +350,11 @@ class _SpanFollower:
                 await self._check_witness()
             while not window.is_done:
                 await self._wait_for(lambda: self._buffer_bytes < BUFFER_BYTES)
-                changes = window.take()
+                changes = window.take(whole=self._appender.needs_whole_commits)
                 self._buffer += changes
                 self._buffer_bytes += sum(map(size_of, changes))
-                self._witness = Witness.of(changes[-1]) if changes else self._witness
+                complete = bisect_right(changes, window.taken_ts, key=_commit_ts)
+                self._witness = Witness.of(changes[complete - 1]) if complete else self._witness
                 self._read_ts = window.taken_ts
                 behind_ms = physical_ms(window.read_ts) - physical_ms(window.taken_ts)
                 self._complete_at = self._tail.read_at - behind_ms / 1000
@@ -360,7 +368,7 @@ class _SpanFollower:
 
     async def _write(self) -> NoReturn:
         while True:
-            await self._wait_for(lambda: self._read_ts > self._span.state.position)
+            await self._wait_for(lambda: bool(self._buffer) or self._read_ts > self._span.state.position)
             changes, complete_at = self._buffer, self._complete_at
             self._buffer, self._buffer_bytes = [], 0
             position, witness = self._read_ts, self._witness
@@ -374,12 +382,21 @@ class _SpanFollower:
                     await self._wait_for(lambda: self._buffer_bytes >= BUFFER_BYTES)
 
     async def _append(self, changes: list[KeyChange], position: Ts, witness: Witness | None) -> None:
-        span, write, end = self._span, self._follower.write, self._span.state.end
-        if changes:
-            end = await write(partial(self._appender.append, end, span.state.position, changes))
-        async with self._state_turn:
-            state = replace(span.state, position=position, end=end, witness=witness, lead_ms=self._lead_ms)
-            await write(partial(span.write, state))
+        span, part = self._span, [change for change in changes if change.commit_ts > position]
+        if position > span.state.position:
+            end = await self._extended([change for change in changes if change.commit_ts <= position])
+            async with self._state_turn:
+                state = replace(span.state, position=position, end=end, witness=witness, lead_ms=self._lead_ms)
+                await self._follower.write(partial(span.write, state))
+            self._partial_end = None
+        if part:
+            self._partial_end = await self._extended(part)
+
+    async def _extended(self, changes: list[KeyChange]) -> LogEnd:
+        """The end of the log after writing changes to it."""
+        state = self._span.state
+        end, position = (state.end, state.position) if self._partial_end is None else (self._partial_end, 0)
+        return await self._follower.write(partial(self._appender.append, end, position, changes)) if changes else end
 
     async def _wait_for(self, is_reached: Callable[[], bool]) -> None:
         async with self._changed:

@@ -58,16 +58,18 @@ class Window:
         if self._spool.next_ts != LATEST:
             self._spill()
 
-    def take(self) -> list[KeyChange]:
+    def take(self, *, whole: bool = True) -> list[KeyChange]:
         """The next changes, about `bytes_max` or one larger commit. They are in commit order, and those of one commit
-        are in the order of their keys."""
+        are in the order of their keys. Without `whole`, they may end with a part of the commit above `taken_ts`."""
         spool, changes = self._spool, self._changes
         first_ts, size_bytes = spool.next_ts, 0
-        while spool.next_ts <= self.until and (size_bytes < self._bytes_max or spool.next_ts == first_ts):
+        while spool.next_ts <= self.until and (size_bytes < self._bytes_max or (whole and spool.next_ts == first_ts)):
             chunk, chunk_bytes = spool.take()
             changes += chunk
             size_bytes += chunk_bytes
         self.taken_ts = until = Ts(min(self.until, spool.next_ts - 1))
+        if not whole and spool.next_ts == first_ts <= self.until:
+            until = first_ts
         self._changes = [change for change in changes if change.commit_ts > until]
         if self.is_done:
             self.close()

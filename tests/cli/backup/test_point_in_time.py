@@ -63,6 +63,38 @@ def segments(path: Path) -> list[Path]:
 # ---- restore --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("ends_after", [0, 1, 3], ids=["not ended", "ended in the first part", "ended later"])
+async def test_a_large_transaction_is_logged_in_parts_and_restored_as_a_whole(
+    db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends_after: int
+) -> None:
+    append, sizes = appenders.FileAppender.append, list[int]()
+
+    def counting(appender: appenders.FileAppender, end: log.LogEnd, position: int, changes: Any) -> log.LogEnd:
+        end = append(appender, end, position, changes)
+        sizes.append(len(changes))
+        if len(sizes) == ends_after:
+            raise RuntimeError("the process ends")
+        return end
+
+    monkeypatch.setattr(tail, "WINDOW_BYTES_MAX", 50_000)
+    monkeypatch.setattr(follow, "BUFFER_BYTES", 50_000)
+    moments = [*await history(db, tmp_path, 1), await moment_of(db)]
+    await db.put_many({b"k%04d" % number: os.urandom(200) for number in range(2000)})
+    moments.append(await moment_of(db))
+    await db.put(b"k0001", b"later")
+    monkeypatch.setattr(appenders.FileAppender, "append", counting)
+    if ends_after:
+        async with following(db, tmp_path, wait=False) as ended:
+            await asyncio.wait((ended.task,))
+        assert ended.task.exception() and state_at(tmp_path, None) == moments[1][1]
+
+    async with following(db, tmp_path):
+        moments.append(await moment_of(db))
+
+    assert max(sizes) < 400
+    assert_sound(tmp_path, moments)
+
+
 @pytest.mark.parametrize("run_bytes", [replay.RUN_BYTES, 1000])
 async def test_each_moment_is_restored_as_its_snapshot(
     db: AsyncMemoryClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_bytes: int

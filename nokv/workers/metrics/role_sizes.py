@@ -5,6 +5,8 @@ region are measured in turn, from the budget of SizeWatch. Followers measure too
 
 Old versions do not count if they remain only because of the snapshots of other users (SafePoints.of_roles). A scan
 finds these *retained* bytes, and is repeated whenever a safe point moves until garbage collection has removed them.
+
+Locks of puts count, because a large transaction would otherwise pass every limit before its first value is measured.
 """
 
 from collections import Counter
@@ -13,16 +15,19 @@ from typing import Final
 
 from nokv.access.rights import KeySet
 from nokv.mvcc.garbage import obsolete_bytes
+from nokv.mvcc.records import WriteKind
 from nokv.proto.access import Role
 from nokv.proto.control import SafePoints
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.region import Region
-from nokv.storage.engine import Reader
+from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import encode_bounds
 from nokv.storage.sizes.size_map import CALL_COST, Budget, SizeMap
 
 SCAN_COST: Final = 1000
 """Records that one step reads to find retained bytes, in about 2 ms."""
+LOCK_COST: Final = 4
+"""Cost of reading a lock (see Budget)."""
 
 _Part = tuple[str, bytes, bytes]
 """A role, and the start and end of keys that it may write in one region."""
@@ -42,6 +47,8 @@ class RoleSizes:
         self._points = SafePoints()
         self._retained: Final[dict[tuple[RegionId, _Part], tuple[Ts, int]]] = {}
         """The safe point of the last scan of a part, and the bytes that it has found."""
+        self._lock_scans: Final[dict[tuple[RegionId, _Part], tuple[bytes, int]]] = {}
+        """Where the scan of a part's locks continues, and the bytes before that key."""
         self.scans: Final[dict[tuple[RegionId, _Part], Iterator[bool]]] = {}
 
     def set_safe_points(self, points: SafePoints) -> None:
@@ -98,6 +105,9 @@ class RoleSizes:
                 size_bytes = self._map.measure(part[1], part[2], budget).size_bytes
                 if size_bytes < 0:
                     break
+                size_bytes += self._locked_bytes(turn, budget)
+                if turn in self._lock_scans:
+                    size_bytes = max(size_bytes, sizes[part])
                 if size_bytes < sizes[part] and turn in self._retained:  # garbage collection has continued
                     ts, retained = self._retained[turn]
                     self._retained[turn] = ts, max(0, retained - (sizes[part] - size_bytes))
@@ -106,6 +116,10 @@ class RoleSizes:
                     changed.append(region_id)
             budget.cost -= CALL_COST
             del self.waiting[turn]
+            if part not in sizes:
+                self._lock_scans.pop(turn, None)
+            elif turn in self._lock_scans:
+                self.waiting[turn] = None  # other parts go first
         if self.scans:
             region_id, part = turn = next(iter(self.scans))
             if part not in self._sizes.get(region_id, {}):
@@ -115,6 +129,18 @@ class RoleSizes:
                 del self.scans[turn]
                 changed.append(region_id)
         return changed
+
+    def _locked_bytes(self, turn: tuple[RegionId, _Part], budget: Budget) -> int:
+        """Continue the scan of a part's locks as far as the budget allows, and return the bytes so far."""
+        low, high = encode_bounds(*turn[1][1:])
+        low, found = self._lock_scans.pop(turn, (low, 0))
+        for encoded, raw in self._reader.scan(ColumnFamily.LOCK, low, high):
+            if budget.spent:
+                self._lock_scans[turn] = encoded, found
+                break
+            budget.cost -= LOCK_COST
+            found += len(encoded) + len(raw) if raw[0] == WriteKind.PUT else 0
+        return found
 
     def of(self, region: Region) -> tuple[tuple[str, int], ...]:
         """See RegionLoad.role_bytes. A part that a split has divided counts again when it is measured."""

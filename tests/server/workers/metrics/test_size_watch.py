@@ -16,6 +16,7 @@ from nokv.proto.control import SafePoints, WorkerHeartbeat
 from nokv.proto.frame import Frame, Kind
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.placement.scheduling import RegionLoad
+from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
 from nokv.storage.sizes.buckets import buckets_of
@@ -261,6 +262,23 @@ def test_a_role_has_the_same_size_while_others_hold_its_garbage_as_after_the_col
     held = role_bytes()
     cluster.push_safe_points(own_ts, own_ts)
     assert whole / 2 > held == role_bytes() == cluster.loads[-1].size_bytes
+
+
+@pytest.mark.pure_python
+@pytest.mark.parametrize("lock_cost", [role_sizes.LOCK_COST, size_watch.REPORT_COST // 10])
+def test_the_locks_of_a_role_count_until_they_are_rolled_back(lock_cost: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(role_sizes, "LOCK_COST", lock_cost)
+    cluster, keys = ReportingCluster(), tuple(b"k%03d" % number for number in range(100))
+    cluster.core(leader := cluster.leader()).sizes.set_roles([Role("app", write=(b"k",), max_bytes=1)])
+    puts, ts = tuple(kv.Mutation(kv.MutationOp.PUT, key, bytes(200)) for key in keys), cluster.timestamp()
+
+    def role_bytes_after(kind: Kind, request: msgspec.Struct) -> int:
+        assert not cluster.answer(cluster.send(leader, kind, request)).refused
+        cluster.run(2500)
+        return dict(cluster.loads[-1].role_bytes).get("app", 0)
+
+    assert role_bytes_after(Kind.KV_PREWRITE, kv.PrewriteRequest(FIRST_EPOCH, puts, keys[0], ts, 20_000)) > 20_000
+    assert role_bytes_after(Kind.KV_BATCH_ROLLBACK, kv.BatchRollbackRequest(FIRST_EPOCH, keys, ts)) < 5000
 
 
 @pytest.mark.pure_python

@@ -165,6 +165,7 @@ class CallContext:
         "_last_now",
         "_operation",
         "_random",
+        "_timed_out_at",
         "_variables",
         "attempts",
         "deadline",
@@ -210,7 +211,7 @@ class CallContext:
 
         # History
         self.attempts = 0
-        self.timeouts = 0
+        self.timeouts = self._timed_out_at = 0
         self.region = 0
         self.read_ts = _NO_TS
         self.last: NokvError | None = None
@@ -291,8 +292,13 @@ class CallContext:
         return self._backoff.next(at_least_s, at_most_s)
 
     def reset_backoff(self) -> None:
-        """Begin with short delays again, because a long call has made progress."""
-        self._backoff = None
+        """Begin with short delays and attempts again, because a long call has made progress."""
+        self._backoff, self.timeouts = None, min(1, self.timeouts)
+
+    def note_timeout(self) -> None:
+        """Double the time of the next attempts. Requests that were sent together count once."""
+        if self._timed_out_at != self.attempts or not self.timeouts:
+            self.timeouts, self._timed_out_at = self.timeouts + 1, self.attempts
 
     # ---- history ----------------------------------------------------------------------------------------------------
 

@@ -247,7 +247,7 @@ def _after_no_answer(
             cause.outcome = "unknown"
         ctx.met_leader = True  # the store received the request, so it may lead
     if code == NO_ANSWER:
-        ctx.timeouts += 1
+        ctx.note_timeout()
     if _is_timeout(answer):
         cache.timed_out(route, store_id)
     cache.leader_unreachable(route, store_id)

@@ -71,6 +71,18 @@ def test_a_slow_cleanup_continues_while_it_makes_progress(sim: Simulation) -> No
     assert sim.cluster.locks() == 0
 
 
+def test_requests_that_time_out_together_double_the_next_attempt_once(sim: Simulation) -> None:
+    sim.cluster.fail_next(Kind.KV_PREWRITE, *[Fault.LOSE_REQUEST] * 16)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            began_s = asyncio.get_running_loop().time()
+            await db.attempts(timeout=600.0).run(nokv.AsyncTxn.put_many, dict.fromkeys(KEYS, b"v"))
+            assert 3 <= asyncio.get_running_loop().time() - began_s < 6
+
+    sim.run(scenario())
+
+
 def test_a_commit_that_outlasts_the_locks_of_a_user_names_the_limit(sim: Simulation) -> None:
     sim.cluster.fail_next(Kind.KV_PREWRITE, *[None] * 15, Fault.LOSE_REQUEST, Fault.LOSE_REQUEST)
     sim.cluster.fail_next(Kind.KV_TXN_HEARTBEAT, LimitExceeded("lock_life_ms_max", 25_000, 26_000))

@@ -7,7 +7,8 @@ entry skips it, so new entries are used only when no older node can ever apply t
 4   version 0.4.0 and later: conditional writes and sequences (kv.FORMAT_OF), and limits of roles
 5   version 0.5.0 and later: writes that name, keep or check an expiry (kv.Until, updates.Assign, kv.WithExpiry),
     commits that name their secondaries (kv.Secondaries), and holds with a user and a purpose
-6   version 0.6.0 and later: claims of items in another region (kv.Claim.listed_ts)
+6   version 0.6.0 and later: claims of items in another region (kv.Claim.listed_ts), and closed locks
+    (kv.TxnHeartbeatRequest)
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -28,6 +29,8 @@ WIDE_LOOKUP_FORMAT: Final = 5
 LARGE_ENTRIES_FORMAT: Final = 5
 """The Redis gateway stores long names, large values and distant expiry times."""
 LISTED_CLAIM_FORMAT: Final = 6
+LONG_TXN_FORMAT: Final = 6
+"""Transactions renew reservations of any size, and readers pass their locks until they close them."""
 NEWEST_FORMAT: Final = 6
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

@@ -6,6 +6,7 @@ if the last two calls of the same function had to wait for the same keys. `put_m
 such call is enough.
 """
 
+import math
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextvars import ContextVar
 from enum import Enum
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 
 from nokv.client.routing.key_range import successor
 from nokv.client.transactions.read_set import range_with
+from nokv.client.transactions.write import BATCH_KEYS_MAX
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, RESERVED_RANGES_MAX, WAIT_MS_MAX
@@ -34,8 +36,17 @@ class Strictness(Enum):
     """Whether a reservation asks the leaders to refuse callers that do not queue. It only moves down this list."""
 
     NOT_YET = "no attempt has had the reservation"
+    NEXT = "the current attempt is the first to have the reservation"
     STRICT = "an attempt has had the reservation, so a further attempt needs more protection"
     NEVER = "a reservation has refused a nested call, and a transaction must not block its own nested calls"
+
+
+class Renewal(Enum):
+    """The state of a reservation that its client renews."""
+
+    QUEUED = "the call still waits for some parts"
+    HELD = "all leaders have the reservation"
+    LOST = "a leader lacks the reservation, so all parts are sent again"
 
 
 class Reservation:
@@ -46,16 +57,18 @@ class Reservation:
         "contended",
         "is_in_use",
         "is_queued",
+        "is_renewed",
         "keys",
         "priority",
         "ranges",
+        "renewal",
         "strictness",
         "trace",
         "waited_s",
     )
 
     def __init__(self, keys: Iterable[bytes] = (), attempt_s: float = 0.0, waited_s: float = 0.0) -> None:
-        self.keys = tuple(keys)
+        self.keys = tuple(sorted(keys))
         self.ranges: tuple[tuple[bytes, bytes], ...] = ()
         """Keys that a serializable transaction reads. They are reserved in the regions of `keys`."""
         self.attempt_s = attempt_s
@@ -71,42 +84,73 @@ class Reservation:
         self.strictness = Strictness.NOT_YET
         self.is_queued = False
         """Whether a leader may have this reservation."""
+        self.is_renewed = False
+        """Whether the client renews the reservation during the current attempt, and releases it afterwards."""
+        self.renewal = Renewal.QUEUED
         self.is_in_use = False
         """Whether the program's code runs under this reservation. It also runs if no leader has the reservation."""
 
     @property
     def hold_ms(self) -> int:
-        """How long the next attempt may take."""
-        return min(HOLD_MS_MAX, HOLD_MS_MIN + int(2000 * self.attempt_s))
+        """How long the next attempt may take without a renewal."""
+        return HOLD_MS_MAX if self.is_renewed else min(HOLD_MS_MAX, int(1000 * self.needed_s))
+
+    @property
+    def needed_s(self) -> float:
+        """How long the next attempt will probably take at most."""
+        return HOLD_MS_MIN / 1000 + 2 * self.attempt_s
+
+    @property
+    def parts(self) -> int:
+        """The number of requests for all keys."""
+        return max(1, math.ceil(len(self.keys) / RESERVED_KEYS_MAX))
 
     @property
     def wait_ms(self) -> int:
         """How long the next request should wait. Repeated requests of a long queue would slow down the holder."""
         return min(WAIT_MS_MAX, max(WAIT_MS_MIN, int(2000 * self.waited_s)))
 
-    def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
+    def add_conflict(self, key: bytes, written: Collection[bytes], start_ts: Ts, attempt_s: float) -> None:
         """Record an attempt that has failed because of `key`. The next attempt probably writes the same keys."""
-        written = sorted(written)
         # One change of a key that many transactions only read must not make their next attempts take turns.
         is_wanted = key and (self.priority or key in written or not written)
-        wanted = chain((key,) if is_wanted else (), written, self.keys)
-        self.keys = tuple(islice(dict.fromkeys(wanted), RESERVED_KEYS_MAX))
+        self.add_keys(chain(written, (key,) if is_wanted else ()), self.keys[:RESERVED_KEYS_MAX])
         self.priority = self.priority or start_ts
         self.attempt_s = attempt_s
 
     def add_reads(self, key: bytes, spans: Sequence[Span]) -> None:
         """Record the reads of an attempt that has failed because of `key`. Reads that have changed are reserved
-        first."""
+        first. If the ranges do not suffice for an attempt that needs its turn, single keys are reserved like writes."""
+        if len(spans) > RESERVED_RANGES_MAX and self.needs_renewal:
+            self.add_keys([start for start, end in spans if end is None], self.keys)
+            spans = [(start, end) for start, end in spans if end is not None]
         ranges = [(start, successor(start) if end is None else end) for start, end in spans]
         changed = range_with(ranges, key)
         wanted = chain(() if changed is None else (changed,), self.ranges, ranges)
         self.ranges = tuple(islice(dict.fromkeys(wanted), RESERVED_RANGES_MAX))
 
+    def add_keys(self, new: Iterable[bytes], kept: Iterable[bytes]) -> None:
+        """Reserve new keys, and those that are kept from earlier attempts."""
+        self.keys = tuple(sorted(dict.fromkeys(chain(new, kept))))
+
+    @property
+    def needs_renewal(self) -> bool:
+        """Whether the next attempt may outlast a plain reservation, which ends soon or with the first write."""
+        is_large = len(self.keys) > BATCH_KEYS_MAX or 1000 * self.needed_s > HOLD_MS_MAX
+        return is_large or self.strictness in (Strictness.NEXT, Strictness.STRICT)
+
+    def begin_attempt(self, left_s: float) -> None:
+        """Choose the terms for an attempt. It is strict at once if there may be no time for a further attempt."""
+        is_last = self.strictness is Strictness.NOT_YET and self.priority and left_s < 3 * self.attempt_s
+        if is_last or self.strictness is Strictness.NEXT:
+            self.strictness = Strictness.STRICT
+        self.is_renewed = self.needs_renewal
+
     def granted(self, hold_ms: int) -> None:
         """Record that all leaders have granted the reservation. With `hold_ms` 0 they have not kept it."""
         self.is_queued = hold_ms > 0
         if self.is_queued and self.strictness is Strictness.NOT_YET:
-            self.strictness = Strictness.STRICT
+            self.strictness = Strictness.NEXT
 
     def use(self) -> None:
         """Record that the current task or thread runs the program's code under this reservation."""

@@ -14,7 +14,7 @@ from nokv.proto.ids import Ts
 from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
 
 RESERVED_KEYS_MAX: Final = 10_000
-"""Keys of one reservation, as many as a transaction has by default. A larger write reserves its lowest keys."""
+"""Keys of one request. A larger reservation has several parts."""
 RESERVED_RANGES_MAX: Final = 32
 """Ranges of one reservation. The leader compares every write with them."""
 CONTENDED_KEYS_MAX: Final = 64
@@ -33,11 +33,13 @@ _WaitMs = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
 class ReserveRequest(Struct, array_like=True, frozen=True):
     """Wait until the keys have no lock and no reservation with a lower `priority`, for at most `wait_ms`.
 
-    `priority`: the first timestamp of the call. It identifies the reservation, so a request replaces the previous
-    request of the call. A request without keys releases the reservation.
+    `priority`: the first timestamp of the call. With `part`, it identifies the reservation, so a request replaces the
+    previous one. A request without keys releases all parts. From data format 6 on, such a request with
+    `outlasts_writes` renews them instead, and is `granted` if a part exists.
 
     The reservation lasts until a write with the trace id of this request is answered, and for at most `hold_ms` after
-    the reply. With `hold_ms` 0, the caller only waits for the older reservations.
+    the reply. With `hold_ms` 0, the caller only waits for the older reservations. With `outlasts_writes`, no write ends
+    it, because the commit may need many requests.
 
     `strict`: also refuse the writes of callers that do not queue, because a granted attempt of this call has failed.
 
@@ -52,6 +54,8 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
     hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
     strict: bool = False
     ranges: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=RESERVED_RANGES_MAX)] = ()
+    part: int = 0
+    outlasts_writes: bool = False
 
 
 class ReserveReply(Struct, array_like=True, frozen=True):

@@ -62,8 +62,9 @@ from nokv.workers.replica.state_machine import RegionStateMachine
 
 WAITING_MAX: Final = 4096
 """Reservations and waits for locks in one region. Each takes about 500 bytes."""
-KEYS_MAX: Final = 500_000
-"""Keys of all reservations in one region. Each takes up to 200 bytes plus its length."""
+KEYS_MAX: Final = 2_200_000
+"""Keys of all reservations in one region, so that one user's share fits the largest transaction. Each takes up to 200
+bytes plus its length."""
 REFUSED_MAX: Final = 1024
 """Calls whose refused writes a region remembers, to recognise their repetitions."""
 EXEMPT_MS: Final = 1000
@@ -75,8 +76,8 @@ EXPIRY_CHECK_MS: Final = 25
 
 _PREWRITES: Final = (Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES)
 
-_Place = tuple[Ts, str]
-"""Identifies a reservation and orders it in the queues: its priority, and the CURVE key of its caller."""
+_Place = tuple[Ts, str, int]
+"""Identifies a reservation and orders it in the queues: its priority, the CURVE key of its caller, and its part."""
 
 
 class _Request:
@@ -103,6 +104,7 @@ class _Reservation:
         "hold_ms",
         "keys",
         "lock",
+        "outlasts_writes",
         "place",
         "priority",
         "ranges",
@@ -125,7 +127,7 @@ class _Reservation:
         self.request: _Request | None = None
         """None after the reply."""
         self.hold_ms = 0
-        self.strict = False
+        self.strict = self.outlasts_writes = False
         self.earlier: list[tuple[bytes, int]] = []
         """Prewrites that were unanswered when a strict reservation arrived. It waits for their locks to appear."""
         self.earlier_until_ms = 0
@@ -182,7 +184,7 @@ class _RegionQueues:
     # ---- requests ----------------------------------------------------------------------------------------------------
 
     def reserve(self, request: _Request, body: ReserveRequest, trace: int, effects: Effects, now_ms: int) -> None:
-        """Add, replace or release the reservation of a call."""
+        """Add, replace, renew or release the reservation of a call."""
         self._has_requests = True
         self._exempt_until_ms.pop(request.address, None)
         if len(self._queuing) >= WAITING_MAX:
@@ -192,25 +194,35 @@ class _RegionQueues:
         self._priorities[request.address, trace] = body.priority
         if len(self._priorities) > WAITING_MAX:
             del self._priorities[next(iter(self._priorities))]
-        place = body.priority, caller_key(request.address)
+        place = body.priority, caller_key(request.address), body.part
+        if not body.keys:
+            parts = [one for one in self._reservations.values() if one.place[:2] == place[:2]]
+            for one in parts:
+                if not body.outlasts_writes:
+                    self._withdraw(one, effects)
+                    self._remove(one)
+                elif one.request is None:
+                    one.strict, one.expires_ms = body.strict, now_ms + body.hold_ms
+            self._reply(request, ReserveReply(bool(parts) and body.outlasts_writes), effects)
+            return
         keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(place)
         if reservation is not None:
-            if reservation.request is not None:
-                self._reply(reservation.request, ReserveReply(False), effects)
+            self._withdraw(reservation, effects)
             if reservation.keys != keys or reservation in self._writes.values():
                 self._remove(reservation)
                 reservation = None
-        if not keys:
-            self._reply(request, ReserveReply(False), effects)
-            return
         reservation = reservation or self._add(place, keys, trace, request.user)
         reservation.request, reservation.expires_ms = request, request.due_ms
         reservation.hold_ms, reservation.strict, reservation.lock = body.hold_ms, body.strict, None
-        reservation.ranges = body.ranges
+        reservation.ranges, reservation.outlasts_writes = body.ranges, body.outlasts_writes
         self._readers.pop(place, None)
         pending = effects.pending.items() if body.strict else ()
         reservation.earlier = [write for write, (kind, *_) in pending if kind in _PREWRITES]
         reservation.earlier_until_ms = now_ms + LOCK_REPORT_MS
+
+    def _withdraw(self, reservation: _Reservation, effects: Effects) -> None:
+        if reservation.request is not None:
+            self._reply(reservation.request, ReserveReply(False), effects)
 
     def _add(self, place: _Place, keys: tuple[bytes, ...], trace: int, user: str) -> _Reservation:
         reservation = self._reservations[place] = _Reservation(place, keys, trace, user)
@@ -261,7 +273,7 @@ class _RegionQueues:
             if may_refuse and (key := reader.first_read(keys)):
                 self._note_refusal(address, frame.trace, keys)
                 return key
-        if own is not None and own.request is None and not (own.ranges and frame.kind in _PREWRITES):
+        if own and own.request is None and not (own.outlasts_writes or (own.ranges and frame.kind in _PREWRITES)):
             self._writes[address, frame.request_id] = own
         if is_repeated and address not in self._queuing:
             self._exempt_until_ms[address] = now_ms + EXEMPT_MS

@@ -55,15 +55,15 @@ def test_one_slow_attempt_does_not_shorten_the_waits_of_all_later_calls() -> Non
     assert (after_timeout.attempt_s, hot.predict_for({b"k"}).attempt_s) == (1.0, 0.01)
 
 
-def test_a_reservation_keeps_its_age_and_has_the_conflict_and_the_lowest_keys() -> None:
+def test_a_reservation_keeps_its_age_and_has_all_written_keys() -> None:
     reservation, written = Reservation(), [b"%05d" % at for at in reversed(range(20_000))]
 
     reservation.add_conflict(b"19000", written, Ts(16), 0.1)
     reservation.add_conflict(b"18000", written, Ts(32), 0.1)
 
     assert reservation.priority == 16
-    assert reservation.keys[:2] == (b"18000", b"00000")
-    assert len(reservation.keys) == RESERVED_KEYS_MAX
+    assert reservation.keys == tuple(sorted(written))
+    assert reservation.parts == len(written) // RESERVED_KEYS_MAX
 
 
 def test_closures_partials_and_wrappers_have_the_identity_of_their_function() -> None:

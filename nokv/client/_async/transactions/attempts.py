@@ -216,7 +216,9 @@ class AsyncAttempt(AsyncTxn):
             elif (attempts := self._attempts()) is not None:
                 attempts.committed(written, self._net.now() - self._view.begun_s)
         finally:
-            if reservation is not None and not is_followed:
+            if reservation is not None and is_followed:
+                self._parts.reservations.end_renewals(reservation)
+            elif reservation is not None:
                 self._parts.reservations.release(reservation, written if self._outcome == "committed" else ())
         return is_followed
 

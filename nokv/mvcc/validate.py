@@ -11,7 +11,7 @@ from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.records import TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
-from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT, LISTED_CLAIM_FORMAT, SECONDARIES_FORMAT
+from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT, LISTED_CLAIM_FORMAT, LONG_TXN_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
@@ -160,6 +160,8 @@ def format_of(kind: int, request: KvRequest) -> int:
         return SECONDARIES_FORMAT
     if isinstance(request, SequenceRequest) and request.claim is not None and request.claim.listed_ts:
         return LISTED_CLAIM_FORMAT
+    if isinstance(request, TxnHeartbeatRequest) and (request.locked_keys or request.closes):
+        return LONG_TXN_FORMAT
     return EXPIRY_FORMAT if kind in WRITE_KINDS and _names_expiry(request) else FORMAT_OF.get(kind, FIRST_FORMAT)
 
 

@@ -379,6 +379,8 @@ class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
 
     With `lease_ms`, the leader asks for a lease of this duration on the key `primary`, and `start_ts` only numbers the
     request. Older nodes ignore the field, and reply without a lease.
+
+    With `read_ts`, a live transaction is to commit above this timestamp if possible. Older nodes ignore this too.
     """
 
     store_id: StoreId
@@ -387,6 +389,7 @@ class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
     start_ts: Ts
     current_ts: Ts
     lease_ms: int = 0
+    read_ts: Ts = Ts(0)
 
 
 class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
@@ -406,6 +409,8 @@ class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
     lease: ValueLease | None = None
     lease_ms: int = 0
     """About how long the lease still lasts."""
+    min_commit_ts: Ts = Ts(0)
+    """That of the lock on the primary of a live transaction."""
 
 
 class StoreHeartbeat(Struct, array_like=True, frozen=True):

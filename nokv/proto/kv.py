@@ -556,13 +556,21 @@ class CheckTxnStatusReply(Struct, array_like=True, frozen=True, gc=False):
     min_commit_ts: Ts = Ts(0)
 
 
-class TxnHeartbeatRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Raise the primary lock's TTL to at least `advise_ttl_ms`."""
+class TxnHeartbeatRequest(
+    Struct, array_like=True, frozen=True, forbid_unknown_fields=True, omit_defaults=True, gc=False
+):
+    """Raise the primary lock's TTL to at least `advise_ttl_ms`.
+
+    The last fields need data format 6. `locked_keys` shows the progress of the commit (nokv.workers.user_locks).
+    `closes`: readers cannot raise the lock's min_commit_ts any more, which would outdate the commit timestamp.
+    """
 
     epoch: RegionEpoch
     primary: bytes
     start_ts: Ts
     advise_ttl_ms: int
+    locked_keys: int = 0
+    closes: bool = False
 
 
 class TxnHeartbeatReply(Struct, array_like=True, frozen=True, gc=False):

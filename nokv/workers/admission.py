@@ -65,6 +65,7 @@ from nokv.proto.kv import (
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.workers.effects import Effects
 from nokv.workers.fairness.costs import SMALL_COST_MAX
+from nokv.workers.gc.lock_cleanup import sparing_large_commits
 from nokv.workers.gc.old_versions import LARGE_BYTES, OldVersions
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.metrics.meter import Meter
@@ -359,7 +360,8 @@ class Admission:
         if self.oracle_clock is not None and (detail := self._lives_too_long(request, replica, effects, now_ms)):
             return detail
         user_clock = self.oracle_clock if self.oracle_clock and self._users.at(address) else None
-        if user_clock and replica.leads and (too_long := self._user_locks.refusal(request, user_clock.time_ms(now_ms))):
+        oracle_ms = user_clock.time_ms(now_ms) if user_clock and replica.leads else 0
+        if oracle_ms and (too_long := self._user_locks.refusal(request, replica.machine, oracle_ms)):
             return too_long
         if prefetched and (silent := self._timestamps.refusal(replica, effects, now_ms)):
             return silent
@@ -392,6 +394,9 @@ class Admission:
         if type(request) is SequenceRequest and request.claim is not None:
             assert isinstance(replica.machine, RegionStateMachine)
             write.complete = partial(_with_free_items, replica.machine, frame, request)
+        elif type(request) is CheckTxnStatusRequest:
+            body = encode_body(sparing_large_commits(replica, request, now_ms))
+            write.frame = encode(frame.kind, frame.request_id, frame.region_id, body)
         elif isinstance(request, DecidingRequest) and request.secondaries:
             write.on_success = partial(self._secondaries.announce, request)
         if self._granted_leases.grants:

@@ -32,6 +32,7 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import Activity, State
 from nokv.workers.replica.stored_state import stored_region
+from nokv.workers.replica.undecided import UndecidedTxns
 from nokv.workers.replica_host import READS_PASS_MS, ReplicaHost
 from nokv.workers.write_timestamps import NO_TERM, WriteTimestamps
 
@@ -68,6 +69,7 @@ class RegionHost(ReplicaHost):
         self.group = worker_id + 1 if config.raft.leases else 0  # see Leaders
         self.value_leases: Final[dict[bytes, ValueLease]] = {}
         """The last lease on each key that this worker has got (value_leases.py)."""
+        self.undecided: Final = UndecidedTxns(engine)
         self._led: Final = RouteTable()
         self._led_changes: Final = self.tracker.subscribe(Change.STATUS, Change.STOPPED)
 
@@ -93,7 +95,7 @@ class RegionHost(ReplicaHost):
         region = stored_region(self._engine, region_id)
         assert region is not None
         log = RaftLog(self._wal, region_id)
-        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns, self)
+        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns, self, self.undecided)
         # Each start has its own incarnation, because a move can start the same region in this worker again.
         incarnation, rng = Incarnation(self._rng.getrandbits(63)), Random(self._rng.getrandbits(64))
         replica = self.start(

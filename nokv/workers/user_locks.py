@@ -2,6 +2,8 @@
 
 - Heartbeats keep a lock only until LOCK_LIFE_MS_MAX after the transaction's first prewrite in this worker. Then the
   lock expires, and the transaction is rolled back unless it commits first. A new leader begins to count again.
+- So does a heartbeat that reports further locked keys, as long as readers can pass the locks. A false report therefore
+  delays no backup, and garbage collection only as a hold could.
 - The lock of an old transaction gets a min_commit_ts above all reads so far, so that it blocks none of them. Otherwise
   ever new locks with old start timestamps would block one snapshot without end. A client takes its commit timestamp
   after the prewrite, so it is high enough.
@@ -17,6 +19,7 @@ from nokv.proto.errors import LimitExceeded
 from nokv.proto.frame import Frame, encode, encode_body
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KvRequest, PrewriteRequest, TxnHeartbeatRequest
+from nokv.workers.replica.state_machine import RegionStateMachine, StateMachine
 
 LOCK_LIFE_MS_MAX: Final = 25_000
 """Longest time from a prewrite to the expiry of its lock while access rights are enabled. Clients ask for at most 20 s,
@@ -30,21 +33,26 @@ class UserLocks:
     """The times at which the recent transactions of users began to lock keys in one worker."""
 
     def __init__(self) -> None:
-        self._since_ms: dict[tuple[Ts, bytes], int] = {}
-        self._older_since_ms: dict[tuple[Ts, bytes], int] = {}
+        self._since: dict[tuple[Ts, bytes], tuple[int, int]] = {}
+        """For each transaction, the time from which its life counts, and its locked keys then."""
+        self._older_since: dict[tuple[Ts, bytes], tuple[int, int]] = {}
         self._forget_ms = 0
 
-    def refusal(self, request: KvRequest, oracle_ms: int) -> LimitExceeded | None:
+    def refusal(self, request: KvRequest, machine: StateMachine, oracle_ms: int) -> LimitExceeded | None:
         """Record a prewrite, or refuse a heartbeat that asks for too much time."""
         if not isinstance(request, PrewriteRequest | TxnHeartbeatRequest):
             return None
         if oracle_ms >= self._forget_ms:
-            self._older_since_ms, self._since_ms = self._since_ms, {}
+            self._older_since, self._since = self._since, {}
             self._forget_ms = oracle_ms + 2 * LOCK_LIFE_MS_MAX
         txn, began_ms = (request.start_ts, request.primary), physical_ms(request.start_ts)
-        since_ms = self._since_ms.setdefault(txn, self._older_since_ms.get(txn, oracle_ms))
+        since_ms, locked_keys = self._since.setdefault(txn, self._older_since.get(txn, (oracle_ms, 0)))
         if isinstance(request, PrewriteRequest):
             return None
+        assert isinstance(machine, RegionStateMachine)
+        lock = machine.primary_lock(request.primary, request.start_ts)
+        if request.locked_keys > locked_keys and lock is not None and lock.may_be_pushed:
+            since_ms, _ = self._since[txn] = oracle_ms, request.locked_keys
         life_ms = began_ms + request.advise_ttl_ms - since_ms
         return LimitExceeded("lock_life_ms_max", LOCK_LIFE_MS_MAX, life_ms) if life_ms > LOCK_LIFE_MS_MAX else None
 

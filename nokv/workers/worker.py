@@ -363,6 +363,8 @@ class Worker:
         if effects.replies:
             self.gc.lock_cleanup.send_replies(effects)
             send_outcomes(effects, self.store_id)
+        if host.undecided.blocked:
+            self.gc.lock_cleanup.inquire_for_readers(self.admission.data_format, effects, self._clock_ms())
         if host.write_timestamps.waiting:
             host.write_timestamps.ask(effects, self._clock_ms())
         if effects.group_messages or host.hibernation.unsent:

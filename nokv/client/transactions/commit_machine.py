@@ -38,6 +38,7 @@ from nokv.client.transactions.write import BATCH_BYTES_MAX, BATCH_KEYS_MAX, WIND
 from nokv.proto import errors, kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail
+from nokv.proto.formats import LONG_TXN_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import CommitRequest, ResolveLockRequest, TxnOutcome
@@ -145,6 +146,9 @@ class CommitMachine:
         self._last_region: Final = last_region
         self._size_bytes: Final = sum([len(one.key) + len(one.value) for one in write.mutations[:SIZED_KEYS_MAX]])
         self._delegates: Final = delegates and len(write.mutations) <= kv.SECONDARIES_MAX
+        self._can_close: Final = limits.data_format >= LONG_TXN_FORMAT
+        self._ttl_ms_max: Final = limits.lock_ttl_ms_max
+        self._was_pushed = False
 
         self.phase = Phase.PREWRITE if last_region is None else Phase.PREWRITE_OTHERS
         self.commit_ts = write.min_commit_ts
@@ -163,6 +167,11 @@ class CommitMachine:
     def is_open(self) -> bool:
         """Whether the outcome is not decided yet."""
         return Event.FAILED in TRANSITIONS[self.phase]
+
+    @property
+    def must_close(self) -> bool:
+        """Whether the driver should close the primary before it takes a commit timestamp, because readers push it."""
+        return self._can_close and (self._was_pushed or bool(self.locked_windows))
 
     @property
     def has_cleanup(self) -> bool:
@@ -210,12 +219,18 @@ class CommitMachine:
         """The TTL for a prewrite or heartbeat that is sent now."""
         return lock_ttl_ms(now_s - self.write.begun_s, self._size_bytes)
 
+    def heartbeat(self, route: RegionRoute, now_s: float, *, closes: bool = False) -> RegionRequest:
+        """A request that keeps the lock on the primary alive, or else closes it, so that readers cannot push it."""
+        lock = self.primary, self.write.snapshot_ts, 1 if closes else min(self.lock_ttl_ms(now_s), self._ttl_ms_max)
+        body = kv.TxnHeartbeatRequest(route.region.epoch, *lock, len(self.locked) * self._can_close, closes)
+        return RegionRequest(Kind.KV_TXN_HEARTBEAT, route, body)
+
     def _prewrite(self, route: RegionRoute, chunk: list[kv.Mutation], ttl_ms: int) -> RegionRequest:
         kind = Kind.KV_PREWRITE_UPDATES if chunk[0].op is kv.MutationOp.UPDATE else Kind.KV_PREWRITE
         start_ts, assigns = self.write.snapshot_ts, self.phase is Phase.PREWRITE_OTHERS
-        # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. But each push
-        # would make a commit refresh its reads again, so their locks have no min_commit_ts.
-        min_commit_ts = 0 if self.write.reads.spans else start_ts + 1
+        # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. Each push
+        # makes a commit refresh its reads again, so it must be able to close its primary.
+        min_commit_ts = 0 if self.write.reads.spans and not self._can_close else start_ts + 1
         lock = self.primary, start_ts, ttl_ms, min_commit_ts, len(self.write.mutations)
         return RegionRequest(kind, route, kv.REQUEST_OF[kind](route.region.epoch, tuple(chunk), *lock, assigns))
 
@@ -335,7 +350,7 @@ class CommitMachine:
     def _commit_refused(self, detail: ErrorDetail) -> None:
         if isinstance(detail, errors.CommitTsTooLow):
             # min_commit_ts never falls, so duplicates with this timestamp are refused as well.
-            self.commit_ts = detail.min_commit_ts
+            self.commit_ts, self._was_pushed = detail.min_commit_ts, True
             self._move(Event.OUTDATED)
         elif isinstance(detail, errors.RolledBack | errors.LockNotFound | errors.KeyIsLocked):
             # Neither our lock nor a commit record exists: the lock expired, and another client rolled it back for good.

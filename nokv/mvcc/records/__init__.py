@@ -19,6 +19,7 @@ from nokv.mvcc.records.encoding import (
     permanent_long_value_key,
     permanent_short_value,
     txn_keys,
+    with_min_commit_ts,
 )
 from nokv.mvcc.records.types import (
     NO_TS,
@@ -60,4 +61,5 @@ __all__ = [
     "permanent_long_value_key",
     "permanent_short_value",
     "txn_keys",
+    "with_min_commit_ts",
 ]

@@ -9,6 +9,7 @@ Grammar (integers big-endian; nokv.storage.keys has the keys)::
                                    | RAISED 0x08 | FIXED 0x20   kind PUT, format 2: it commits above newer commits;
                                                                 with EXPIRES, value_ttl_ms is the expiry itself
                                    | UPDATE 0x40                kind PUT, format 2: the value is the result of an update
+                                   | CLOSED 0x80                format 6: readers cannot raise min_commit_ts any more
     WRITE   key@commit_ts  commit := head u8  start_ts u64  [expire_ms u64]  tail
                            head   := kind | INLINE 0x04 | RAISED 0x08 | EXPIRES 0x10
                            tail   := value                      kind PUT with INLINE
@@ -27,7 +28,7 @@ Kinds, flags and tags are on disks and must not change. Decoding is strict and r
 """
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from nokv.mvcc.records.types import NO_TS, CommitRecord, LockRecord, TxnRecord, TxnRecordTag, WriteKind
@@ -41,7 +42,8 @@ _RAISED: Final = 0x08
 _EXPIRES: Final = 0x10
 _FIXED: Final = 0x20
 _UPDATE: Final = 0x40
-_LOCK_BITS: Final = _INLINE | _RAISED | _EXPIRES | _FIXED | _UPDATE
+_CLOSED: Final = 0x80
+_PUT_LOCK_BITS: Final = _INLINE | _RAISED | _EXPIRES | _FIXED | _UPDATE
 _HEAD_BITS: Final = _KIND_MASK | _INLINE | _RAISED | _EXPIRES
 
 _LOCK: Final = struct.Struct(">BBQIQIH")
@@ -71,7 +73,7 @@ def encode_lock(lock: LockRecord) -> bytes:
     lifetime = lock.value_expire_ms or lock.value_ttl_ms
     flags = (0 if lock.value is None else _INLINE) | (_EXPIRES if lifetime else 0)
     flags |= (_RAISED if lock.raised else 0) | (_FIXED if lock.value_expire_ms else 0)
-    flags |= _UPDATE if lock.is_update else 0
+    flags |= (_UPDATE if lock.is_update else 0) | (_CLOSED if lock.is_closed else 0)
     head = _LOCK.pack(
         lock.kind, flags, lock.start_ts, lock.ttl_ms, lock.min_commit_ts, lock.txn_size, len(lock.primary)
     )
@@ -91,7 +93,7 @@ def decode_lock(raw: bytes) -> LockRecord:
     primary_end = _LOCK.size + primary_bytes
     inline, expires = flags & _INLINE, flags & _EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
-    known = kind < len(_KINDS) and not flags & ~_LOCK_BITS and not (flags and kind != _PUT)
+    known = kind < len(_KINDS) and not flags & ~(_CLOSED | (_PUT_LOCK_BITS if kind == _PUT else 0))
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
         raise CorruptionError(f"lock record {raw[:64].hex()} has an unknown format")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
@@ -112,7 +114,15 @@ def decode_lock(raw: bytes) -> LockRecord:
         expire_ms,
         raised,
         is_update,
+        bool(flags & _CLOSED),
     )
+
+
+def with_min_commit_ts(raw: bytes, known: Mapping[tuple[Ts, bytes], Ts]) -> bytes:
+    """The bytes of a lock with the min_commit_ts that is known for its start_ts and primary, if that is higher."""
+    kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes = _LOCK.unpack_from(raw)
+    min_commit_ts = max(min_commit_ts, known.get((start_ts, raw[_LOCK.size : _LOCK.size + primary_bytes]), 0))
+    return _LOCK.pack(kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes) + raw[_LOCK.size :]
 
 
 # ---- commits --------------------------------------------------------------------------------------------------------

@@ -45,8 +45,10 @@ class LockRecord(Struct, frozen=True, gc=False):
     transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. 0: the value does
     not expire.
 
-    The last three fields need data format 2. `value_expire_ms`: the expiry that an update keeps or a put names, in
-    place of a time to live. `raised`: the key of an update has a commit above start_ts.
+    Three fields need data format 2. `value_expire_ms`: the expiry that an update keeps or a put names, in place of a
+    time to live. `raised`: the key of an update has a commit above start_ts. And `is_update`.
+
+    `is_closed` needs format 6: the owner is taking its commit timestamp.
     """
 
     kind: WriteKind
@@ -60,6 +62,13 @@ class LockRecord(Struct, frozen=True, gc=False):
     value_expire_ms: int = 0
     raised: bool = False
     is_update: bool = False
+    is_closed: bool = False
+
+    @property
+    def may_be_pushed(self) -> bool:
+        """Whether a reader may raise min_commit_ts. The owner of a lock without one does not expect that its commit
+        timestamp can be refused. That of a `raised` lock only keeps the commit above the key's other commits."""
+        return bool(self.min_commit_ts) and not (self.raised or self.is_closed)
 
 
 class CommitRecord(Struct, frozen=True, gc=False):

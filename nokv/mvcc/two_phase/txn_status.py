@@ -74,14 +74,12 @@ def expired(lock: LockRecord, current_ts: Ts) -> bool:
 def _alive(engine: Engine, encoded: bytes, lock: LockRecord, request: CheckTxnStatusRequest) -> CheckTxnStatusReply:
     """The reply for a live lock. The lock's min_commit_ts is raised if this allows the caller to ignore the lock.
 
-    A lock without min_commit_ts is not changed: its owner does not expect that its commit timestamp can be refused. The
-    min_commit_ts of a `raised` lock only keeps the commit above the key's other commits, and is not changed either. Nor
-    does a caller at LATEST raise min_commit_ts. No timestamp is above LATEST, and the lock on a primary does not block
-    such a read.
+    A caller at LATEST does not raise min_commit_ts. No timestamp is above LATEST, and the lock on a primary does not
+    block such a read.
     """
     caller = request.caller_start_ts
     min_commit_ts = lock.min_commit_ts
-    if min_commit_ts and not lock.raised and min_commit_ts <= caller < LATEST:
+    if lock.may_be_pushed and min_commit_ts <= caller < LATEST:
         min_commit_ts = Ts(max(caller + 1, request.current_ts))
         pushed = replace(lock, min_commit_ts=min_commit_ts)
         engine.put(ColumnFamily.LOCK, encoded, encode_lock(pushed))
@@ -90,7 +88,7 @@ def _alive(engine: Engine, encoded: bytes, lock: LockRecord, request: CheckTxnSt
 
 
 def heartbeat(engine: Engine, request: TxnHeartbeatRequest) -> TxnHeartbeatReply | TxnNotFound:
-    """Extend the lock's TTL to the requested one. A heartbeat never shortens the TTL.
+    """Extend the lock's TTL to the requested one, and close the lock if requested. A heartbeat undoes neither.
 
     REQUIRES: validate(request) found nothing.
     """
@@ -99,7 +97,7 @@ def heartbeat(engine: Engine, request: TxnHeartbeatRequest) -> TxnHeartbeatReply
     lock = None if raw is None else decode_lock(raw)
     if lock is None or lock.start_ts != request.start_ts:
         return TxnNotFound(request.primary, request.start_ts)
-    if request.advise_ttl_ms <= lock.ttl_ms:
-        return TxnHeartbeatReply(lock.ttl_ms)
-    engine.put(ColumnFamily.LOCK, encoded, encode_lock(replace(lock, ttl_ms=request.advise_ttl_ms)))
-    return TxnHeartbeatReply(request.advise_ttl_ms)
+    changed = replace(lock, ttl_ms=max(lock.ttl_ms, request.advise_ttl_ms), is_closed=lock.is_closed or request.closes)
+    if changed != lock:
+        engine.put(ColumnFamily.LOCK, encoded, encode_lock(changed))
+    return TxnHeartbeatReply(changed.ttl_ms)

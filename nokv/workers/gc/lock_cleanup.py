@@ -1,7 +1,7 @@
 """Resolves locks that no reader has resolved: locks from below the safe point, and locks whose time to live has passed.
 
 The leader of a region asks the region of a transaction's primary key for the outcome of the transaction, and then
-commits or rolls back its locks.
+commits or rolls back its locks. The same inquiry lets reads pass the locks of a live transaction (undecided.py).
 
 - A region is cleared when a complete scan finds no lock from below the safe point.
 - Requests are sent through a manifest, which knows the routes. Lost requests are repeated.
@@ -18,13 +18,13 @@ from typing import Final
 import msgspec
 
 from nokv.config import GcSection
-from nokv.mvcc.records import LockRecord, WriteKind, decode_lock
+from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock
 from nokv.proto import errors
 from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
-from nokv.proto.formats import SECONDARIES_FORMAT
+from nokv.proto.formats import LONG_TXN_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, LogIndex, RegionId, StoreId, Ts, physical_ms
-from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
+from nokv.proto.kv import SECONDARIES_MAX, CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
 from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.storage.engine import ColumnFamily, Reader
@@ -32,6 +32,8 @@ from nokv.storage.keys import decode_key, encode_bounds
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.undecided import OVERDUE_MS, UndecidedTxns
 
 QUERIES_MAX: Final = 256
 """Maximum number of pending status queries of one region."""
@@ -54,9 +56,9 @@ GRACE_MS: Final = 1000
 """Time between the expiry of a lock and its cleanup. So a client that commits a little late is not rolled back without
 need. Readers resolve expired locks at once."""
 
-OVERDUE_MS: Final = 500
-"""Age from which a live lock that blocks a reader causes an inquiry, which takes a log entry. The announcement of its
-commit may be lost (nokv.workers.secondaries)."""
+NEW_LEADER_MS: Final = 5000
+"""Time in which a new leader lets no large commit expire. Its client could send no heartbeat during the election, and
+may still wait for the old leader."""
 
 REPLY_ADDRESS: Final = Layout(">cQQQ")
 """The reply address of a CheckTxnStatus request from another region, instead of a client's address: b"G", store,
@@ -73,12 +75,21 @@ def propose_command(
     return replica.offer_write(PendingWrite(reply_address, 0, now_ms + RETRY_MS, frame)) is None
 
 
+def sparing_large_commits(replica: Replica, request: CheckTxnStatusRequest, now_ms: int) -> CheckTxnStatusRequest:
+    """The request that a leader proposes. See NEW_LEADER_MS."""
+    assert isinstance(replica.machine, RegionStateMachine)
+    is_new = now_ms < replica.timestamp_floor.received_ms + NEW_LEADER_MS
+    lock = replica.machine.primary_lock(request.primary, request.lock_ts) if is_new else None
+    is_spared = lock is not None and lock.txn_size > SECONDARIES_MAX
+    return msgspec.structs.replace(request, current_ts=NO_TS) if is_spared else request
+
+
 @dataclass
 class _TxnQuery:
     """An inquiry about a transaction, and the locks that wait for the reply."""
 
     expires_ms: int
-    locks: dict[bytes, LockRecord]
+    locks: dict[bytes, LockRecord | errors.KeyIsLocked]
 
 
 class _LockScans:
@@ -140,6 +151,7 @@ class LockCleanup:
         reader: Reader,
         replicas: Mapping[RegionId, Replica],
         touch: Callable[[Replica], None],
+        undecided: UndecidedTxns,
     ) -> None:
         """`touch` includes a replica in the next pass of the loop."""
         self.config = config
@@ -147,6 +159,7 @@ class LockCleanup:
         self._reader: Final = reader
         self._replicas: Final = replicas
         self._touch: Final = touch
+        self._undecided: Final = undecided
 
         self._scans: dict[RegionId, _LockScans] = {}
         self._reply_addresses: set[bytes] = set()  # addresses of other regions' inquiries that have no reply yet
@@ -247,16 +260,26 @@ class LockCleanup:
 
     # ---- inquiries about transactions ------------------------------------------------------------------------------
 
+    def inquire_for_readers(self, data_format: int, effects: Effects, now_ms: int) -> None:
+        """Ask the transactions whose locks have refused reads to commit above these reads."""
+        for region_id, lock, ts in self._undecided.blocked if data_format >= LONG_TXN_FORMAT else ():
+            if (replica := self._replicas.get(region_id)) is not None and replica.leads:
+                (scans := self._scans_of(region_id)).drop_expired_queries(now_ms)
+                if len(scans.queries) < QUERIES_MAX:
+                    self._inquire(replica, scans, lock.key, lock, effects, now_ms, is_live=True, read_ts=ts)
+        self._undecided.blocked.clear()
+
     def _inquire(
         self,
         replica: Replica,
         scans: _LockScans,
         key: bytes,
-        lock: LockRecord,
+        lock: LockRecord | errors.KeyIsLocked,
         effects: Effects,
         now_ms: int,
         *,
         is_live: bool = False,
+        read_ts: Ts = NO_TS,
     ) -> None:
         """Request the status of a lock's transaction. One request covers all locks of the transaction."""
         query = scans.queries.get((lock.start_ts, lock.primary))
@@ -267,7 +290,9 @@ class LockCleanup:
         scans.queries[lock.start_ts, lock.primary] = _TxnQuery(now_ms + RETRY_MS, {key: lock})
         self.queries_sent += 1
         current_ts = Ts(0) if is_live else max(scans.old_ts, replica.proposals.max_known_ts)
-        body = PeerTxnStatusRequest(self._store_id, replica.region_id, lock.primary, lock.start_ts, current_ts)
+        body = PeerTxnStatusRequest(
+            self._store_id, replica.region_id, lock.primary, lock.start_ts, current_ts, 0, read_ts
+        )
         frame = encode(Kind.PEER_TXN_STATUS, 0, GROUP_ZERO, encode_body(body))
         ask_control_plane(frame, replica.region, self._store_id, scans.unanswered, effects)
 
@@ -277,6 +302,8 @@ class LockCleanup:
         if scans is None:
             return
         query, scans.unanswered = scans.queries.pop((status.start_ts, status.primary), None), 0
+        if status.min_commit_ts:
+            self._undecided.learn(status.start_ts, status.primary, status.min_commit_ts)
         if query is None or status.alive:
             return
         scans.has_backlog |= len(query.locks) > QUERIES_MAX
@@ -316,10 +343,11 @@ class LockCleanup:
             replica.region.epoch,
             request.primary,
             request.start_ts,
-            Ts(0),
+            request.read_ts,
             request.current_ts,
             rollback_if_not_exist=bool(request.current_ts),
         )
+        command = sparing_large_commits(replica, command, now_ms)
         if not propose_command(replica, Kind.KV_CHECK_TXN_STATUS, command, now_ms, reply_address=address):
             return False
         self._touch(replica)
@@ -358,7 +386,8 @@ def status_in(frame: Frame, start_ts: Ts, primary: bytes) -> PeerTxnStatusReply 
     """
     if frame.kind == Kind.OK:
         reply = _check_reply.decode(frame.body)
-        return PeerTxnStatusReply(start_ts, reply.commit_ts, alive=bool(reply.lock_ttl_ms), primary=primary)
+        is_alive = bool(reply.lock_ttl_ms)
+        return PeerTxnStatusReply(start_ts, reply.commit_ts, is_alive, primary, min_commit_ts=reply.min_commit_ts)
     detail = errors.decode_error(frame.body)
     names_other_primary = isinstance(detail, errors.KeyIsLocked) and detail.start_ts == start_ts
     if names_other_primary or isinstance(detail, errors.SnapshotTooOld):

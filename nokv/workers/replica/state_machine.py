@@ -15,8 +15,10 @@ import msgspec
 
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
+from nokv.mvcc.key_state import read_key_state
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.lookup import Leaders, NewestValues, newest_lookup
+from nokv.mvcc.records import LockRecord
 from nokv.mvcc.scan_index.range_index import RangeIndex, index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
@@ -67,6 +69,7 @@ from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.metrics.meter import TxnStatistics, ends_primary
 from nokv.workers.region_changes import merge_entries
 from nokv.workers.replica.stored_state import write_applied, write_region
+from nokv.workers.replica.undecided import UndecidedTxns
 
 TWO_PHASE: Final = frozenset(
     {Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES, Kind.KV_COMMIT, Kind.KV_BATCH_ROLLBACK, Kind.KV_CHECK_TXN_STATUS}
@@ -137,9 +140,16 @@ class RegionStateMachine:
     needs_timestamp_floor: Final = True
 
     def __init__(
-        self, engine: Engine, region: Region, limits: Limits, txns: TxnStatistics, leaders: Leaders | None = None
+        self,
+        engine: Engine,
+        region: Region,
+        limits: Limits,
+        txns: TxnStatistics,
+        leaders: Leaders | None = None,
+        undecided: UndecidedTxns | None = None,
     ) -> None:
         self._leaders: Final = leaders
+        self._undecided: Final = undecided or UndecidedTxns(engine)
         self._engine: Final = engine
         self.limits = limits
         self._index: Final = index_of(engine)
@@ -334,7 +344,16 @@ class RegionStateMachine:
         if type(outcome) is KeyIsLocked and outcome.start_ts in self.decided and type(request) is not ChangesRequest:
             met = [self.decided[outcome.start_ts]] if type(request) is GetRequest else self.decided.values()
             return self._evaluate_read(self._after(met), request, None)
+        if type(outcome) is KeyIsLocked and self._undecided.passes(outcome, request.ts):
+            outcome = self._evaluate_read(self._undecided, request, self._index)
+        if type(outcome) is KeyIsLocked:
+            self._undecided.note_blocked(self.region.id, outcome, request.ts, self.issued_ts)
         return outcome
+
+    def primary_lock(self, primary: bytes, start_ts: Ts) -> LockRecord | None:
+        """The lock of a transaction on its primary."""
+        lock = read_key_state(self._engine, primary, start_ts).lock
+        return lock if lock is not None and (lock.start_ts, lock.primary) == (start_ts, primary) else None
 
     def _after(self, commits: Iterable[ResolveLockRequest]) -> Reader:
         """The data as it will be after these commits. The range index does not describe it."""

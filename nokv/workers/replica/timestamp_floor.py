@@ -13,6 +13,7 @@ oracle is above these reads, and serves as the timestamp floor of the leader's t
   the parent region is on the same store. No other leader can have answered reads of these keys.
 """
 
+import math
 from typing import Final
 
 from nokv.proto.control import PeerTsoRequest
@@ -68,6 +69,8 @@ class TimestampFloor:
         self._needed: Final = needed
 
         self.future_check: Final = FutureTimestampCheck()
+        self.received_ms = 0.0
+        """When this leader has got its floor from the oracle. Infinite while it waits for that."""
         self._wait_ticks = 0
         self._unanswered = 0  # number of requests since the last reply
         self._parent: Proposals | None = None
@@ -91,7 +94,7 @@ class TimestampFloor:
             proposals.inherit(parent)
         proposals.has_timestamp_floor = not self._needed or proposals.has_timestamp_floor
         if not proposals.has_timestamp_floor:
-            self._wait_ticks = REQUEST_EVERY_TICKS
+            self._wait_ticks, self.received_ms = REQUEST_EVERY_TICKS, math.inf
             self.ask(term, region, effects)
 
     def renew(self, term: Term, region: Region, effects: Effects) -> None:
@@ -121,4 +124,5 @@ class TimestampFloor:
         self._unanswered = 0
         if version >= self._version:
             self._proposals.set_timestamp_floor(ts)
+            self.received_ms = min(self.received_ms, now_ms)
         self.future_check.oracle_answered(now_ms)

@@ -1,11 +1,13 @@
 """No client reads in the future, and the locks and waiting requests of a user do not exclude other users."""
 
+import msgspec
 import pytest
 
 from nokv.access.policy import ENABLED_RECORD
 from nokv.proto import kv
 from nokv.proto.access import User
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Stores
+from nokv.proto.formats import LONG_TXN_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
@@ -13,6 +15,7 @@ from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import TO_MANIFEST, TO_ROUTER, caller_tag, client_prefix
 from nokv.proto.waiting.changes import AwaitChangeRequest, decode_await_reply
 from nokv.proto.waiting.reservations import ReserveRequest
+from nokv.workers.gc.lock_cleanup import NEW_LEADER_MS
 from nokv.workers.issued_timestamps import UNCONFIRMED
 from nokv.workers.replica import change_waits, wait_queues
 from nokv.workers.user_locks import OLD_MS
@@ -88,6 +91,47 @@ def test_only_an_administrator_can_renew_a_lock_without_end() -> None:
         assert (
             cluster.answer(cluster.send(leader, Kind.KV_TXN_HEARTBEAT, heartbeat, client=client)).refused == is_refused
         )
+
+
+@pytest.mark.parametrize(
+    ("is_pushable", "closes", "locked_keys", "is_refused"),
+    [(True, False, 2, False), (True, False, 1, True), (False, False, 2, True), (True, True, 2, True)],
+    ids=["progress", "no progress", "readers cannot pass", "closed"],
+)
+def test_progress_extends_the_life_of_locks_that_readers_can_pass(
+    is_pushable: bool, closes: bool, locked_keys: int, is_refused: bool
+) -> None:
+    cluster, leader = with_users()
+    cluster.core(leader).admission.learn_format(LONG_TXN_FORMAT)
+    ts = cluster.timestamp()
+    prewrite = kv.PrewriteRequest(FIRST_EPOCH, PUT, b"k", ts, 20_000, Ts((ts + 1) * is_pushable))
+    first = kv.TxnHeartbeatRequest(FIRST_EPOCH, b"k", ts, 20_000, 1, closes)
+    for kind, request in ((Kind.KV_PREWRITE, prewrite), (Kind.KV_TXN_HEARTBEAT, first)):
+        assert not cluster.answer(cluster.send(leader, kind, request, client=ANN)).refused
+    cluster.oracle_ms += 15_000
+    cluster.answer(cluster.get(leader, b"other", ts=cluster.timestamp()))
+
+    later = kv.TxnHeartbeatRequest(FIRST_EPOCH, b"k", ts, 30_000, locked_keys)
+
+    assert cluster.answer(cluster.send(leader, Kind.KV_TXN_HEARTBEAT, later, client=ANN)).refused == is_refused
+
+
+@pytest.mark.parametrize(("txn_size", "is_spared"), [(1, False), (100_000, True)])
+def test_a_new_leader_waits_for_the_heartbeat_of_a_large_commit(txn_size: int, is_spared: bool) -> None:
+    cluster = Cluster()
+    leader, ts = cluster.leader(), cluster.timestamp()
+    cluster.answer(
+        cluster.send(leader, Kind.KV_PREWRITE, kv.PrewriteRequest(FIRST_EPOCH, PUT, b"k", ts, 1, 0, txn_size))
+    )
+
+    def is_alive() -> bool:
+        status = kv.CheckTxnStatusRequest(FIRST_EPOCH, b"k", ts, Ts(0), Ts(ts + ts_of(10)))
+        answer = cluster.answer(cluster.send(leader, Kind.KV_CHECK_TXN_STATUS, status))
+        return bool(msgspec.msgpack.decode(answer.frame.body, type=kv.CheckTxnStatusReply).lock_ttl_ms)
+
+    assert is_alive() == is_spared
+    cluster.run(NEW_LEADER_MS)
+    assert not is_alive()
 
 
 def test_a_new_lock_of_an_old_transaction_blocks_no_earlier_snapshot_and_can_commit() -> None:

@@ -393,6 +393,9 @@ class Commits:
                 else:
                     machine.committed(result.commit_ts, last.secondaries if request.was_stamped else ())
             elif machine.phase is Phase.TIMESTAMP:
+                if machine.must_close:  # a failure only risks another refusal of the timestamp
+                    route = await self._sender.route_of(ctx, machine.primary)
+                    await self._sender.send_all(ctx, [machine.heartbeat(route, self._now(), closes=True)])
                 machine.set_timestamp(await self._parts.oracle.get_timestamp(ctx))
                 for stable in machine.write.leased if machine.commit_ts >= machine.write.leased_until else ():
                     self._lookups.miss_lease(stable, machine.primary, machine.commit_ts)

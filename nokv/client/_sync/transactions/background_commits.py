@@ -20,12 +20,12 @@ from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.errors import NokvError
 from nokv.client.routing.backoff import BACKOFF_S_MIN
-from nokv.client.routing.retry import Exchange, RegionRequest, is_temporary, txn_log
+from nokv.client.routing.retry import Exchange, is_temporary, txn_log
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CleanupBatch, CommitMachine, shared_request
 from nokv.client.transactions.write import BATCH_KEYS_MAX
 from nokv.proto.errors import ErrorDetail
-from nokv.proto.frame import TRACE_MASK, Kind
-from nokv.proto.kv import CommitRequest, TxnHeartbeatRequest
+from nokv.proto.frame import TRACE_MASK
+from nokv.proto.kv import CommitRequest
 
 QUEUE_MAX: Final = 4096
 """Commits that wait for cleanup. Each one keeps its writes in memory."""
@@ -147,12 +147,8 @@ class BackgroundCommits(Forkable):
         the primary's region was split or has a new leader."""
         sender = self._sender
         while due := [machine for machine, due_s in self._heartbeats.copy().items() if due_s <= self._now() + CLOCK_S]:
-            now, requests = self._now(), []
-            for machine in due:
-                route = sender.route_of(ctx, machine.primary)
-                ttl_ms = min(machine.lock_ttl_ms(now), sender.session.limits.lock_ttl_ms_max)
-                body = TxnHeartbeatRequest(route.region.epoch, machine.primary, machine.write.snapshot_ts, ttl_ms)
-                requests.append(RegionRequest(Kind.KV_TXN_HEARTBEAT, route, body))
+            now = self._now()
+            requests = [machine.heartbeat(sender.route_of(ctx, machine.primary), now) for machine in due]
             exchanges = sender.send_all(ctx, requests)
             for machine, exchange in zip(due, exchanges, strict=True):
                 machine.heartbeat_answered(exchange.result)

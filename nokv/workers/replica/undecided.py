@@ -1,0 +1,66 @@
+"""Lets reads pass the locks of a long commit. Only the lock on a transaction's primary can promise a lowest commit
+timestamp, so without this a read of any other key would wait until the whole commit has ended.
+
+A read that meets such a lock is refused, and its client repeats it. Meanwhile the leader has the primary's
+min_commit_ts raised above the read (gc/lock_cleanup.py), and then applies it to all locks of the transaction.
+
+- A min_commit_ts never falls, and the primary enforces it. So it stays true for all regions, terms and later reads.
+- Nothing is stored or replicated. A worker that has forgotten a transaction asks again.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from nokv.mvcc.records import with_min_commit_ts
+from nokv.proto.errors import KeyIsLocked
+from nokv.proto.ids import LATEST, RegionId, Ts, physical_ms
+from nokv.proto.kv import SECONDARIES_MAX
+from nokv.storage.engine import ColumnFamily, Reader
+
+OVERDUE_MS: Final = 500
+"""Age from which a live lock that blocks a reader causes an inquiry, which takes a log entry. The announcement of its
+commit may be lost (nokv.workers.secondaries)."""
+TXNS_MAX: Final = 256
+"""Transactions that a worker remembers."""
+
+_LOCK: Final = ColumnFamily.LOCK
+
+
+class UndecidedTxns:
+    """What a worker knows about long commits. It is also a Reader of its engine, in which their locks say so."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader: Final = reader
+        self.seek, self.seek_key, self.seek_back = reader.seek, reader.seek_key, reader.seek_back
+        self._min_commit_ts: Final[dict[tuple[Ts, bytes], Ts]] = {}
+        self.blocked: Final[list[tuple[RegionId, KeyIsLocked, Ts]]] = []
+        """The locks that have refused reads in this pass, with the timestamps of the reads."""
+
+    def passes(self, lock: KeyIsLocked, ts: Ts) -> bool:
+        """Whether the transaction of a lock is known to commit above `ts`."""
+        return ts < self._min_commit_ts.get((lock.start_ts, lock.primary), 0)
+
+    def note_blocked(self, region_id: RegionId, lock: KeyIsLocked, ts: Ts, recent_ts: Ts) -> None:
+        """Record that a lock has refused a read at `ts`. A small and new transaction ends sooner than an inquiry."""
+        is_overdue = physical_ms(max(ts, recent_ts)) - physical_ms(lock.start_ts) > OVERDUE_MS
+        if ts != LATEST and (is_overdue or lock.txn_size > SECONDARIES_MAX):
+            self.blocked.append((region_id, lock, ts))
+
+    def learn(self, start_ts: Ts, primary: bytes, min_commit_ts: Ts) -> None:
+        """Record the min_commit_ts of the lock on a primary."""
+        known = self._min_commit_ts
+        known[start_ts, primary] = max(min_commit_ts, known.pop((start_ts, primary), min_commit_ts))
+        if len(known) > TXNS_MAX:
+            del known[next(iter(known))]
+
+    def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:
+        """See Reader."""
+        raw = self._reader.get(cf, key)
+        return raw if raw is None or cf is not _LOCK else with_min_commit_ts(raw, self._min_commit_ts)
+
+    def scan(
+        self, cf: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See Reader."""
+        pairs = self._reader.scan(cf, start, end, reverse=reverse)
+        return ((key, with_min_commit_ts(raw, self._min_commit_ts)) for key, raw in pairs) if cf is _LOCK else pairs

@@ -38,6 +38,7 @@ WORDS: Final = (
     (r"Awaitable[Answer]", "Answer"),
     (r"Awaitable[float | None]", "float | None"),
     (r"Awaitable[float]", "float"),
+    (r"Awaitable[int]", "int"),
     (r"Awaitable[None]", "None"),
     (r"anext", "next"),
     (r"check_async", "check_blocking"),

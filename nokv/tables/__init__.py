@@ -30,13 +30,15 @@ releases     the trial of a release on all records, and what the history remembe
 indexes      a declared index, the types of its keys, and the entries of a record
 records/     the stored form of records: types of fields, versions, and fields that a program does not know
 bounds       the ranges of keys that a lookup selects
+lookups      the arguments, page tokens and records of a selection
 search       a lookup in an index that a migration replaces
 visits       the records that a loop or a change of many records visits
 changes      the plan of a write: the records and entries that it adds and removes
 comparison   the comparison of indexes with records
+findings     what a check finds in records and entries
 results      pages, progress and reports
 errors       the exceptions
-_async/      the calls: `table`, lookups in `selection` and `conditions`, `writes` and `expiry`, `catalog` (create,
+_async/      the calls: `table`, lookups in `selection` and `conditions`, `writes`, `catalog` (create,
              drop), `batches` for `builder` and `migration`, `trials` and `check`; all read ranges through `walks`
 _sync/       the same for threads, generated from _async by `ops/unasync.py`
 """

@@ -4,6 +4,9 @@ Values of different types have no order, although their keys have one. So a boun
 A bound on one field gives one range. A bound on several fields can give more, because each field has such gaps.
 """
 
+from collections.abc import Iterable
+from typing import TypeVar
+
 from msgspec import Struct
 
 from nokv.client.errors import UsageError
@@ -11,6 +14,8 @@ from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.indexes import Order
+
+K = TypeVar("K")
 
 Range = tuple[bytes, bytes]
 Columns = tuple[object, ...]
@@ -75,6 +80,13 @@ def selected(order: Order, bounds: Bounds) -> Selected:
     size = KEY_BYTES_MAX + 1
     kept = [KeyRange(a[:size], b[:size]) for a, b in ranges if a[:size] < b[:size]]
     return Selected(order, base, kept, rows, has_gaps)
+
+
+def listed_keys(keys: Iterable[K]) -> list[K]:
+    """The primary keys of a call for several records. Raises TypeError."""
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"pass a list of keys, not {keys!r:.80}")
+    return list(keys)
 
 
 def _in_partition(order: Order, bound: bytes) -> bytes:

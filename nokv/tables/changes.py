@@ -4,9 +4,14 @@ Old entries are released before new entries are taken, so the records of one wri
 """
 
 from collections.abc import Container, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
 
+from nokv.client.results import KV
+from nokv.client.transactions.txn_content import TxnContent
+from nokv.proto.kv import Until
+from nokv.tables import values
 from nokv.tables.definition import EXPIRING, PERMANENT
+from nokv.tables.errors import ProgramError, RecordError, TableError
 from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord
 from nokv.tables.schema import Prepared, Schema
 
@@ -16,6 +21,30 @@ Values = dict[bytes, bytes | None]
 """Key -> its value. None: the key has no value."""
 Entries = dict[tuple[bytes, bytes], Indexer[R]]
 """The key of an entry and the encoded primary key of its record -> its index."""
+
+
+Mode = Literal["put", "insert", "keep_ttl"]
+"""What happens to an existing record: it is replaced, the write fails, or it keeps its expiry."""
+Guess = Literal["never", "expect", "assume"]
+"""What a write does with the probable values of entries. "expect": the commit may raise ConditionError."""
+
+
+class Expiry(NamedTuple):
+    """When a record expires: `ttl` seconds after the commit, at the time `at_ms`, or never."""
+
+    ttl: float | None = None
+    at_ms: int = 0
+
+
+NEVER: Final = Expiry()
+
+
+def kept_expiry(tx: TxnContent, key: bytes, stored_ms: int = 0) -> Expiry:
+    """The expiry of a record: that of the transaction's own write, or else the stored one."""
+    if (own := tx.writes.written(key)) is None:
+        return Expiry(at_ms=stored_ms) if stored_ms else NEVER
+    ttl_ms = own.ttl_ms
+    return Expiry(at_ms=ttl_ms.expire_ms) if isinstance(ttl_ms, Until) else Expiry(ttl_ms / 1000 or None)
 
 
 class Plan(Generic[R]):
@@ -48,13 +77,13 @@ class Plan(Generic[R]):
     def expected(self, expiring: Container[bytes] = ()) -> Values:
         """The entries that `changes` needs, with their probable values. `expiring`: the keys of such old records."""
         # An entry whose key contains the primary key cannot belong to another record.
-        values: Values = {}
+        probable: Values = {}
         for (entry, _), indexer in self.new.items():
             if indexer.index.unique:
-                values[entry] = None
+                probable[entry] = None
         for entry, primary in self.old:
-            values[entry] = (EXPIRING if self._schema.layout.records + primary in expiring else PERMANENT) + primary
-        return values
+            probable[entry] = (EXPIRING if self._schema.layout.records + primary in expiring else PERMANENT) + primary
+        return probable
 
     def missing(self, stored: Values) -> Entries[R]:
         """The entries that old records lack in ready indexes."""
@@ -69,11 +98,13 @@ class Plan(Generic[R]):
         self.old = {key: owner for key, owner in self.old.items() if owner is not indexer or key[1] not in found}
         self.old.update(((entry, primary), indexer) for primary, entries in found.items() for entry in entries)
 
-    def changes(self, stored: Values, *, expires: bool) -> tuple[Values, list[bytes]]:
-        """All writes, and the keys to lock. `expires`: the new records expire. REQUIRES: no entry is `missing`.
+    def changes(
+        self, stored: Values, expiring: Container[bytes], postponed: Entries[R] | None = None
+    ) -> tuple[Values, list[bytes]]:
+        """All writes, and the keys to lock. `expiring`: primary keys of new records. REQUIRES: no entry is `missing`.
 
         Raises:
-            UniqueError: another record has the value of a new record.
+            UniqueError: another record has the value of a new record. With `postponed`, the entry is added there.
         """
         writes, locks = self.records.copy(), []
         for entry, primary in self.old:
@@ -84,9 +115,12 @@ class Plan(Generic[R]):
         for (entry, primary), indexer in self.new.items():
             held, stays = writes[entry] if entry in writes else stored.get(entry), (entry, primary) in self.old
             if held is not None and held[1:] != primary:
-                if not stays:  # a duplicate from before the index was added is left to the builder, which reports it
+                if stays:  # a duplicate from before the index was added is left to the builder, which reports it
+                    continue
+                if postponed is None:
                     raise indexer.duplicate(entry, held[1:], primary)
-            elif expires or not stays or held != PERMANENT + primary:
+                postponed[entry, primary] = indexer
+            elif (expires := primary in expiring) or not stays or held != PERMANENT + primary:
                 writes[entry] = (EXPIRING if expires else PERMANENT) + primary
         return writes, locks
 
@@ -110,3 +144,81 @@ class Plan(Generic[R]):
             if own.entries(record) != older.entries(record):
                 text = "the migration changes the indexed value: declare the index under a new name"
                 raise self._schema.layout.record_error(record.primary, text, own.name)
+
+
+def planned(
+    schema: Schema[Any, R], prepared: Prepared[R], puts: Mapping[bytes, NewRecord[R]], old: Mapping[bytes, bytes]
+) -> Plan[R]:
+    """Raises the original error of an index function, because a program may refuse records with errors of its own."""
+    try:
+        return Plan(schema, prepared, puts, old)
+    except RecordError as error:
+        cause = error.__cause__.__cause__ if isinstance(error.__cause__, ProgramError) else None
+        if cause is None or error.index is None:
+            raise
+        cause.add_note(str(error))
+        raise cause from cause.__cause__
+
+
+def draft(schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]]) -> tuple[bytes, Plan[R] | None]:
+    """The last stored definition, and the plan of an insert under it. None: only a read can lead to a plan."""
+    last = schema.last_prepared()
+    try:
+        return (b"", None) if last is None else (last[0], Plan(schema, last[1], puts, {}))
+    except BAD_RECORD:  # the error recurs unless the definition has changed
+        return b"", None
+
+
+def is_predictable(plan: Plan[R]) -> bool:
+    """Whether the expected entries are probable, and lead to no error. Nobody knows how far a builder is."""
+    are_distinct = len(dict(plan.old.keys())) == len(plan.old) and len(dict(plan.new.keys())) == len(plan.new)
+    return are_distinct and not plan.unknown and not plan.prepared.is_building
+
+
+def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[bytes, KV]) -> list[tuple[bytes, bytes]]:
+    """The entries of stored records, each with the encoded primary key. Raises BAD_RECORD."""
+    found = []
+    for primary, (_key, raw) in records.items():
+        entries = indexer.entries(schema.decoded(primary, raw))
+        indexer.check_stable(entries, schema.decoded(primary, raw))
+        found += [(entry, primary) for entry in entries]
+    return found
+
+
+def missing_entries(
+    indexer: Indexer[R], entries: list[tuple[bytes, bytes]], batch: Mapping[bytes, KV], stored: dict[bytes, bytes]
+) -> tuple[Values, dict[bytes, KV]]:
+    """Add the entries of a build to `stored`. Returns the new permanent entries, and the records of the others."""
+    permanent: Values = {}
+    expiring: dict[bytes, KV] = {}
+    for entry, primary in entries:
+        if (held := stored.get(entry)) is not None:
+            if held[1:] != primary:
+                raise indexer.duplicate(entry, held[1:], primary)
+        elif batch[primary].expire_ms:
+            stored[entry], expiring[primary] = EXPIRING + primary, batch[primary]
+        else:
+            stored[entry] = permanent[entry] = PERMANENT + primary
+    return permanent, expiring
+
+
+def check_key_type(schema: Schema[Any, R], primary: bytes, raw: bytes) -> None:
+    """Raises TableError if this program reads the primary key of a stored record as another type."""
+    try:
+        own = schema.key_of(schema.decoded(primary, raw).typed)
+        names = [list(map(values.type_name, values.columns_of(one))) for one in (values.shown(primary), own)]
+    except (*BAD_RECORD, TypeError):
+        return
+    if names[0] != names[1] and None not in names[1]:
+        text = f"has the primary key {values.shown(primary)!r}, which this program reads as {own!r:.80}"
+        raise TableError(f"{text}: keep the type, or copy the records to a new table", table=schema.layout.name)
+
+
+def compare_entries(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes, stored: bytes) -> None:
+    """Raises TableError unless this program computes the `stored` entry of a record."""
+    try:
+        entries = indexer.entries(schema.decoded(primary, raw))
+    except BAD_RECORD:  # such a record must not stop the writes of other records
+        return
+    if stored not in entries:
+        raise indexer.mismatch(entries[0] if entries else stored, primary)

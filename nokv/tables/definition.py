@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from nokv.client.errors import CodecError, UsageError
+from nokv.client.routing.key_range import KeyRange, successor
 from nokv.tables.errors import RecordError, TableError
 from nokv.tables.placement import LocalPlace, Place, RecordPlace
 from nokv.tables.values import shown
@@ -258,7 +259,8 @@ class History(Struct, frozen=True, omit_defaults=True):
 
 
 class BuildPosition(Struct, frozen=True):
-    """How far a build or migration is: up to the encoded primary key `last`, which is the record number `records`."""
+    """How far a build or migration is: up to the encoded primary key `last`, which is the record number `records`.
+    The job of a selection counts only the records that it has changed."""
 
     last: bytes = b""
     records: int = 0
@@ -304,6 +306,14 @@ class Layout:
     def build_position(self, index: str) -> bytes:
         """The key of the BuildPosition of an index."""
         return b"%sb/%s" % (self.definition, index.encode())
+
+    def records_after(self, position: BuildPosition) -> KeyRange:
+        """The keys of the records that a build or migration has not reached."""
+        return self.record_place.range.within(successor(self.records + position.last), b"")
+
+    def job_position(self, job: str) -> bytes:
+        """The key of the BuildPosition of an `update` or `delete` of a selection."""
+        return b"%sj/%s" % (self.definition, checked_name("a job", job).encode())
 
     def decoded(self, raw: bytes) -> Definition:
         """The definition in stored bytes. Raises TableError."""

@@ -1,8 +1,13 @@
-"""The results of the calls of tables, which are the same for threads and asyncio."""
+"""The results of the calls of tables and of their steps, which are the same for threads and asyncio."""
 
+from collections.abc import Callable
 from typing import Generic, Literal, NamedTuple, TypeVar
 
 from msgspec import Struct
+
+from nokv.client.results import KV
+from nokv.client.routing.key_range import KeyRange
+from nokv.tables.definition import BuildPosition
 
 R = TypeVar("R")
 
@@ -16,12 +21,14 @@ class Page(NamedTuple, Generic[R]):
 
 class BuildProgress(Struct, frozen=True):
     """`done` records have their entries in `index`, or are migrated if `index` is "". `total` is an estimate, because
-    records come and go."""
+    records come and go. For `update` and `delete` of a selection, `done` records are changed."""
 
     index: str
     done: int
     total: int
 
+
+OnProgress = Callable[[BuildProgress], object] | None
 
 DifferenceKind = Literal["missing", "stale", "expiry", "unreadable", "key"]
 
@@ -95,3 +102,25 @@ class TablePlan(Struct, frozen=True):
     def older_can_continue(self) -> bool:
         """Whether the previous release can run until `migrate`."""
         return not self.obstacles
+
+
+class Batch(NamedTuple):
+    """Records by their encoded primary keys, and the position after them."""
+
+    records: dict[bytes, KV]
+    position: BuildPosition
+    is_last: bool
+
+
+class Reached(NamedTuple):
+    """The result of a batch. `records` None: another program has finished the work."""
+
+    records: int | None
+    is_complete: bool
+
+
+class DropPosition(NamedTuple):
+    """The keys that a drop has not passed, which counts only while the definition is the one written at `since`."""
+
+    rest: KeyRange
+    since: int | None

@@ -24,7 +24,9 @@ class Search(Generic[R]):
     ranges: Sequence[KeyRange]
     limit: int
     on_error: Callable[[RecordError], object]
-    reverse: bool
+    reverse: bool = False
+    visit: Callable[[bytes], object] | None = None
+    """Gets the encoded primary key of each entry."""
     count: int = 0
     _found: list[tuple[bytes, bytes, bytes]] = field(default_factory=list)
 
@@ -39,6 +41,8 @@ class Search(Generic[R]):
         for entry in entries:
             if any(one.start <= entry < one.end for one in self.ranges):
                 self.count += 1
+                if self.visit is not None:
+                    self.visit(primary)
                 insort(self._found, (entry, primary, raw))
                 if len(self._found) > self.limit:
                     del self._found[0 if self.reverse else -1]

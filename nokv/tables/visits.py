@@ -1,14 +1,37 @@
-"""Lets a loop over a selection visit each record once, although its own writes move records within the index."""
+"""Lets a loop over a selection, and its `update` or `delete`, visit each record once, although writes move records.
 
-from typing import Any, Final
+A change works in the order of the primary keys, because no write moves a record in this order. So one key is its whole
+position, and it needs no old snapshot to continue.
+"""
+
+import inspect
+from collections.abc import Callable
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakKeyDictionary, proxy
 
+from sortedcontainers import SortedList
+
+from nokv.client.errors import UsageError
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.transactions.txn_content import TxnContent
 from nokv.client.transactions.write_buffer import value_of
 from nokv.tables.bounds import Selected
-from nokv.tables.definition import Annex
+from nokv.tables.definition import Annex, BuildPosition
+from nokv.tables.indexes import NewRecord, Record
+from nokv.tables.results import BuildProgress, Reached
 from nokv.tables.schema import Schema
+from nokv.tables.values import shown
+
+R = TypeVar("R")
+
+Update = Callable[[R], R | None]
+"""The function of an `update`."""
+
+END: Final = b"\xff"
+"""The position after all encoded primary keys."""
+WINDOW_BYTES_MAX: Final = 24 << 20
+"""Memory for the primary keys of a change on a client: about 400,000 integers. More keys take further passes."""
+KEY_OVERHEAD_BYTES: Final = 56
 
 PAGED: Final[WeakKeyDictionary[TxnContent, dict[str, dict[bytes | None, "Loop | None"]]]] = WeakKeyDictionary()
 """For each transaction and selection, the loops that further pages continue, by the last key of the previous page."""
@@ -34,16 +57,71 @@ class Loop:
         if own is None or (raw := value_of(own)) is None:
             return raw
         probe = key if order.fallback_indexer else entry
-        has_stayed = written(probe) is self.earlier.written(probe)
-        return raw if has_stayed or is_selected(self._schema, self._selected, primary, raw) else None
+        if written(probe) is self.earlier.written(probe):  # the loop has not moved the record
+            return raw
+        return raw if is_selected(self._schema, self._selected, self._schema.decoded(primary, raw)) else None
 
 
-def is_selected(schema: Schema[Any, Any], selected: Selected, primary: bytes, raw: bytes) -> bool:
+class Change(Generic[R]):
+    """An `update`, or without a function a `delete`, of the records whose primary keys one pass has collected.
+
+    It keeps the lowest distinct keys above the position `begin`.
+    """
+
+    def __init__(self, function: Update[R] | None, begin: BuildPosition | None) -> None:
+        """`begin` None: a transaction, which keeps all keys."""
+        self.function: Final = function
+        self._is_bounded, self._begin, self._bytes, self._count = begin is not None, begin or BuildPosition(), 0, 0
+        self.primaries: Final[SortedList[bytes]] = SortedList()
+        self.last = END
+        """The position after these keys."""
+        self.record_bytes = 16 << 10
+        """The mean size of the records in the last batch."""
+
+    def add(self, primary: bytes) -> None:
+        """Add the encoded primary key of an entry."""
+        if primary > self._begin.last and primary not in self.primaries:
+            self._count += 1
+            if primary < self.last:
+                self.primaries.add(primary)
+                self._bytes += len(primary) + KEY_OVERHEAD_BYTES
+            while self._is_bounded and self._bytes > WINDOW_BYTES_MAX:
+                self._bytes -= len(self.primaries.pop()) + KEY_OVERHEAD_BYTES
+                self.last = self.primaries[-1]
+
+    def batch_after(self, position: bytes, size: int, bytes_max: int) -> tuple[list[bytes], bytes]:
+        """The next keys, and the position after them. Another program may have passed all keys."""
+        keys = self.primaries
+        end = (at := keys.bisect_right(position)) + max(1, min(size, bytes_max // self.record_bytes))
+        return keys[at:end], keys[end - 1] if end < len(keys) else max(position, self.last)
+
+    def progress(self, index: str | None, reached: Reached) -> BuildProgress:
+        """The progress after a batch."""
+        done, is_last = reached.records or 0, reached.is_complete and self.last == END
+        return BuildProgress(index or "", done, done if is_last else max(done, self._begin.records + self._count))
+
+
+def checked_function(function: Update[R]) -> Update[R]:
+    """Check the function of an `update`. Raises UsageError."""
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
+    return function
+
+
+def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record: R) -> NewRecord[R]:
+    """A record after the function of an `update`. Raises UsageError if it has another primary key."""
+    new = schema.encoded(record if (result := function(record)) is None else result)
+    if new.primary != primary:
+        text = f"has changed the primary key {shown(primary)!r:.80}: delete the record and insert a new one"
+        raise UsageError(f"the function of update {text}")
+    return new
+
+
+def is_selected(schema: Schema[Any, Any], selected: Selected, record: Record[Any]) -> bool:
     """Whether a record that was selected still is. Raises BAD_RECORD."""
     if (name := selected.order.name) is None:
         return True
     prepared = {one.name: one for one in schema.prepared.indexers} if schema.prepared else {}
     indexer = selected.order.fallback_indexer or prepared.get(name)
     indexer = indexer or schema.indexer(schema.definition(schema.last_stored), Annex(), name)
-    entries = indexer.entries(schema.decoded(primary, raw))
-    return any(one.has(entry) for entry in entries for one in selected.ranges)
+    return any(one.has(entry) for entry in indexer.entries(record) for one in selected.ranges)

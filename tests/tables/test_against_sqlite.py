@@ -185,9 +185,8 @@ class TableAsSqlite(RuleBasedStateMachine):
         self.now += 10
         self.sql.execute("DELETE FROM records WHERE expires <= ?", (self.now,))
 
-    @precondition(lambda self: self.indexes)
-    @rule(data=st.data())
-    def look_up(self, data: st.DataObject) -> None:
+    def selection(self, data: st.DataObject) -> tuple[Any, list[Any]]:
+        """A function that makes a lookup on a client or transaction, and the rows of its entries."""
         name = data.draw(st.sampled_from(sorted(self.indexes)))
         spec, reverse = self.indexes[name], data.draw(st.booleans())
         table = self.programs[data.draw(st.sampled_from(self.versions))]
@@ -208,7 +207,46 @@ class TableAsSqlite(RuleBasedStateMachine):
             f"WHERE {' AND '.join(conditions) or 1} ORDER BY {', '.join(order)}",
             arguments,
         ).fetchall()
-        found = table.find(name, *equal, **options, reverse=reverse)
+        return lambda target: table.on(target).find(name, *equal, **options, reverse=reverse), expected
+
+    @precondition(lambda self: self.indexes)
+    @rule(data=st.data(), call=st.sampled_from(["update", "update", "loop", "delete"]), in_transaction=st.booleans())
+    def change_selection(self, data: st.DataObject, call: str, in_transaction: bool) -> None:
+        """Each value of `c` becomes the next one, so a second change of a record would show."""
+        find, rows = self.selection(data)
+        following = dict(zip(self.values["c"], self.values["c"][1:] + self.values["c"][:1], strict=True))
+        in_rows, keys = {in_sql(old): in_sql(new) for old, new in following.items()}, {row[0]: row[2] for row in rows}
+        has_unique = any(spec.unique and "c" in spec.fields for spec in self.indexes.values())
+        if call == "loop" and has_unique:  # each of its writes checks the unique values
+            return
+        self.sql.execute("BEGIN")
+        for key, c in keys.items():
+            query = "DELETE FROM records" if call == "delete" else "UPDATE records SET c = :c"
+            self.sql.execute(f"{query} WHERE id = :id", {"id": key, "c": in_rows[c]})
+        is_refused = any(map(self.duplicates, self.indexes.values()))
+        self.sql.execute("ROLLBACK" if is_refused else "COMMIT")
+
+        def change(record: Any) -> None:
+            record.c = following[record.c]
+
+        def send(target: Any) -> int:
+            if call == "loop":
+                table = self.programs[2].on(target)
+                return sum(table.update(self.primary(one.id), change) is not None for one in find(target))
+            return int(find(target).delete() if call == "delete" else find(target).update(change))
+
+        try:
+            count = self.db.run(send) if in_transaction or has_unique or call == "loop" else send(self.db)
+        except nokv.UniqueError:
+            assert is_refused
+        else:
+            assert not is_refused and count == len(keys)
+
+    @precondition(lambda self: self.indexes)
+    @rule(data=st.data())
+    def look_up(self, data: st.DataObject) -> None:
+        find, expected = self.selection(data)
+        found = find(self.db)
         pages = [found.page(2)]
         while pages[-1].next_token:
             pages.append(found.page(2, after=pages[-1].next_token))
@@ -297,6 +335,7 @@ def run(examples: int, *, has_fault: bool = False) -> None:
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "BATCH_RECORDS", 2)
+    monkeypatch.setattr(writes, "PART_RECORDS", 2)
 
 
 @pytest.mark.parametrize("examples", [25, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])

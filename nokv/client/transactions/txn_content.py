@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, Literal, NamedTuple
 
+from nokv.client.limits import checked_key
 from nokv.client.transactions.read_set import (
     WRITTEN_READS_MAX,
     Isolation,
@@ -14,7 +15,7 @@ from nokv.client.transactions.read_set import (
 )
 from nokv.client.transactions.write import Write
 from nokv.client.transactions.write_buffer import WriteBuffer
-from nokv.proto.kv import Condition, Mutation
+from nokv.proto.kv import Condition, Mutation, WithExpiry
 
 TxnState = Literal["open", "committed", "rolled_back", "unknown"]
 
@@ -52,6 +53,16 @@ class TxnContent:
         """What the commit has sent."""
         self._commit_ts = 0
         self._outcome: TxnState = "open"
+        self._owner: object = None
+        self._is_committing = False
+        self._write_calls = 0
+        self._failure: BaseException | None = None
+        """The error that has left the writes incomplete."""
+
+    @property
+    def was_entered(self) -> bool:
+        """Whether its block was entered."""
+        return self._owner is not None
 
     @property
     def commit_ts(self) -> int | None:
@@ -97,12 +108,40 @@ class TxnContent:
         finally:
             self.assumptions, self._earlier = assumptions + self.assumptions, None
 
+    def make_serializable(self) -> None:
+        """Raise the isolation level to "serializable", also for the reads so far.
+
+        Raises:
+            UsageError: the transaction has ended.
+        """
+        self._check_usable()
+        self._isolation = "serializable"
+
+    def expect(self, values: Mapping[bytes, bytes | WithExpiry | None], *, isolation: Isolation | None = None) -> None:
+        """Let the commit check that keys have these stored values (None: no value), instead of reading them now.
+
+        Otherwise the commit raises ConditionError, and is not repeated. A lazy transaction that has called this takes
+        no snapshot for its writes. `isolation`: as for `get`.
+
+        Raises:
+            UsageError: the transaction has ended.
+        """
+        self._check_usable()
+        self._conditions += map(Condition, map(checked_key, values), values.values())
+        if (reads := self._read_set(isolation)) is not None:
+            for key in values:
+                reads.add_key(key, 0)
+
     def may_assume(self, keys: Collection[bytes]) -> bool:
         """Whether a new `Assumption` may concern these keys. Only keys without a mutation can be taken back."""
         count = len(keys)
         for assumption in self.assumptions:
             count += len(assumption.values)
         return count <= ASSUMED_KEYS_MAX and not any(map(self._buffer.keys().__contains__, keys))
+
+    def _check_usable(self) -> None:
+        """Raises an error unless the transaction is open and belongs to the caller."""
+        raise NotImplementedError
 
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
         """The set for a read with this level. None: the commit does not depend on the read."""

@@ -6,6 +6,7 @@
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from typing import Final
 
@@ -89,6 +90,16 @@ class WriteBuffer:
         if self._in_order is not None:
             self._in_order.update([mutation.key for mutation in mutations if mutation.key not in self._by_key])
         self._by_key.update({mutation.key: mutation for mutation in mutations})
+
+    @contextmanager
+    def all_or_none(self) -> Iterator[None]:
+        """Take back the writes of a block that raises an error."""
+        before = self._by_key.copy(), self.size_bytes
+        try:
+            yield
+        except BaseException:
+            (self._by_key, self.size_bytes), self._in_order = before, None
+            raise
 
     def discard(self, keys: Iterable[bytes]) -> None:
         """Remove the mutations of these keys."""

@@ -11,7 +11,7 @@
 
 from collections.abc import Container
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
@@ -21,18 +21,20 @@ from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
 from nokv.client.lookup import NO_RANGE
-from nokv.client.routing.key_range import KeyRange, prefix_end, successor
-from nokv.tables._async.batches import BATCH_RECORDS, OnProgress, next_batch, run_step
-from nokv.tables._async.builder import build, entries_of, find_duplicates
+from nokv.client.routing.key_range import prefix_end, successor
+from nokv.tables._async.batches import BATCH_RECORDS, next_batch, run_step
+from nokv.tables._async.builder import build, find_duplicates
 from nokv.tables._async.trials import record, try_release
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import check_key_types, prepare
+from nokv.tables.changes import entries_of
 from nokv.tables.declaration import is_dropping, missing_indexes, stored_or_new, unfinished_drops, with_indexes
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, Layout, is_name
 from nokv.tables.errors import TableError, UniqueError
 from nokv.tables.indexes import BAD_RECORD
 from nokv.tables.placement import LocalPlace, Place
 from nokv.tables.releases import Trial
+from nokv.tables.results import DropPosition, OnProgress
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -41,13 +43,6 @@ TABLES_END: Final = prefix_end(TABLES)
 DROP_KEYS: Final = 500
 DROP_PAGES: Final = 16
 """Keys that one step of a drop deletes, and pages in which it searches for those of a local index."""
-
-
-class DropPosition(NamedTuple):
-    """The keys that a drop has not passed, which counts only while the definition is the one written at `since`."""
-
-    rest: KeyRange
-    since: int | None
 
 
 async def definitions(view: AsyncReadable, start: bytes = TABLES, end: bytes = TABLES_END) -> dict[str, Definition]:

@@ -10,13 +10,14 @@ from msgspec import structs
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.tables._async.batches import OnProgress, Reached, next_batch, run_batches, run_step
+from nokv.tables._async.batches import next_batch, run_batches, run_step
 from nokv.tables._async.catalog import define_and_build, drop
 from nokv.tables._async.trials import try_release
 from nokv.tables._async.writes import prepare, write
 from nokv.tables.declaration import raised
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import TableError
+from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -64,9 +65,6 @@ async def _convert_batch(tx: AsyncTxn, schema: Schema[Any, R], size: int) -> Rea
         await tx.write_many({layout.definition: complete.encode(), layout.migration: None})
         return Reached(batch.position.records, True)
     converted = {primary: schema.converted(primary, pair.value) for primary, pair in old.items()}
-    await write(tx, schema, {key: one for key, one in converted.items() if not old[key].expire_ms}, (), None, "put")
-    for primary, pair in old.items():
-        if pair.expire_ms:
-            await write(tx, schema, {primary: converted[primary]}, (), None, "keep_ttl")
+    await write(tx, schema, converted, (), None, "keep_ttl")
     await tx.put(layout.migration, batch.position.encode())
     return Reached(batch.position.records, False)

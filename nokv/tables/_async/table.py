@@ -4,7 +4,6 @@ On a client, each write is a transaction of its own, which is repeated after a c
 part of this transaction.
 """
 
-import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
@@ -29,11 +28,11 @@ from nokv.tables import values
 from nokv.tables._async import catalog, migration
 from nokv.tables._async.check import check
 from nokv.tables._async.conditions import check_declared_types, check_types
-from nokv.tables._async.expiry import expiry_of
 from nokv.tables._async.selection import AsyncSelection, Target
 from nokv.tables._async.trials import try_release
-from nokv.tables._async.writes import Guess, Mode, try_insert, write
-from nokv.tables.bounds import Bounds, Row
+from nokv.tables._async.writes import PART_RECORDS, expiry_of, try_insert, write
+from nokv.tables.bounds import Bounds, Row, listed_keys
+from nokv.tables.changes import Guess, Mode
 from nokv.tables.declaration import check_enforced
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError, TableError
@@ -42,6 +41,7 @@ from nokv.tables.placement import RecordPlace
 from nokv.tables.records.versions import Migrations
 from nokv.tables.results import BuildProgress, CheckReport, TablePlan
 from nokv.tables.schema import Schema, UnknownFields
+from nokv.tables.visits import changed, checked_function
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -238,7 +238,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
     ) -> dict[K, R]:
         """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get` and `find`."""
         on_error, prefix = codec_error_handler(errors), self._schema.layout.records
-        wanted = {prefix + self._schema.key.encode(key): key for key in _listed(keys)}
+        wanted = {prefix + self._schema.key.encode(key): key for key in listed_keys(keys)}
         if len(set(wanted.values())) < len(wanted):
             raise UsageError(
                 "two keys have the same local time in the hour that repeats, so a dict cannot hold both: "
@@ -403,23 +403,17 @@ class AsyncTable(AsyncView, Generic[K, R]):
             UsageError: the function is async, or has changed the primary key.
             NokvError: as for `get` and `put`. Any error of the function.
         """
-        if not callable(function) or inspect.iscoroutinefunction(function):
-            raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
-
+        checked_function(function)
         schema, primary = self._schema, self._schema.key.encode(key)
-        changed: dict[bytes, NewRecord[R]] = {}
+        results: dict[bytes, NewRecord[R]] = {}
 
         async def change(tx: AsyncTxn) -> R | None:
             if (
                 raw := (await self.on(tx)._read({(stored := schema.layout.records + primary): key})).get(stored)
             ) is None:
                 return None
-            if (new := changed.get(raw)) is None:  # a failed condition must not repeat the function
-                result = function(record := schema.decoded(primary, raw).typed)
-                new = changed[raw] = schema.encoded(record if result is None else result)
-            if new.primary != primary:
-                text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
-                raise UsageError(f"the function of update {text}")
+            if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
+                new = results[raw] = changed(schema, function, primary, schema.decoded(primary, raw).typed)
             guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
             await write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)
             return new.given
@@ -434,14 +428,17 @@ class AsyncTable(AsyncView, Generic[K, R]):
 
     async def delete_many(self, keys: Iterable[K]) -> int:
         """Remove all these records or none. Returns the number of those that existed. See `put_many`."""
-        return await self._write((), _listed(keys), None)
+        return await self._write((), listed_keys(keys), None)
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
     async def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
-        schema = self._schema
-        puts = {record.primary: record for record in map(schema.encoded, records)}
+        schema, puts = self._schema, {}
+        for count, record in enumerate(map(schema.encoded, records), 1):
+            puts[record.primary] = record
+            if not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
+                await self._target._net.sleep(0)
         deletes = list(map(schema.key.encode, keys))
         if keys:
             await self._check_keys(keys)
@@ -516,9 +513,3 @@ def _checked_target(target: AsyncReadable) -> AsyncReadable:
     if not isinstance(target, Target):
         raise TypeError(f"AsyncTable needs one of AsyncClient, AsyncTxn and AsyncSnapshot, not {type(target).__name__}")
     return target
-
-
-def _listed(keys: Iterable[K]) -> list[K]:
-    if isinstance(keys, str | bytes):
-        raise TypeError(f"pass a list of keys, not {keys!r:.80}")
-    return list(keys)

@@ -1,52 +1,37 @@
 # Generated from _async/batches.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
-"""Works through all records of a table in batches, while other programs write. Builds and migrations do that.
+"""Works through records in batches, while other programs write. Builds, migrations and changes of selections do that.
 
 - Each batch is a transaction that also stores the position. So any program can continue after a crash, and of two
   programs only one commits a batch.
 - Only one small batch is in flight, with a low priority. So other requests wait for at most that batch.
 """
 
-from collections.abc import Awaitable, Callable
-from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+from collections.abc import Iterator, Awaitable, Callable
+from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import LimitError
+from nokv.client.errors import CommitUnknownError, LimitError
 from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import low_priority
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
 from nokv.tables._sync.walks import Walk
 from nokv.tables.definition import BuildPosition, Layout
-from nokv.tables.results import BuildProgress
+from nokv.tables.results import Batch, BuildProgress, OnProgress, Reached
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Step = Callable[[Txn, int], Reached]
 
 BATCH_RECORDS: Final = 200
 BATCH_BYTES: Final = 256 << 10
 """Size of a batch: large enough to share its round trips, small enough not to delay other requests."""
 STEP_TIMEOUT_S: Final = 60.0
 """Time for one step with all its attempts. A long job should outlast the failure of a node."""
-
-OnProgress = Callable[[BuildProgress], object] | None
-
-
-class Batch(NamedTuple):
-    """Records by their encoded primary keys, and the position after them."""
-
-    records: dict[bytes, KV]
-    position: BuildPosition
-    is_last: bool
-
-
-class Reached(NamedTuple):
-    """The result of a batch. `records` None: another program has finished the work."""
-
-    records: int | None
-    is_complete: bool
+UNKNOWN_COMMITS_MAX: Final = 3
+"""Batches in a row whose commit may stay without an answer."""
 
 
 def run_step(
@@ -56,35 +41,40 @@ def run_step(
     return db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(step, *args, **kwargs)
 
 
-def run_batches(
-    db: Client,
-    layout: Layout,
-    index: str,
-    step: Callable[[Txn, int], Reached],
-    on_progress: OnProgress,
-) -> None:
+def run_batches(db: Client, layout: Layout, index: str, step: Step, on_progress: OnProgress) -> None:
     """Run `step` with the size of its batch until the build of an index is complete, or with "" the migration."""
     total = 0
     if on_progress is not None:
         position = BuildPosition.decode(db.get(layout.build_position(index) if index else layout.migration))
         total = position.records
         with low_priority():
-            for _ in Walk(db, layout.record_place, _after(layout, position), keys_only=True):
+            for _ in Walk(db, layout.record_place, layout.records_after(position), keys_only=True):
                 total += 1
-    size, done, is_complete, reported = BATCH_RECORDS, 0, False, None
-    while not is_complete:
-        try:
-            with low_priority():
-                reached, is_complete = run_step(db, step, size)
-        except LimitError as error:
-            if size == 1 or error.what not in COMMIT_LIMITS:
-                raise
-            size = max(1, size // 4)
-            continue
+    done, reported = 0, None
+    for reached, is_complete in commit_batches(db, step):
         done = max(done, total) if reached is None else reached
         progress = BuildProgress(index, done, done if is_complete else max(done, total))
         if on_progress is not None and progress != reported:
             on_progress(reported := progress)
+
+
+def commit_batches(db: Client, step: Step) -> Iterator[Reached]:
+    """Run `step` with the size of its batch until it is complete, and return the result of each commit."""
+    size, unknown, is_complete = BATCH_RECORDS, 0, False
+    while not is_complete:
+        try:
+            with low_priority():
+                reached = run_step(db, step, size)
+        except LimitError as error:
+            if size == 1 or error.what not in COMMIT_LIMITS:
+                raise
+            size = max(1, size // 4)
+        except CommitUnknownError:  # the next batch sees the position of this batch, or conflicts with it
+            if (unknown := unknown + 1) > UNKNOWN_COMMITS_MAX:
+                raise
+        else:
+            unknown, is_complete = 0, reached.is_complete
+            yield reached
 
 
 def next_batch(tx: Txn, layout: Layout, stored_position: bytes | None, size: int) -> Batch:
@@ -93,14 +83,10 @@ def next_batch(tx: Txn, layout: Layout, stored_position: bytes | None, size: int
     size = max(1, size >> (tx.attempt - 1))  # a smaller batch is less likely to have a record that changes or expires
     records: dict[bytes, KV] = {}
     size_bytes, is_last = 0, True
-    for pair in Walk(tx, layout.record_place, _after(layout, position), limit=size):
+    for pair in Walk(tx, layout.record_place, layout.records_after(position), limit=size):
         records[pair.key[len(prefix) :]] = pair
         size_bytes += len(pair.key) + len(pair.value)
         if len(records) == size or size_bytes >= BATCH_BYTES:
             is_last = False
             break
     return Batch(records, BuildPosition(max(records, default=position.last), position.records + len(records)), is_last)
-
-
-def _after(layout: Layout, position: BuildPosition) -> KeyRange:
-    return layout.record_place.range.within(successor(layout.records + position.last), b"")

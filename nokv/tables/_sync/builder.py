@@ -8,7 +8,7 @@
 - A record that expires is written again with all its entries, so they expire together also below data format 5.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -16,21 +16,18 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
-from nokv.tables._sync.batches import OnProgress, Reached, next_batch, run_batches
+from nokv.tables._sync.batches import next_batch, run_batches
 from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import prepare
-from nokv.tables.definition import EXPIRING, PERMANENT
+from nokv.tables.changes import entries_of, missing_entries
+from nokv.tables.definition import EXPIRING
 from nokv.tables.errors import UniqueError
-from nokv.tables.indexes import BAD_RECORD, Indexer
+from nokv.tables.indexes import BAD_RECORD, DUPLICATES_MAX, Indexer, duplicates_error
+from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
-from nokv.tables.values import shown
 
 R = TypeVar("R")
 
-DUPLICATES_MAX: Final = 100
-"""Values that a failed build reports, and records of each value."""
-NAMED_MAX: Final = 10
-"""Those of them that the text of the error has."""
 HASH_BITS: Final = 1 << 27
 CANDIDATES_MAX: Final = 200_000
 """The search for duplicates marks hashes in 16 MB, and then collects the entries of at most this many hashes."""
@@ -46,16 +43,6 @@ def build(db: Client, schema: Schema[Any, R], name: str, on_progress: OnProgress
     run_batches(db, schema.layout, name, lambda tx, size: _build_batch(tx, schema, name, size), on_progress)
 
 
-def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[bytes, KV]) -> list[tuple[bytes, bytes]]:
-    """The entries of stored records, each with the encoded primary key. Raises BAD_RECORD."""
-    found = []
-    for primary, (_key, raw) in records.items():
-        entries = indexer.entries(schema.decoded(primary, raw))
-        indexer.check_stable(entries, schema.decoded(primary, raw))
-        found += [(entry, primary) for entry in entries]
-    return found
-
-
 def find_duplicates(db: Client, schema: Schema[Any, R], indexer: Indexer[R]) -> UniqueError | None:
     """The error with all values that several records have in a unique index, up to the limit."""
     seen, candidates, holders = bytearray(HASH_BITS // 8), set[int](), dict[bytes, list[bytes]]()
@@ -68,15 +55,7 @@ def find_duplicates(db: Client, schema: Schema[Any, R], indexer: Indexer[R]) -> 
         for entry, primary in _all_entries(snapshot, schema, indexer):
             if hash(entry) in candidates and len(keys := holders.setdefault(entry, [])) < DUPLICATES_MAX:
                 keys.append(primary)
-    if not (found := [(entry, keys) for entry, keys in holders.items() if len(keys) > 1]):
-        return None
-    error = indexer.duplicate(found[0][0], *found[0][1][:2])
-    for entry, keys in found[:DUPLICATES_MAX]:
-        error.duplicates[shown(indexer.place.value(entry))] = list(map(shown, keys))
-    named = [f"{value!r} in the records {keys!r:.200}" for value, keys in error.duplicates.items()][:NAMED_MAX]
-    more = f", and {len(found) - NAMED_MAX:,} more" if len(found) > NAMED_MAX else ""
-    error.args = (f"{error}. Duplicates: {'; '.join(named)}{more}",)
-    return error
+    return duplicates_error(indexer, holders)
 
 
 def _all_entries(
@@ -115,16 +94,7 @@ def _add_entries(
     """Add the missing entries of records, which are given by their encoded primary keys."""
     entries = entries_of(schema, indexer, batch)
     stored = tx.get_many([entry for entry, _ in entries], isolation="snapshot")
-    permanent: dict[bytes, bytes | None] = {}
-    expiring: dict[bytes, KV] = {}
-    for entry, primary in entries:
-        if (held := stored.get(entry)) is not None:
-            if held[1:] != primary:
-                raise indexer.duplicate(entry, held[1:], primary)
-        elif batch[primary].expire_ms:
-            stored[entry], expiring[primary] = EXPIRING + primary, batch[primary]
-        else:
-            stored[entry] = permanent[entry] = PERMANENT + primary
+    permanent, expiring = missing_entries(indexer, entries, batch, stored)
     tx.write_many(permanent)
     if not expiring:
         return

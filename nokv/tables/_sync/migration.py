@@ -13,13 +13,14 @@ from msgspec import structs
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.tables._sync.batches import OnProgress, Reached, next_batch, run_batches, run_step
+from nokv.tables._sync.batches import next_batch, run_batches, run_step
 from nokv.tables._sync.catalog import define_and_build, drop
 from nokv.tables._sync.trials import try_release
 from nokv.tables._sync.writes import prepare, write
 from nokv.tables.declaration import raised
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import TableError
+from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -67,9 +68,6 @@ def _convert_batch(tx: Txn, schema: Schema[Any, R], size: int) -> Reached:
         tx.write_many({layout.definition: complete.encode(), layout.migration: None})
         return Reached(batch.position.records, True)
     converted = {primary: schema.converted(primary, pair.value) for primary, pair in old.items()}
-    write(tx, schema, {key: one for key, one in converted.items() if not old[key].expire_ms}, (), None, "put")
-    for primary, pair in old.items():
-        if pair.expire_ms:
-            write(tx, schema, {primary: converted[primary]}, (), None, "keep_ttl")
+    write(tx, schema, converted, (), None, "keep_ttl")
     tx.put(layout.migration, batch.position.encode())
     return Reached(batch.position.records, False)

@@ -1,50 +1,50 @@
 # Generated from _async/selection.py by `python ops/unasync.py`. Do not edit.
 # fmt: off
 # ruff: noqa
-"""Lookups: the records in a range of the primary key or of an index.
+"""Lookups and changes of the records in a range of the primary key or of an index.
 
 Each call reads the definition, the entries and the records at one timestamp. So it finds either a complete index or an
 error, and every record has the value under which it was found.
 """
 
-import base64
-import hashlib
-from collections.abc import Iterator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Final, Generic, NoReturn, TypeVar, cast
+from functools import partial
+from typing import Final, TypeVar
+from uuid import uuid4
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
-from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import UsageError
+from nokv.client.errors import NokvError, UsageError
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
+from nokv.client.priority import draining, low_priority
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
-from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
+from nokv.client.routing.key_range import successor
+from nokv.tables._sync.batches import BATCH_BYTES, commit_batches
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.walks import Walk
-from nokv.tables.bounds import Bounds, selected
-from nokv.tables.errors import PageTokenError, RecordError, subject
-from nokv.tables.indexes import Indexer
-from nokv.tables.results import Page
-from nokv.tables.schema import UNSEEN, Schema
+from nokv.tables._sync.writes import prepare, write, write_in_parts
+from nokv.tables.changes import Entries
+from nokv.tables.definition import BuildPosition
+from nokv.tables.lookups import SelectionBase
+from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
+from nokv.tables.schema import UNSEEN
 from nokv.tables.search import Search
-from nokv.tables.visits import PAGED, Loop
+from nokv.tables.visits import END, PAGED, Change, Loop, Update, checked_function
 
 R = TypeVar("R")
 
 FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """Records that an iteration fetches at once. It begins with few, because many loops end early."""
-_DIGEST_BYTES: Final = 6
 
 Target = Client | Txn | Snapshot
 
 
 @observed(lambda self, call: (self._target, "table", self._schema.layout.name, call, self._index), _read="iterate")
-class Selection(Generic[R]):
+class Selection(SelectionBase[Target, R]):
     """The result of `find` and `scan`. It reads when it is iterated with `for`, or when a method is called.
 
     Each of these raises:
@@ -54,31 +54,6 @@ class Selection(Generic[R]):
         RecordError: a record cannot be decoded, and `errors` is "strict".
         NokvError: a request has failed.
     """
-
-    def __init__(
-        self,
-        target: Readable,
-        schema: Schema[Any, R],
-        index: str | None,
-        bounds: Bounds,
-        *,
-        reverse: bool,
-        errors: OnCodecError = "strict",
-    ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
-        self._target = cast("Target", target)
-        self._schema = schema
-        self._index = index
-        self._bounds = bounds
-        self._reverse = reverse
-        self._on_error = codec_error_handler(errors)
-        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
-
-    def __bool__(self) -> NoReturn:
-        raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
 
     def __iter__(self) -> Iterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
@@ -115,18 +90,7 @@ class Selection(Generic[R]):
 
     def count(self) -> int:
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
-        found = 0
-        if self._index is not None and isinstance(self._target, Txn):
-            self._target.confirm(self._schema.layout.definition)
-        with one_snapshot(self._target) as view:
-            self._follow(view, view.get(self._schema.layout.definition))
-            if (indexer := self._selected.order.fallback_indexer) is not None:
-                found = (self._search(view, indexer, self._selected.ranges, 0)).count
-            for one in () if indexer else self._selected.ranges:
-                for _ in Walk(view, self._selected.order.place, one, keys_only=True, page=10_000):
-                    found += 1
-            self._check_types(view, is_empty=not found)
-        return found
+        return self._visit_keys(None)
 
     def page(self, size: int, *, after: str | None = None) -> Page[R]:
         """The first `size` records, or those after the page whose `next_token` is `after`.
@@ -148,6 +112,84 @@ class Selection(Generic[R]):
             (pairs, stored), loop = self._read(target, key, size + 1), None
         token = self._token(pairs[size - 1].key) if len(pairs) > size else None
         return Page(list(self._records(pairs[:size], stored, loop)), token)
+
+    def update(self, function: Update[R], *, job: str | None = None, on_progress: OnProgress = None) -> int:
+        """Change each record once, in the order of the primary key, and return their number. See the table's `update`.
+
+        A transaction changes all records or none. A client commits batches, which stay after an error, and skips a
+        record that is no longer selected when its batch runs.
+
+        Args:
+            job: a name under which a client stores its position. A call with the same name continues there.
+            on_progress: called after each batch. A transaction is one batch.
+
+        Raises:
+            UsageError: as for the table's `update`; or this is a snapshot, or a transaction with a `job`.
+        """
+        return self._change(checked_function(function), job, on_progress)
+
+    def delete(self, *, job: str | None = None, on_progress: OnProgress = None) -> int:
+        """Remove the records, and return their number. See `update`."""
+        with draining():  # a full disk would refuse the position
+            return self._change(None, job, on_progress)
+
+    def _change(self, function: Update[R] | None, job: str | None, on_progress: OnProgress) -> int:
+        db, report = self._target, on_progress or (lambda _progress: None)
+        if isinstance(db, Txn) and job is None:
+            self._visit_keys((change := Change(function, None)).add)
+            done = write_in_parts(db, self._schema, change.primaries, partial(self._write_part, db, change))
+            report(BuildProgress(self._index or "", done, done))
+            return done
+        if not isinstance(db, Client):
+            raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
+        key = self._schema.layout.job_position(uuid4().hex if job is None else job)
+        try:
+            while (position := BuildPosition.decode(db.get(key))).last != END:
+                with low_priority():
+                    self._visit_keys((change := Change(function, position)).add)
+                for reached in commit_batches(db, partial(self._write_batch, change, key)):
+                    report(change.progress(self._index, reached))
+            return position.records
+        finally:
+            if job is None:
+                with suppress(NokvError):
+                    db.delete(key)
+
+    def _write_batch(self, change: Change[R], key: bytes, tx: Txn, size: int) -> Reached:
+        position = BuildPosition.decode(tx.get(key))
+        primaries, last = change.batch_after(position.last, size >> (tx.attempt - 1), BATCH_BYTES)
+        done = position.records + self._write_part(tx, change, primaries, None)
+        tx.put(key, BuildPosition(last, done).encode())
+        return Reached(done, last >= change.last)
+
+    def _write_part(
+        self, tx: Txn, change: Change[R], part: Sequence[bytes], later: Entries[R] | None
+    ) -> int:
+        schema, key = self._schema, self._schema.layout.definition
+        wanted = [schema.layout.records + primary for primary in part]
+        found = tx.lookup(Query([*wanted, key], stable=key), isolation="snapshot")  # `write` protects its records
+        self._follow(tx, found.values[key])
+        prepare(tx, schema, schema.definition(found.values[key]), ())
+        return write(tx, schema, *self._changes(change, found.present(wanted)), None, "keep_ttl", postponed=later)
+
+    def _visit_keys(self, visit: Callable[[bytes], object] | None) -> int:
+        """Count the entries in one snapshot, and pass their encoded primary keys to `visit`."""
+        found, layout, is_index = 0, self._schema.layout, self._index is not None
+        if is_index and isinstance(self._target, Txn):
+            self._target.confirm(layout.definition)
+        with one_snapshot(self._target) as view:
+            self._follow(view, view.get(layout.definition))
+            place, keys_only = self._selected.order.place, not (visit and is_index)
+            if (indexer := self._selected.order.fallback_indexer) is not None:
+                search = Search(self._schema, indexer, self._selected.ranges, 0, self._on_error, visit=visit)
+                found = (self._search(view, search)).count
+            for one in () if indexer else self._selected.ranges:
+                for key, value in Walk(view, place, one, keys_only=keys_only, page=10_000):
+                    found += 1
+                    if visit is not None:
+                        visit(value[1:] if is_index else key[len(layout.records) :])
+            self._check_types(view, is_empty=not found)
+        return found
 
     def _read_further(
         self, view: Target, after: bytes | None, limit: int, loop: Loop | None
@@ -196,65 +238,28 @@ class Selection(Generic[R]):
         if self._selected is not used and (self._selected.base, self._selected.ranges) != (used.base, used.ranges):
             return self._read(target, after, limit)
         if (indexer := self._selected.order.fallback_indexer) is not None:
-            pairs, stored = (self._search(target, indexer, ranges, limit)).first()
+            search = Search(self._schema, indexer, ranges, limit, self._on_error, self._reverse)
+            pairs, stored = (self._search(target, search)).first()
         self._check_types(target, is_empty=not pairs)
         return pairs, stored
 
-    def _search(self, target: Target, indexer: Indexer[R], ranges: Sequence[KeyRange], limit: int) -> Search[R]:
-        search = Search(self._schema, indexer, ranges, limit, self._on_error, reverse=self._reverse)
+    def _search(self, target: Target, search: Search[R]) -> Search[R]:
         with one_snapshot(target) as view:
             for key, raw in Walk(view, self._schema.layout.record_place):
                 search.add(key, raw)
         return search
 
-    def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Loop | None = None) -> Iterator[R]:
-        prefix = self._schema.layout.records
-        for key, value in pairs:
-            primary = key[len(prefix) :] if self._index is None else value[1:]
-            raw = value if self._index is None else stored[prefix + primary]
-            if loop is not None:
-                raw = loop.current(key, primary, raw)
-            if raw is not None:  # an entry lacks its record while a restore is running
-                try:
-                    record = self._schema.typed(primary, raw)
-                except RecordError as error:
-                    self._on_error(error)
-                else:
-                    yield record
-
     def _follow(self, view: Target, stored_definition: bytes | None) -> None:
         """Select the keys by the stored index. Raises an error unless the definition allows the lookup."""
-        schema, bounds, found = self._schema, self._bounds, None
+        schema, found = self._schema, None
         while (order := schema.ready_order(stored_definition, self._index, found)) is None:
             found = view.get_many([schema.layout.annex, schema.layout.history])
-        fields, used = order.index.fields, len(bounds.equal) + self._selected.rows[0].is_bound
-        if fields and used > len(fields):
-            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
-            raise UsageError(f"{subject(self._schema.layout.name, self._index)} {text}")
-        if order is not self._selected.order:
-            self._selected = selected(order, bounds)
+        self._use(order)
 
     def _check_types(self, view: Target, *, is_empty: bool) -> None:
         check_types(view, self._selected.order, self._selected.rows)
         if is_empty:
             check_declared_types(view, self._selected.order)
-
-    def _token(self, key: bytes) -> str:
-        order = self._selected.order
-        name = str(order.name).encode() if order.index.local else b""  # `base` may be that of the records
-        text = b"%s%d %d %s" % (name, self._reverse, len(self._selected.base), key)
-        digest = hashlib.sha256(text).digest()[:_DIGEST_BYTES]
-        return base64.urlsafe_b64encode(digest + key[len(self._selected.base) :]).rstrip(b"=").decode()
-
-    def _key_of(self, token: str) -> bytes:
-        if not isinstance(token, str):
-            raise TypeError(f"after must be the next_token of a page, not {type(token).__name__}")
-        with suppress(ValueError):
-            key = self._selected.base + base64.urlsafe_b64decode(token + "==")[_DIGEST_BYTES:]
-            if self._token(key) == token:
-                return key
-        text = "it belongs to another table, index, value or direction, or it is damaged"
-        raise PageTokenError(f"{token!r:.80} is not a token of this lookup: {text}")
 
 
 def one_snapshot(target: Target) -> AbstractContextManager[Target]:

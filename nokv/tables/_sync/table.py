@@ -7,7 +7,6 @@ On a client, each write is a transaction of its own, which is repeated after a c
 part of this transaction.
 """
 
-import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
@@ -32,11 +31,11 @@ from nokv.tables import values
 from nokv.tables._sync import catalog, migration
 from nokv.tables._sync.check import check
 from nokv.tables._sync.conditions import check_declared_types, check_types
-from nokv.tables._sync.expiry import expiry_of
 from nokv.tables._sync.selection import Selection, Target
 from nokv.tables._sync.trials import try_release
-from nokv.tables._sync.writes import Guess, Mode, try_insert, write
-from nokv.tables.bounds import Bounds, Row
+from nokv.tables._sync.writes import PART_RECORDS, expiry_of, try_insert, write
+from nokv.tables.bounds import Bounds, Row, listed_keys
+from nokv.tables.changes import Guess, Mode
 from nokv.tables.declaration import check_enforced
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError, TableError
@@ -45,6 +44,7 @@ from nokv.tables.placement import RecordPlace
 from nokv.tables.records.versions import Migrations
 from nokv.tables.results import BuildProgress, CheckReport, TablePlan
 from nokv.tables.schema import Schema, UnknownFields
+from nokv.tables.visits import changed, checked_function
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -241,7 +241,7 @@ class Table(View, Generic[K, R]):
     ) -> dict[K, R]:
         """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get` and `find`."""
         on_error, prefix = codec_error_handler(errors), self._schema.layout.records
-        wanted = {prefix + self._schema.key.encode(key): key for key in _listed(keys)}
+        wanted = {prefix + self._schema.key.encode(key): key for key in listed_keys(keys)}
         if len(set(wanted.values())) < len(wanted):
             raise UsageError(
                 "two keys have the same local time in the hour that repeats, so a dict cannot hold both: "
@@ -406,23 +406,17 @@ class Table(View, Generic[K, R]):
             UsageError: the function is async, or has changed the primary key.
             NokvError: as for `get` and `put`. Any error of the function.
         """
-        if not callable(function) or inspect.iscoroutinefunction(function):
-            raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
-
+        checked_function(function)
         schema, primary = self._schema, self._schema.key.encode(key)
-        changed: dict[bytes, NewRecord[R]] = {}
+        results: dict[bytes, NewRecord[R]] = {}
 
         def change(tx: Txn) -> R | None:
             if (
                 raw := (self.on(tx)._read({(stored := schema.layout.records + primary): key})).get(stored)
             ) is None:
                 return None
-            if (new := changed.get(raw)) is None:  # a failed condition must not repeat the function
-                result = function(record := schema.decoded(primary, raw).typed)
-                new = changed[raw] = schema.encoded(record if result is None else result)
-            if new.primary != primary:
-                text = f"has changed the primary key {key!r:.80}: delete the record and insert a new one"
-                raise UsageError(f"the function of update {text}")
+            if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
+                new = results[raw] = changed(schema, function, primary, schema.decoded(primary, raw).typed)
             guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
             write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)
             return new.given
@@ -437,14 +431,17 @@ class Table(View, Generic[K, R]):
 
     def delete_many(self, keys: Iterable[K]) -> int:
         """Remove all these records or none. Returns the number of those that existed. See `put_many`."""
-        return self._write((), _listed(keys), None)
+        return self._write((), listed_keys(keys), None)
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
     def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
-        schema = self._schema
-        puts = {record.primary: record for record in map(schema.encoded, records)}
+        schema, puts = self._schema, {}
+        for count, record in enumerate(map(schema.encoded, records), 1):
+            puts[record.primary] = record
+            if not count % PART_RECORDS and not isinstance(self._target, Snapshot):
+                self._target._net.sleep(0)
         deletes = list(map(schema.key.encode, keys))
         if keys:
             self._check_keys(keys)
@@ -519,9 +516,3 @@ def _checked_target(target: Readable) -> Readable:
     if not isinstance(target, Target):
         raise TypeError(f"Table needs one of Client, Txn and Snapshot, not {type(target).__name__}")
     return target
-
-
-def _listed(keys: Iterable[K]) -> list[K]:
-    if isinstance(keys, str | bytes):
-        raise TypeError(f"pass a list of keys, not {keys!r:.80}")
-    return list(keys)

@@ -12,22 +12,23 @@ A write depends on the definition, the old records and their entries.
   keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
 """
 
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, TypeVar
 
+from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.lookup import Query
+from nokv.client.routing.key_range import successor
 from nokv.client.transactions.txn_content import Assumption
 from nokv.proto.kv import Condition
-from nokv.tables import values
-from nokv.tables._sync.expiry import NEVER, Expiry, expiry_in, write_with
+from nokv.tables import changes, values
 from nokv.tables._sync.walks import sample
-from nokv.tables.changes import Plan, Values
-from nokv.tables.definition import DECODE_ERRORS, Definition
-from nokv.tables.errors import ProgramError, RecordError, TableError, UniqueError
+from nokv.tables.changes import NEVER, Entries, Expiry, Guess, Mode, Plan, Values, kept_expiry
+from nokv.tables.definition import DECODE_ERRORS, EXPIRING, PERMANENT, Definition
+from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord, Record
 from nokv.tables.schema import Prepared, Schema
 
@@ -39,21 +40,18 @@ SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
 CONDITIONS_MAX: Final = 256
 """A larger write reads its entries, because a failed condition would repeat much work."""
-
-Mode = Literal["put", "insert", "keep_ttl"]
-"""What happens to an existing record: it is replaced, the write fails, or the only record keeps its expiry."""
-Guess = Literal["never", "expect", "assume"]
-"""What a write does with the probable values of entries. "expect": the commit may raise ConditionError."""
+PART_RECORDS: Final = 1000
+"""Records in one plan. It takes some MB, and less than 0.1 s of CPU time."""
 
 
 def try_insert(
     attempts: Attempts, schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]], ttl: float | None
 ) -> bool:
     """Insert one record without a read. Returns False if nothing was written, so that `write` has to decide."""
-    definition, plan = _draft(schema, puts)
+    definition, plan = changes.draft(schema, puts)
     if plan is None or len(free := plan.expected()) > CONDITIONS_MAX:
         return False
-    writes, _locks = plan.changes(free, expires=ttl is not None)
+    writes, _locks = plan.changes(free, () if ttl is None else puts)
     conditions, stable = list(map(Condition, (*plan.records, *free))), Condition(schema.layout.definition, definition)
     return attempts.try_blindly(writes, ttl, conditions, [stable])
 
@@ -67,17 +65,26 @@ def write(
     mode: Mode,
     *,
     guess: Guess = "never",
+    postponed: Entries[R] | None = None,
 ) -> int:
     """Put and delete records. Returns the number of those that existed.
 
-    `puts` has the records by their encoded primary keys.
+    `puts` has the records by their encoded primary keys. `postponed`: see `write_in_parts`.
 
     Raises:
         UniqueError, TableError, CodecError, LimitError: the transaction has not changed.
     """
     layout = schema.layout
+    if len(puts) + len(deletes) > PART_RECORDS:
+
+        def write_part(part: Sequence[bytes], postponed: Entries[R] | None) -> int:
+            records, others = {one: puts[one] for one in part if one in puts}, [one for one in part if one not in puts]
+            return write(tx, schema, records, others, ttl, mode, postponed=postponed)
+
+        prepare(tx, schema, schema.definition(tx.get(layout.definition, isolation="snapshot")), puts)
+        return write_in_parts(tx, schema, [*puts, *dict.fromkeys(deletes)], write_part)
     keys = {layout.records + primary: primary for primary in (*puts, *deletes)}
-    plan = _draft(schema, puts)[1] if mode == "insert" else None
+    plan = changes.draft(schema, puts)[1] if mode == "insert" else None
     if tx.assumptions and mode == "insert":
         tx.confirm(layout.definition)
     query = Query([*keys, *(plan.expected() if plan else ()), layout.definition], stable=layout.definition)
@@ -85,16 +92,19 @@ def write(
     prepared = prepare(tx, schema, schema.definition(found.values[layout.definition]), puts)
     old = {primary: raw for key, primary in keys.items() if (raw := found.values[key]) is not None}
     if mode == "insert" and old:
-        key = values.shown(taken := next(iter(old)))
-        raise UniqueError(table=layout.name, value=key, keys=(key, key), key=layout.records + taken)
-    expiry = NEVER if ttl is None else Expiry(ttl)
-    if mode == "keep_ttl" and old:
-        (kept,) = keys
-        expiry = expiry_in(tx, found, kept) or expiry
+        shown = values.shown(taken := next(iter(old)))
+        raise UniqueError(table=layout.name, value=shown, keys=(shown, shown), key=layout.records + taken)
+    kept = old.keys() & puts.keys() if mode == "keep_ttl" else set()
+    expiries = {} if ttl is None else dict.fromkeys(puts.keys() - kept, Expiry(ttl))
+    for primary in kept:
+        at_ms = found.expiries.get(key := layout.records + primary, 0)
+        expiry = expiry_of(tx, key) if at_ms is None else kept_expiry(tx, key, at_ms)
+        if expiry and expiry != NEVER:
+            expiries[primary] = expiry
     stored, positions, is_assumed = found.values, [], False
     if plan is None or plan.prepared is not prepared:
-        plan = _plan(schema, prepared, puts, old)
-        may_guess = guess != "never" and _is_predictable(plan)
+        plan = changes.planned(schema, prepared, puts, old)
+        may_guess = guess != "never" and changes.is_predictable(plan)
         stored = plan.expected(found.expiries) if may_guess else {}
         if is_expected := may_guess and guess == "expect" and len(stored) <= CONDITIONS_MAX:
             tx.expect(stored, isolation="snapshot")
@@ -106,17 +116,45 @@ def write(
             stored = _read_entries(tx, schema, plan, old, puts)
             positions = [layout.build_position(indexer.name) for indexer in plan.unknown if indexer.is_building]
     try:
-        writes, locks = plan.changes(stored, expires=expiry != NEVER)
+        writes, locks = plan.changes(stored, expiries, postponed)
     except UniqueError as error:
         tx.get(error.key)  # a caller that continues depends on this entry
         raise
     if positions or locks:
         tx.lock(*positions, *locks)
-    write_with(tx, writes, keys, expiry)
+    _write_with(tx, writes, keys, expiries)
     if is_assumed:
-        repair = partial(_repair, tx, schema, plan, old, puts, expiry)
+        repair = partial(_repair, tx, schema, plan, old, puts, keys, expiries)
         tx.assumptions.append(Assumption(stored, writes.keys() - keys.keys(), repair))
     return len(old)
+
+
+def write_in_parts(
+    tx: Txn,
+    schema: Schema[Any, R],
+    primaries: Sequence[bytes],
+    write_part: Callable[[Sequence[bytes], Entries[R] | None], int],
+) -> int:
+    """Write any number of distinct records, all or none, and return the sum of the results of `write_part`.
+
+    A later part may release a unique value. So a part *postpones* the entries that other records still hold.
+    """
+    if len(primaries) <= PART_RECORDS:
+        return write_part(primaries, None)
+    tx.confirm()  # an error must not take a repair back
+    postponed: Entries[R] = {}
+    count = 0
+    with tx.writes.all_or_none():
+        for at in range(0, len(primaries), PART_RECORDS):
+            count += write_part(primaries[at : at + PART_RECORDS], postponed)
+            tx._net.sleep(0)
+        for (entry, primary), indexer in postponed.items():
+            if (held := tx.get(entry)) is not None:
+                raise indexer.duplicate(entry, held[1:], primary)
+            expiry = kept_expiry(tx, schema.layout.records + primary)
+            expiries = {} if expiry == NEVER else {primary: expiry}
+            _write_with(tx, {entry: (EXPIRING if expiries else PERMANENT) + primary}, {}, expiries)
+    return count
 
 
 def _repair(
@@ -125,41 +163,13 @@ def _repair(
     plan: Plan[R],
     old: Mapping[bytes, bytes],
     puts: Container[bytes],
-    expiry: Expiry,
+    records: Mapping[bytes, bytes],
+    expiries: Mapping[bytes, Expiry],
 ) -> None:
     """Repeat a write with the stored entries. It keeps its plan, because the program may have changed the objects."""
-    writes, locks = plan.changes(_read_entries(tx, schema, plan, old, puts), expires=expiry != NEVER)
+    writes, locks = plan.changes(_read_entries(tx, schema, plan, old, puts), expiries)
     tx.lock(*locks)
-    write_with(tx, writes, plan.records, expiry)
-
-
-def _plan(
-    schema: Schema[Any, R], prepared: Prepared[R], puts: Mapping[bytes, NewRecord[R]], old: Mapping[bytes, bytes]
-) -> Plan[R]:
-    """Raises the original error of an index function, because a program may refuse records with errors of its own."""
-    try:
-        return Plan(schema, prepared, puts, old)
-    except RecordError as error:
-        cause = error.__cause__.__cause__ if isinstance(error.__cause__, ProgramError) else None
-        if cause is None or error.index is None:
-            raise
-        cause.add_note(str(error))
-        raise cause from cause.__cause__
-
-
-def _draft(schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]]) -> tuple[bytes, Plan[R] | None]:
-    """The last stored definition, and the plan of an insert under it. None: only a read can lead to a plan."""
-    last = schema.last_prepared()
-    try:
-        return (b"", None) if last is None else (last[0], Plan(schema, last[1], puts, {}))
-    except BAD_RECORD:  # the error recurs unless the definition has changed
-        return b"", None
-
-
-def _is_predictable(plan: Plan[R]) -> bool:
-    """Whether the expected entries are probable, and lead to no error. Nobody knows how far a builder is."""
-    are_distinct = len(dict(plan.old.keys())) == len(plan.old) and len(dict(plan.new.keys())) == len(plan.new)
-    return are_distinct and not plan.unknown and not plan.prepared.is_building
+    _write_with(tx, writes, records, expiries)
 
 
 def _read_entries(
@@ -239,16 +249,8 @@ def prepare(
 
 def check_key_types(tx: Txn, schema: Schema[Any, R]) -> None:
     """Raises TableError if this program would write a stored record back under a key of another type."""
-    prefix = schema.layout.records
     for key, raw in sample(tx, schema.layout.record_place, 1):
-        try:
-            own = schema.key_of(schema.decoded(primary := key[len(prefix) :], raw).typed)
-            names = [list(map(values.type_name, values.columns_of(one))) for one in (values.shown(primary), own)]
-        except (*BAD_RECORD, TypeError):
-            return
-        if names[0] != names[1] and None not in names[1]:
-            text = f"has the primary key {values.shown(primary)!r}, which this program reads as {own!r:.80}"
-            raise TableError(f"{text}: keep the type, or copy the records to a new table", table=schema.layout.name)
+        changes.check_key_type(schema, key[len(schema.layout.records) :], raw)
 
 
 def _compare_sample(tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]) -> None:
@@ -256,9 +258,21 @@ def _compare_sample(tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], ignore
     pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
     stored = {value[1:]: entry for entry, value in pairs if value[1:] not in ignored}
     for key, raw in (tx.get_many([prefix + primary for primary in stored], isolation="snapshot")).items():
-        try:
-            entries = indexer.entries(schema.decoded(primary := key[len(prefix) :], raw))
-        except BAD_RECORD:  # such a record must not stop the writes of other records
-            continue
-        if stored[primary] not in entries:
-            raise indexer.mismatch(entries[0] if entries else stored[primary], primary)
+        changes.compare_entries(schema, indexer, primary := key[len(prefix) :], raw, stored[primary])
+
+
+def expiry_of(view: Readable, key: bytes) -> Expiry | None:
+    """The expiry of the record with this stored key. None: there is no record."""
+    for pair in view.scan(key, successor(key), limit=1, keys_only=True):
+        return kept_expiry(view, key, pair.expire_ms) if isinstance(view, Txn) else Expiry(at_ms=pair.expire_ms)
+    return None
+
+
+def _write_with(
+    tx: Txn, writes: Values, records: Mapping[bytes, bytes], expiries: Mapping[bytes, Expiry]
+) -> None:
+    """Write all keys or none. `records` has the primary keys of the records among them, and `expiries` uses these."""
+    tx.write_many(writes)
+    for key, value in writes.items() if expiries else ():
+        if value is not None and (expiry := expiries.get(records.get(key, value[1:]))):
+            (tx.put_until(key, value, expiry.at_ms) if expiry.at_ms else tx.put(key, value, ttl=expiry.ttl))

@@ -32,7 +32,7 @@ from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, Cond
 from nokv.client.transactions.write_buffer import mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
+from nokv.proto.kv import GetReply, Mutation, MutationOp, Until
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
 D = TypeVar("D")
@@ -71,14 +71,8 @@ class AsyncTxn(TxnContent):
         self.attempt = attempt
         """The number of the attempt, from 1."""
 
-        # Set when the block is entered
-        self._view = TxnView(parts, deadline)
-        self._owner: object = None
-
         # Volatile
-        self._is_committing = False
-        self._failure: BaseException | None = None
-        """The error that has left the writes incomplete."""
+        self._view = TxnView(parts, deadline)
         self._before_commit: list[Callable[[], Awaitable[None]]] = []
 
     def __repr__(self) -> str:
@@ -101,11 +95,6 @@ class AsyncTxn(TxnContent):
                 raise UsageError("the lazy transaction has no snapshot yet: call start() first")
             raise UsageError("the transaction is not open: enter its with block first")
         return self._view.ts
-
-    @property
-    def was_entered(self) -> bool:
-        """Whether its block was entered."""
-        return self._owner is not None
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
 
@@ -167,15 +156,6 @@ class AsyncTxn(TxnContent):
         """
         self._check_usable()
         await self._view.start()
-
-    def make_serializable(self) -> None:
-        """Raise the isolation level to "serializable", also for the reads so far.
-
-        Raises:
-            UsageError: the transaction has ended.
-        """
-        self._check_usable()
-        self._isolation = "serializable"
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 
@@ -449,21 +429,6 @@ class AsyncTxn(TxnContent):
 
     # ---- the commit -------------------------------------------------------------------------------------------------
 
-    def expect(self, values: Mapping[bytes, bytes | WithExpiry | None], *, isolation: Isolation | None = None) -> None:
-        """Let the commit check that keys have these stored values (None: no value), instead of reading them now.
-
-        Otherwise the commit raises ConditionError, and is not repeated. A lazy transaction that has called this takes
-        no snapshot for its writes. `isolation`: as for `get`.
-
-        Raises:
-            UsageError: the transaction has ended.
-        """
-        self._check_usable()
-        self._conditions += map(Condition, map(checked_key, values), values.values())
-        if (reads := self._read_set(isolation)) is not None:
-            for key in values:
-                reads.add_key(key, 0)
-
     async def confirm(self, prefix: bytes = b"") -> None:
         """Read the values of the assumptions if one of their keys has the prefix, and repair the writes if necessary.
 
@@ -554,7 +519,8 @@ class AsyncTxn(TxnContent):
         bounds of updates that the writes replace. These writes conflict if the value changes."""
         if not self._view.ts and not self._conditions:
             await self._view.start()
-        if (count := len(self._buffer)) > self._session.limits.txn_keys_max and not count % BATCH_KEYS_MAX:
+        self._write_calls += 1
+        if not self._write_calls % BATCH_KEYS_MAX and len(self._buffer) > self._session.limits.txn_keys_max:
             await self._net.sleep(0)  # a long loop of writes must let other tasks run
         for key in keys if self._buffer.has_updates else ():
             own = self._buffer.written(key)

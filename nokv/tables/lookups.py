@@ -1,0 +1,110 @@
+"""The arguments of a lookup, its page tokens and its decoded records. `_async/selection.py` sends its requests."""
+
+import base64
+import hashlib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, Generic, NoReturn, TypeVar
+
+from nokv.client.errors import UsageError
+from nokv.client.results import KV
+from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
+from nokv.tables.bounds import Bounds, selected
+from nokv.tables.errors import PageTokenError, RecordError, subject
+from nokv.tables.indexes import NewRecord, Order
+from nokv.tables.schema import Schema
+from nokv.tables.visits import Change, Loop, changed, is_selected
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_DIGEST_BYTES: Final = 6
+
+
+class SelectionBase(Generic[T, R]):
+    """Records of the type R, which are read through a client, transaction or snapshot of the type T."""
+
+    def __init__(
+        self,
+        target: T,
+        schema: Schema[Any, R],
+        index: str | None,
+        bounds: Bounds,
+        *,
+        reverse: bool,
+        errors: OnCodecError = "strict",
+    ) -> None:
+        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        self._target = target
+        self._schema = schema
+        self._index = index
+        self._bounds = bounds
+        self._reverse = reverse
+        self._on_error = codec_error_handler(errors)
+        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
+
+    def _use(self, order: Order) -> None:
+        """Select the keys by a stored index."""
+        fields, used = order.index.fields, len(self._bounds.equal) + self._selected.rows[0].is_bound
+        if fields and used > len(fields):
+            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
+            raise UsageError(f"{subject(self._schema.layout.name, self._index)} {text}")
+        if order is not self._selected.order:
+            self._selected = selected(order, self._bounds)
+
+    def _changes(
+        self, change: Change[R], stored: Mapping[bytes, bytes]
+    ) -> tuple[dict[bytes, NewRecord[R]], list[bytes]]:
+        """The puts, or without a function the deletes, for those `stored` records that are still selected."""
+        schema, records = self._schema, {}
+        if stored:
+            change.record_bytes = 1 + sum(map(len, stored.values())) // len(stored)
+        for key, raw in stored.items():
+            try:
+                if is_selected(
+                    schema, self._selected, record := schema.decoded(key[len(schema.layout.records) :], raw)
+                ):
+                    records[record.primary] = record.typed
+            except RecordError as error:
+                self._on_error(error)
+        if (function := change.function) is None:
+            return {}, list(records)
+        return {primary: changed(schema, function, primary, record) for primary, record in records.items()}, []
+
+    def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Loop | None = None) -> Iterator[R]:
+        prefix = self._schema.layout.records
+        for key, value in pairs:
+            primary = key[len(prefix) :] if self._index is None else value[1:]
+            raw = value if self._index is None else stored[prefix + primary]
+            if loop is not None:
+                raw = loop.current(key, primary, raw)
+            if raw is not None:  # an entry lacks its record while a restore is running
+                try:
+                    record = self._schema.typed(primary, raw)
+                except RecordError as error:
+                    self._on_error(error)
+                else:
+                    yield record
+
+    def _token(self, key: bytes) -> str:
+        order = self._selected.order
+        name = str(order.name).encode() if order.index.local else b""  # `base` may be that of the records
+        text = b"%s%d %d %s" % (name, self._reverse, len(self._selected.base), key)
+        digest = hashlib.sha256(text).digest()[:_DIGEST_BYTES]
+        return base64.urlsafe_b64encode(digest + key[len(self._selected.base) :]).rstrip(b"=").decode()
+
+    def _key_of(self, token: str) -> bytes:
+        if not isinstance(token, str):
+            raise TypeError(f"after must be the next_token of a page, not {type(token).__name__}")
+        with suppress(ValueError):
+            key = self._selected.base + base64.urlsafe_b64decode(token + "==")[_DIGEST_BYTES:]
+            if self._token(key) == token:
+                return key
+        text = "it belongs to another table, index, value or direction, or it is damaged"
+        raise PageTokenError(f"{token!r:.80} is not a token of this lookup: {text}")

@@ -1,0 +1,210 @@
+"""`update` and `delete` of a selection, and writes of more records than one plan has."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import nokv
+from nokv.tables import visits
+from nokv.tables._sync import batches, writes
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
+from tests.tables.support import EMAIL, PLACE, User, Users, assert_correct, expiries, ids, users_with
+
+COUNT = 30
+JOBS = b"_table/users/j/"
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "BATCH_RECORDS", 4)
+    monkeypatch.setattr(writes, "PART_RECORDS", 4)
+    monkeypatch.setattr(visits, "WINDOW_BYTES_MAX", 700)
+
+
+@pytest.fixture
+def users(users: Users) -> Users:
+    users.put_many(User(number, f"u{number}", age=COUNT - number) for number in range(COUNT))
+    return users
+
+
+def older(user: User) -> User:
+    return replace(user, age=(user.age or 0) + 100)
+
+
+def changes(users: Users) -> list[int]:
+    """How often `older` has changed each record."""
+    return [(user.age or 0) // 100 for user in users.scan()]
+
+
+def crash_after(count: int) -> Callable[[nokv.BuildProgress], object]:
+    return lambda progress: 1 / (progress.done < count)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_an_update_of_the_selecting_index_changes_each_record_once(
+    db: MemoryClient, users: Users, in_transaction: bool
+) -> None:
+    seen: list[nokv.BuildProgress] = []
+
+    with db.begin() as tx:
+        found = users.on(tx if in_transaction else db).find("place", "Oslo", start=6)
+        assert found.update(older, on_progress=seen.append) == 25
+        assert sum(changes(users)) == (0 if in_transaction else 25)
+
+    assert changes(users) == [1] * 25 + [0] * 5
+    assert seen[-1] == nokv.BuildProgress("place", 25, 25) and {one.total for one in seen} == {25}
+    assert (len(seen) == 1) == in_transaction and not list(db.scan(prefix=JOBS))
+    assert_correct(users)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_delete_removes_the_selected_records_and_their_entries(
+    db: MemoryClient, users: Users, in_transaction: bool
+) -> None:
+    with db.begin() as tx:
+        table = users.on(tx if in_transaction else db)
+        assert (table.scan(start=20).delete(), table.find("email", prefix="u1").delete()) == (10, 11)
+        assert table.find("email", "nobody").delete() == 0
+
+    assert ids(users.scan()) == [0, *range(2, 10)]
+    assert_correct(users)
+
+
+def test_a_batch_keeps_other_writes_and_skips_records_that_have_left(db: MemoryClient, users: Users) -> None:
+    pending = [lambda: users.update(1, lambda user: replace(user, email="new")), lambda: users.delete(2)]
+    pending += [lambda: users.put(User(3, city="Rome")), lambda: users.put(User(20, age=0))]
+
+    def older_beside_a_writer(user: User) -> User:
+        while pending:
+            pending.pop()()
+        return older(user)
+
+    assert users.find("place", "Oslo").update(older_beside_a_writer) == COUNT - 2
+    assert users.get_many([1, 2, 3, 20]) == {1: User(1, "new", age=129), 3: User(3, city="Rome"), 20: User(20, age=100)}
+
+
+def test_a_job_continues_after_a_crash_and_stays_complete(db: MemoryClient, users: Users, clock: ManualClock) -> None:
+    for count in (5, 17, COUNT):
+        with pytest.raises(ZeroDivisionError):
+            users.find("place").update(older, job="older", on_progress=crash_after(count))
+        assert count <= sum(changes(users)) < count + 4
+        clock.advance(86_400)
+
+    assert users_with(db).find("place").update(older, job="older") == COUNT
+    assert changes(users) == [1] * COUNT
+
+
+def test_two_programs_share_a_job(users: Users) -> None:
+    def run_another(_progress: object) -> None:
+        with pytest.raises(ZeroDivisionError):
+            users.scan().update(older, job="older", on_progress=crash_after(20))
+
+    pending = [run_another]
+    done = users.scan().update(older, job="older", on_progress=lambda one: pending and pending.pop()(one))
+
+    assert (done, changes(users)) == (COUNT, [1] * COUNT)
+
+
+@pytest.mark.parametrize("db", ["one region"], indirect=True)
+def test_a_batch_whose_commit_has_no_answer_is_applied_once(
+    db: MemoryClient, users: Users, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "STEP_TIMEOUT_S", 0.5)
+    faults, run_step, unknown = ExitStack(), batches.run_step, []
+
+    def step(*arguments: Any) -> Any:
+        with faults:
+            try:
+                return run_step(*arguments)
+            except nokv.CommitUnknownError as error:
+                unknown.append(error)
+                raise
+
+    def older_without_answer(user: User) -> User:
+        if user.id == 5 and not unknown:
+            faults.enter_context(db.store.losing_answers())
+        return older(user)
+
+    monkeypatch.setattr(batches, "run_step", step)
+    assert users.find("place").update(older_without_answer) == COUNT
+    assert changes(users) == [1] * COUNT and len(unknown) == 1
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_each_record_keeps_its_expiry(db: MemoryClient, users: Users, clock: ManualClock, in_transaction: bool) -> None:
+    for number in range(0, COUNT, 3):
+        users.put(User(number, f"u{number}"), ttl=100 + number)
+    before = sorted(expiries(db))
+
+    with db.begin() as tx:
+        users.on(tx if in_transaction else db).scan().update(older)
+
+    assert sorted(expiries(db)) == before
+    assert_correct(users)
+
+
+def test_the_records_of_one_write_exchange_unique_values_across_parts(db: MemoryClient, users: Users) -> None:
+    users.put_many((User(number, f"u{COUNT - 1 - number}") for number in range(COUNT)), ttl=50)
+    assert_correct(users)
+    with db.begin() as tx:
+        users.on(tx).scan().update(lambda user: replace(user, email=f"u{user.id}"))
+
+    assert [(user.email, bool(users.ttl(user.id))) for user in users.scan()] == [(f"u{n}", True) for n in range(COUNT)]
+    assert_correct(users)
+
+
+@pytest.mark.parametrize(
+    ("last", "error"),
+    [
+        (lambda user: replace(user, email="u0"), nokv.UniqueError),
+        (lambda user: replace(user, id=99), nokv.UsageError),
+        (lambda user: 1 / 0, ZeroDivisionError),
+    ],
+)
+def test_an_error_in_the_last_part_leaves_the_transaction_unchanged(
+    db: MemoryClient, users: Users, last: Callable[[User], User], error: type[Exception]
+) -> None:
+    with db.begin() as tx:
+        users.on(tx).update(0, older)
+        with pytest.raises(error):
+            users.on(tx).scan().update(lambda user: last(user) if user.id == COUNT - 1 else older(user))
+        assert sum(changes(users.on(tx))) == 1
+
+    assert changes(users) == [1] + [0] * (COUNT - 1)
+    assert_correct(users)
+
+
+def test_an_unreadable_record_is_treated_as_in_an_iteration(db: MemoryClient, users: Users) -> None:
+    db.put(next(db.scan(prefix=b"_table/users/r/")).key, b"{")
+
+    with pytest.raises(nokv.RecordError):
+        users.scan().update(older)
+    assert users.scan(errors="ignore").delete() == COUNT - 1
+    assert users.count() == 1 and not list(db.scan(prefix=JOBS))
+
+
+def test_wrong_arguments_are_refused(db: MemoryClient, users: Users) -> None:
+    with db.snapshot() as snapshot, pytest.raises(nokv.UsageError, match="read-only"):
+        users.on(snapshot).scan().delete()
+    with db.begin() as tx, pytest.raises(nokv.UsageError, match="job"):
+        users.on(tx).scan().delete(job="all")
+    with pytest.raises(nokv.UsageError, match="not a name of a job"):
+        users.scan().delete(job="")
+    with pytest.raises(nokv.UsageError, match="plain function"):
+        users.scan().update(None)  # type: ignore[arg-type]
+    assert users.count() == COUNT
+
+
+async def test_an_asyncio_client_changes_a_selection() -> None:
+    async with AsyncMemoryClient() as db:
+        users = nokv.AsyncTable(db, "users", nokv.Json(User), key="id", indexes={"email": EMAIL, "place": PLACE})
+        await users.create()
+        await users.put_many(map(User, range(1100)))
+
+        assert await users.find("place", "Oslo").update(older) == 1100
+        async with db.begin() as tx:
+            assert await users.on(tx).find("place", "Oslo", 130).delete() == 1100
+        assert await users.count() == 0 and (await users.check()).ok

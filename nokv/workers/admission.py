@@ -75,6 +75,7 @@ from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.reads import PendingRead, StaleRead, reply_frame
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.undecided import UndecidedTxns
 from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.secondaries import Secondaries
 from nokv.workers.user_locks import LOCK_LIFE_MS_MAX, UserLocks, above_earlier_reads
@@ -143,6 +144,7 @@ class Admission:
         granted_leases: GrantedLeases,
         timestamps: WriteTimestamps,
         issued: IssuedTimestamps,
+        undecided: UndecidedTxns,
         users: LimitedUsers,
         not_here: Callable[[RegionId], errors.ErrorDetail],
         read_at_once: Callable[[Replica, ReadRequest, int], object],
@@ -161,7 +163,8 @@ class Admission:
         self._timestamps: Final = timestamps
         self._issued: Final = issued
         self._users: Final = users
-        self._user_locks: Final = UserLocks()
+        self._user_locks: Final = UserLocks(undecided)
+        self._undecided: Final = undecided
         self._not_here: Final = not_here
         self._read_at_once: Final = read_at_once
 
@@ -360,8 +363,7 @@ class Admission:
         if self.oracle_clock is not None and (detail := self._lives_too_long(request, replica, effects, now_ms)):
             return detail
         user_clock = self.oracle_clock if self.oracle_clock and self._users.at(address) else None
-        oracle_ms = user_clock.time_ms(now_ms) if user_clock and replica.leads else 0
-        if oracle_ms and (too_long := self._user_locks.refusal(request, replica.machine, oracle_ms)):
+        if user_clock and replica.leads and (too_long := self._user_locks.refusal(request, user_clock.time_ms(now_ms))):
             return too_long
         if prefetched and (silent := self._timestamps.refusal(replica, effects, now_ms)):
             return silent
@@ -395,7 +397,7 @@ class Admission:
             assert isinstance(replica.machine, RegionStateMachine)
             write.complete = partial(_with_free_items, replica.machine, frame, request)
         elif type(request) is CheckTxnStatusRequest:
-            body = encode_body(sparing_large_commits(replica, request, now_ms))
+            body = encode_body(sparing_large_commits(request, replica, self._undecided, now_ms))
             write.frame = encode(frame.kind, frame.request_id, frame.region_id, body)
         elif isinstance(request, DecidingRequest) and request.secondaries:
             write.on_success = partial(self._secondaries.announce, request)

@@ -69,7 +69,7 @@ class RegionHost(ReplicaHost):
         self.group = worker_id + 1 if config.raft.leases else 0  # see Leaders
         self.value_leases: Final[dict[bytes, ValueLease]] = {}
         """The last lease on each key that this worker has got (value_leases.py)."""
-        self.undecided: Final = UndecidedTxns(engine)
+        self.undecided: Final = UndecidedTxns(engine, lambda: self.checkpoint.blocks_engine)
         self._led: Final = RouteTable()
         self._led_changes: Final = self.tracker.subscribe(Change.STATUS, Change.STOPPED)
 

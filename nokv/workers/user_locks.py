@@ -19,7 +19,7 @@ from nokv.proto.errors import LimitExceeded
 from nokv.proto.frame import Frame, encode, encode_body
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KvRequest, PrewriteRequest, TxnHeartbeatRequest
-from nokv.workers.replica.state_machine import RegionStateMachine, StateMachine
+from nokv.workers.replica.undecided import UndecidedTxns
 
 LOCK_LIFE_MS_MAX: Final = 25_000
 """Longest time from a prewrite to the expiry of its lock while access rights are enabled. Clients ask for at most 20 s,
@@ -32,13 +32,14 @@ serializable transaction must check its reads again. So younger transactions kee
 class UserLocks:
     """The times at which the recent transactions of users began to lock keys in one worker."""
 
-    def __init__(self) -> None:
+    def __init__(self, undecided: UndecidedTxns) -> None:
+        self._undecided: Final = undecided
         self._since: dict[tuple[Ts, bytes], tuple[int, int]] = {}
         """For each transaction, the time from which its life counts, and its locked keys then."""
         self._older_since: dict[tuple[Ts, bytes], tuple[int, int]] = {}
         self._forget_ms = 0
 
-    def refusal(self, request: KvRequest, machine: StateMachine, oracle_ms: int) -> LimitExceeded | None:
+    def refusal(self, request: KvRequest, oracle_ms: int) -> LimitExceeded | None:
         """Record a prewrite, or refuse a heartbeat that asks for too much time."""
         if not isinstance(request, PrewriteRequest | TxnHeartbeatRequest):
             return None
@@ -49,9 +50,7 @@ class UserLocks:
         since_ms, locked_keys = self._since.setdefault(txn, self._older_since.get(txn, (oracle_ms, 0)))
         if isinstance(request, PrewriteRequest):
             return None
-        assert isinstance(machine, RegionStateMachine)
-        lock = machine.primary_lock(request.primary, request.start_ts)
-        if request.locked_keys > locked_keys and lock is not None and lock.may_be_pushed:
+        if request.locked_keys > locked_keys and self._undecided.may_be_pushed(request.primary, request.start_ts):
             since_ms, _ = self._since[txn] = oracle_ms, request.locked_keys
         life_ms = began_ms + request.advise_ttl_ms - since_ms
         return LimitExceeded("lock_life_ms_max", LOCK_LIFE_MS_MAX, life_ms) if life_ms > LOCK_LIFE_MS_MAX else None

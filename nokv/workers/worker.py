@@ -146,6 +146,7 @@ class Worker:
             self._granted_leases,
             host.write_timestamps,
             host.issued,
+            host.undecided,
             self.users,
             host.changes.refusal_for_missing,
             host.read_at_once,

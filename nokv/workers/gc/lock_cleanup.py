@@ -24,7 +24,7 @@ from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.formats import LONG_TXN_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, LogIndex, RegionId, StoreId, Ts, physical_ms
-from nokv.proto.kv import SECONDARIES_MAX, CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
+from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
 from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.storage.engine import ColumnFamily, Reader
@@ -32,7 +32,6 @@ from nokv.storage.keys import decode_key, encode_bounds
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.undecided import OVERDUE_MS, UndecidedTxns
 
 QUERIES_MAX: Final = 256
@@ -75,12 +74,11 @@ def propose_command(
     return replica.offer_write(PendingWrite(reply_address, 0, now_ms + RETRY_MS, frame)) is None
 
 
-def sparing_large_commits(replica: Replica, request: CheckTxnStatusRequest, now_ms: int) -> CheckTxnStatusRequest:
+def sparing_large_commits(
+    request: CheckTxnStatusRequest, replica: Replica, undecided: UndecidedTxns, now_ms: int
+) -> CheckTxnStatusRequest:
     """The request that a leader proposes. See NEW_LEADER_MS."""
-    assert isinstance(replica.machine, RegionStateMachine)
-    is_new = now_ms < replica.timestamp_floor.received_ms + NEW_LEADER_MS
-    lock = replica.machine.primary_lock(request.primary, request.lock_ts) if is_new else None
-    is_spared = lock is not None and lock.txn_size > SECONDARIES_MAX
+    is_spared = now_ms < replica.timestamp_floor.received_ms + NEW_LEADER_MS and undecided.may_be_large(request.primary)
     return msgspec.structs.replace(request, current_ts=NO_TS) if is_spared else request
 
 
@@ -347,7 +345,7 @@ class LockCleanup:
             request.current_ts,
             rollback_if_not_exist=bool(request.current_ts),
         )
-        command = sparing_large_commits(replica, command, now_ms)
+        command = sparing_large_commits(command, replica, self._undecided, now_ms)
         if not propose_command(replica, Kind.KV_CHECK_TXN_STATUS, command, now_ms, reply_address=address):
             return False
         self._touch(replica)

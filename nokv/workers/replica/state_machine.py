@@ -15,10 +15,8 @@ import msgspec
 
 from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
-from nokv.mvcc.key_state import read_key_state
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.lookup import Leaders, NewestValues, newest_lookup
-from nokv.mvcc.records import LockRecord
 from nokv.mvcc.scan_index.range_index import RangeIndex, index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
@@ -349,11 +347,6 @@ class RegionStateMachine:
         if type(outcome) is KeyIsLocked:
             self._undecided.note_blocked(self.region.id, outcome, request.ts, self.issued_ts)
         return outcome
-
-    def primary_lock(self, primary: bytes, start_ts: Ts) -> LockRecord | None:
-        """The lock of a transaction on its primary."""
-        lock = read_key_state(self._engine, primary, start_ts).lock
-        return lock if lock is not None and (lock.start_ts, lock.primary) == (start_ts, primary) else None
 
     def _after(self, commits: Iterable[ResolveLockRequest]) -> Reader:
         """The data as it will be after these commits. The range index does not describe it."""

@@ -8,9 +8,10 @@ min_commit_ts raised above the read (gc/lock_cleanup.py), and then applies it to
 - Nothing is stored or replicated. A worker that has forgotten a transaction asks again.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
+from nokv.mvcc.key_state import read_key_state, read_lock
 from nokv.mvcc.records import with_min_commit_ts
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, RegionId, Ts, physical_ms
@@ -29,8 +30,10 @@ _LOCK: Final = ColumnFamily.LOCK
 class UndecidedTxns:
     """What a worker knows about long commits. It is also a Reader of its engine, in which their locks say so."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: Reader, is_blocked: Callable[[], bool] = bool) -> None:
+        """`is_blocked`: whether a checkpoint has the engine, so that it must not be read."""
         self._reader: Final = reader
+        self._is_blocked: Final = is_blocked
         self.seek, self.seek_key, self.seek_back = reader.seek, reader.seek_key, reader.seek_back
         self._min_commit_ts: Final[dict[tuple[Ts, bytes], Ts]] = {}
         self.blocked: Final[list[tuple[RegionId, KeyIsLocked, Ts]]] = []
@@ -52,6 +55,17 @@ class UndecidedTxns:
         known[start_ts, primary] = max(min_commit_ts, known.pop((start_ts, primary), min_commit_ts))
         if len(known) > TXNS_MAX:
             del known[next(iter(known))]
+
+    def may_be_pushed(self, primary: bytes, start_ts: Ts) -> bool:
+        """Whether readers are known to be able to pass the locks of a transaction whose primary is here."""
+        lock = None if self._is_blocked() else read_key_state(self._reader, primary, start_ts).lock
+        return lock is not None and (lock.start_ts, lock.primary) == (start_ts, primary) and lock.may_be_pushed
+
+    def may_be_large(self, primary: bytes) -> bool:
+        """Whether a key may have the lock of a large transaction."""
+        if self._is_blocked():
+            return True
+        return (lock := read_lock(self._reader, primary)) is not None and lock.txn_size > SECONDARIES_MAX
 
     def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:
         """See Reader."""

@@ -1,6 +1,7 @@
 """Transactions that need many requests. Low limits make their windows small."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
@@ -79,6 +80,23 @@ def test_requests_that_time_out_together_double_the_next_attempt_once(sim: Simul
             began_s = asyncio.get_running_loop().time()
             await db.attempts(timeout=600.0).run(nokv.AsyncTxn.put_many, dict.fromkeys(KEYS, b"v"))
             assert 3 <= asyncio.get_running_loop().time() - began_s < 6
+
+    sim.run(scenario())
+
+
+@pytest.mark.parametrize(("written_bytes", "is_large"), [(10, False), (600_000, True)])
+def test_the_reads_of_a_large_transaction_have_its_timeout(written_bytes: int, is_large: bool) -> None:
+    sim = Simulation(FakeCluster())
+
+    async def write_and_read(tx: nokv.AsyncTxn) -> None:
+        await tx.put_many(dict.fromkeys(KEYS[:3], bytes(written_bytes)))
+        sim.cluster.fail_next(Kind.KV_LOOKUP, *[Fault.LOSE_REQUEST] * 8)
+        await tx.get(b"other")
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            with nullcontext() if is_large else pytest.raises(nokv.TimeoutError):
+                await db.attempts(timeout=600.0, max_attempts=1).run(write_and_read)
 
     sim.run(scenario())
 

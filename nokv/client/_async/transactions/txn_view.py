@@ -19,6 +19,7 @@ from nokv.client.call_context import CallContext
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
+from nokv.client.transactions.write import WINDOW_KEYS_MAX
 from nokv.proto.ids import Ts
 
 KNOWN_BYTES_MAX: Final = 1 << 20
@@ -50,6 +51,8 @@ class TxnView:
         """0: no snapshot was taken yet."""
         self.begun_s = 0.0
         """When `ts` was issued."""
+        self.is_large = False
+        """Whether its calls may take all of its time. A timeout of one call would waste much work."""
         self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
         """The stable keys that were read for each set, with their values."""
         self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
@@ -58,7 +61,8 @@ class TxnView:
 
     def begin_call(self, name: str) -> CallContext:
         """Begin one call of the transaction."""
-        return self._parts.begin(name, min(self._deadline, self._net.now() + self._parts.sender.config.timeout))
+        until = self._deadline if self.is_large else self._net.now() + self._parts.sender.config.timeout
+        return self._parts.begin(name, min(self._deadline, until))
 
     async def start(self) -> None:
         """Take the snapshot now, unless there is one.
@@ -86,7 +90,7 @@ class TxnView:
             NokvError: a request has failed.
         """
         known = {key: self._known[key] for key in query.keys if key in self._known}
-        stable = query.stable
+        stable, self.is_large = query.stable, self.is_large or len(query.keys) > WINDOW_KEYS_MAX
         if query.limit or len(known) < len(query.keys):
             if known:
                 query = query.without(known)

@@ -28,7 +28,7 @@ from nokv.client.errors import ConflictError, LimitError, TxnClosedError, UsageE
 from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
-from nokv.client.transactions.commit_machine import lock_ttl_ms
+from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES, lock_ttl_ms
 from nokv.client.transactions.read_set import Isolation, ReadSet, range_with
 from nokv.client.transactions.txn_content import TxnContent
 from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, ConditionError, Progress, Write
@@ -523,6 +523,7 @@ class Txn(TxnContent):
         if not self._view.ts and not self._conditions:
             self._view.start()
         self._write_calls += 1
+        self._view.is_large |= self._buffer.size_bytes > LARGE_TXN_BYTES
         if not self._write_calls % BATCH_KEYS_MAX and len(self._buffer) > self._session.limits.txn_keys_max:
             self._net.sleep(0)  # a long loop of writes must let other tasks run
         for key in keys if self._buffer.has_updates else ():

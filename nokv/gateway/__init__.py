@@ -29,7 +29,7 @@ Guarantees
   type fails without affecting the others.
 - A connection can do no more than its user may, and a withdrawn right ends within 5 s (security/).
 - A request starts within a time limit (request_timer.py), or it is refused. No request starts
-  after its client has disconnected. So clients can repeat requests after a timeout.
+  or begins its commit after its client has given up. So clients can repeat requests after a timeout.
 
 Unknown commands lead to the same error as in Redis.
 """

@@ -1,6 +1,7 @@
 """The arguments of a command's function: the request, the state of its connection, and the transaction with
 which the function executes it."""
 
+import asyncio
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -19,7 +20,7 @@ from nokv.gateway.lua.cache import ScriptCache
 from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
-from nokv.gateway.resp import NoList, Push, Reply
+from nokv.gateway.resp import NoList, Reply
 from nokv.gateway.security.login import Login
 from nokv.gateway.waiting.channels import Channels, Outlet, Subscriber
 
@@ -45,7 +46,6 @@ class SessionState:
         addresses: tuple[str, str],
         sessions: "Mapping[int, SessionState] | None",
         started_ms: int,
-        server_started_ms: int,
         outlet: Outlet,
     ) -> None:
         # These attributes never change
@@ -57,7 +57,6 @@ class SessionState:
         self.id: Final = session_id
         self.sessions: Final = {session_id: self} if sessions is None else sessions
         self._addresses: Final = addresses
-        self.server_started_ms: Final = server_started_ms
         self._started_ms: Final = started_ms
         self.subscriber: Final = Subscriber(login, share, outlet)
 
@@ -73,6 +72,7 @@ class SessionState:
         self.name = b""
         self.library = b""
         self.library_version = b""
+        self.has_subscribed = False
         self.is_closing = False
         """Whether the client has sent QUIT. Requests after QUIT are ignored."""
 
@@ -97,11 +97,11 @@ class SessionState:
         host, _, port = self._addresses[1].rpartition(":")
         return host, int(port or 0)
 
-    def keep_waiting(self) -> None:
-        """From version 8 on, redis-py repeats a command after 5 s of silence. It ignores unknown push messages."""
-        is_impatient = self.library.startswith(b"redis-py") and re.match(rb"[89]|\d\d", self.library_version)
-        if is_impatient and self.protocol == 3 and not self.subscriber.topics:
-            self.subscriber.outlet.push(Push([b"working"]))
+    @property
+    def ignores_pushes(self) -> bool:
+        """Whether the client skips unknown push messages. Other libraries may take them for replies."""
+        is_known = self.library.startswith(b"redis-py") and re.match(rb"[89]|\d\d", self.library_version)
+        return bool(is_known) and self.protocol == 3 and not self.has_subscribed
 
     def description(self, now_ms: int) -> bytes:
         """The line of this connection in CLIENT LIST."""
@@ -149,11 +149,13 @@ class Services:
     cursors: Cursors
     key_counts: KeyCounts
     identity: Identity
+    started_ms: int
     scripts: ScriptCache
     lua: LuaPool
     prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]]
     """Reads the elements that requests on loaded keys will probably need."""
     channels: Channels
+    flushes: Mapping[str, asyncio.Lock]
     run: "Callable[[Call, Request], Awaitable[Reply]]"
     """Loads the keys of a checked request, and runs it as a part of the call's transaction."""
     execute: Callable[[SessionState, Request], Awaitable[Reply]]

@@ -1,5 +1,7 @@
 """Executes requests: those on keys as jobs of a batch (batching/), and all others at once."""
 
+import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
@@ -74,7 +76,6 @@ class Commands:
         self.db: Final = db
         self._metrics: Final = metrics
         self.now_ms: Final = now_ms
-        self.started_ms: Final = now_ms()
         self.waiters: Final = Waiters(db)
         self._queues: Final = Queues(Transactions(db, bulk_db, now_ms, _prefetch, self.waiters.committed))
         self.services: Final = Services(
@@ -82,10 +83,12 @@ class Commands:
             cursors=Cursors(random, Notes(db)),
             key_counts=KeyCounts(bulk_db),
             identity=identity or Identity(),
+            started_ms=now_ms(),
             scripts=ScriptCache(),
             lua=LuaPool(),
             prefetch=_prefetch,
             channels=Channels(db),
+            flushes=defaultdict(asyncio.Lock),
             run=_load_and_run,
             execute=self._execute_one,
         )

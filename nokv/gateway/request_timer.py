@@ -5,7 +5,7 @@ executed a request after the client has repeated it, the request would take effe
 together have one deadline: REQUEST_S after their arrival, or after the last reply that was not a failure of the
 cluster. Requests that have not started by the deadline are refused, and no request starts after the client has
 disconnected. The limit of a connection rises to QUEUE_REQUEST_S when it uses a collection or a channel. The time of a
-large request begins again whenever it makes progress.
+large request begins again whenever it makes progress. A request whose client has given up does not commit (batching/).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,8 +22,8 @@ their workers exit, and Celery loses the job that it has just popped. So their r
 LARGE_REQUEST_S: Final = 290.0
 """The limit for a request that makes progress. By default, a snapshot needs no protection for this long."""
 CLOSED_S: Final = 0.25
-"""A client may close its side right after its last request and still read the replies (`cat commands | nc`). If a
-client closes its side long after its last request and reply, the client has probably given up."""
+"""A client may close its side right after its last request and still read the replies (`cat commands | nc`). TCP does
+not tell this from a client that has given up, which closes later."""
 
 _COLLECTION_AND_CHANNEL_COMMANDS: Final = frozenset(
     name
@@ -46,7 +46,10 @@ class RequestTimer:
         """When bytes have last arrived, or requests have last made progress."""
         self._prolonged_s = 0.0
         self.is_closed = False
-        self._is_lost = False
+        self._has_left = False
+        self.must_finish = False
+        """Whether the current request continues without its client, because it cannot be undone."""
+        self.on_close: Final[list[Callable[[], None]]] = []
         self._may_block = True
         self._wake: Callable[[], None] | None = None
 
@@ -65,20 +68,14 @@ class RequestTimer:
         if not _COLLECTION_AND_CHANNEL_COMMANDS.isdisjoint(names):
             self.limit_s = QUEUE_REQUEST_S
 
-    def received(self) -> None:
-        """Record that bytes have arrived."""
-        self._active_s = self._now()
-
     def answered(self, replies: Sequence[Reply]) -> None:
         """Record that requests have been executed."""
-        self._prolonged_s = 0.0
-        for reply in replies:
-            if not isinstance(reply, ClusterError):
-                self.resumed()
-                return
+        self._prolonged_s, self.must_finish = 0.0, False
+        if not all(isinstance(reply, ClusterError) for reply in replies):
+            self.resumed()
 
     def resumed(self) -> None:
-        """Record that the client has read replies, so that later requests can continue."""
+        """Record that the client has sent bytes or read replies, so that later requests can continue."""
         self._active_s = self._now()
 
     def extend(self) -> None:
@@ -87,16 +84,16 @@ class RequestTimer:
             self.resumed()
 
     def prolong(self, extra_s: float) -> None:
-        """Record that a large request has made progress. As in Redis, it continues without its client."""
+        """Record that a large request has made progress."""
         due_s = max(self._prolonged_s, self._now() + self.limit_s + extra_s)
         self._prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
 
-    def closed(self) -> None:
-        """Record that the client sends no more data. The client may have closed the connection, or only its side of
-        the connection."""
+    def closed(self, *, has_left: bool = False) -> None:
+        """Record that the client sends no more data. `has_left`: it certainly reads no more replies either."""
         self.is_closed = True
-        if self._wake is not None:
-            self._wake()
+        self._has_left |= has_left or self._now() - self._active_s > CLOSED_S
+        for function in filter(None, (self._wake, *self.on_close)):
+            function()
 
     def stop_blocking(self) -> None:
         """Let blocking commands end as if the client had disconnected."""
@@ -104,10 +101,10 @@ class RequestTimer:
         if self._wake is not None:
             self._wake()
 
-    def lost(self) -> None:
-        """Record that the connection was lost."""
-        self._is_lost = True
-        self.closed()
+    @property
+    def has_given_up(self) -> bool:
+        """Whether the current request must have no effect, because its client may repeat it."""
+        return self._has_left and not self.must_finish
 
     @property
     def may_wait(self) -> bool:
@@ -127,5 +124,6 @@ class RequestTimer:
         """
         if self._wake is not None and not self._may_block:
             raise ConnectionError("the gateway stops")
-        if self._is_lost or (self.is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)):
+        is_late = self.is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)
+        if (self._has_left or is_late) and not self.must_finish:
             raise ConnectionError("the client has disconnected")

@@ -7,6 +7,7 @@ from nokv.gateway.arguments import CommandError
 from nokv.gateway.call import Request
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import Database, copy_options
+from nokv.gateway.resp import Oversized
 
 SHOWN_BYTES_MAX: Final = 128
 """Number of bytes of an unknown command and its arguments that the error repeats."""
@@ -17,12 +18,12 @@ def check_words(request: Request) -> None:
     """Check that the command exists and has a valid number of arguments.
 
     Raises:
-        CommandError: the command is unknown, or the number of arguments is wrong.
+        CommandError: the command is unknown or too large, or the number of arguments is wrong.
     """
     name = request[0].upper()
     entry = COMMAND_INFO.get(name)
     if entry is None:
-        raise CommandError(_unknown(request))
+        raise CommandError(request[1].decode() if isinstance(request, Oversized) else _unknown(request))
     if not entry.accepts(request):
         if entry.lacks_subcommand(request):
             shown = request[1][:SHOWN_BYTES_MAX].decode(errors="replace")

@@ -2,7 +2,8 @@
 
 Existing libraries parse replies, and are not suitable for requests. They accept elements that a request must not
 contain, have no limits, and cannot parse inline commands, which people type into a socket. At most one incomplete
-request of REQUEST_BYTES_MAX is buffered. After a ProtocolError the connection has to be closed.
+request of REQUEST_BYTES_MAX is buffered. A larger one is read and discarded, because a client whose connection is
+closed repeats its whole pipeline. After a ProtocolError the connection has to be closed.
 
 Sources: https://redis.io/docs/latest/develop/reference/protocol-spec/ and the error texts of Redis 7.
 """
@@ -14,11 +15,10 @@ from math import inf
 from typing import Final
 
 ARGUMENTS_MAX: Final = 1 << 20
-"""Maximum number of arguments, as in Redis."""
 ARGUMENT_BYTES_MAX: Final = 16 << 20
 """Maximum length of an argument. Commands hold whole values in memory."""
 REQUEST_BYTES_MAX: Final = 32 << 20
-"""Maximum size of one request with all its arguments, and of the data that was received with it."""
+"""Maximum size of all arguments of one request."""
 LINE_BYTES_MAX: Final = 64 << 10
 """Maximum length of an inline command, and of the header of an array or argument."""
 ARGUMENTS_BEFORE_LOGIN_MAX: Final = 10
@@ -38,10 +38,14 @@ class ProtocolError(ValueError):
     """The client has sent invalid bytes. The text of the error is sent to the client, which is then disconnected."""
 
 
+class Oversized(list[bytes]):
+    """Stands for a discarded request. Its command is empty, and its argument is the error."""
+
+
 class Requests:
     """Parser for the requests of one connection."""
 
-    __slots__ = ("_arguments", "_arguments_bytes", "_at", "_buffer", "_left", "_length", "is_interrupted")
+    __slots__ = ("_arguments", "_arguments_bytes", "_at", "_buffer", "_excess", "_left", "_length", "is_interrupted")
 
     def __init__(self) -> None:
         self.is_interrupted = False
@@ -53,6 +57,8 @@ class Requests:
         """Number of missing arguments of the current array."""
         self._length = -1
         """Length of the current argument. -1: the header of the argument has not arrived."""
+        self._excess = ""
+        """The limit that the current request exceeds, if any."""
 
     @property
     def pending_bytes(self) -> int:
@@ -89,7 +95,8 @@ class Requests:
                 if words:
                     return words
                 continue  # ignore empty lines
-            self._left = max(0, _number(line, ARGUMENTS_MAX, "invalid multibulk length"))
+            self._left = max(0, _number(line, (1 << 31) - 1, "invalid multibulk length"))
+            self._limit("arguments in a request", self._left, ARGUMENTS_MAX)
         if before_login and len(self._arguments) + self._left > ARGUMENTS_BEFORE_LOGIN_MAX:
             raise ProtocolError("unauthenticated multibulk length")
         while self._left:
@@ -99,10 +106,12 @@ class Requests:
             argument = self._argument(before_login)
             if argument is None:
                 return None
-            self._arguments.append(argument)
-            self._arguments_bytes += len(argument)
+            if not self._excess:
+                self._arguments.append(argument)
+                self._arguments_bytes += len(argument)
             self._left -= 1
-        request, self._arguments, self._arguments_bytes = self._arguments, [], 0
+        request = Oversized([b"", self._excess.encode()]) if self._excess else self._arguments
+        self._arguments, self._arguments_bytes, self._excess = [], 0, ""
         return request
 
     def next_short(self, count_max: int) -> list[list[bytes]]:
@@ -135,14 +144,18 @@ class Requests:
                 return None
             if line[:1] != b"$":
                 raise ProtocolError(f"expected '$', got '{line[:1].decode('latin-1')}'")
-            self._length = _number(line, ARGUMENT_BYTES_MAX, "invalid bulk length")
+            self._length = _number(line, 512 << 20, "invalid bulk length")  # Redis disconnects at this length too
             if self._length < 0:
                 raise ProtocolError("invalid bulk length")
+            self._limit("bytes in an argument", self._length, ARGUMENT_BYTES_MAX)
+            self._limit("bytes or more in a request", self._arguments_bytes + self._length, REQUEST_BYTES_MAX)
         if before_login and self._length > ARGUMENT_BYTES_BEFORE_LOGIN_MAX:
             raise ProtocolError("unauthenticated bulk length")
+        if self._excess:
+            skipped = min(self._length, self.pending_bytes)
+            self._at, self._length = self._at + skipped, self._length - skipped
         end = self._at + self._length
         if len(self._buffer) < end + 2:
-            self._check_size()
             return None
         argument = bytes(self._buffer[self._at : end])
         self._at, self._length = end + 2, -1
@@ -158,9 +171,9 @@ class Requests:
         self._at = end + 1
         return line
 
-    def _check_size(self) -> None:
-        if self.pending_bytes + self._arguments_bytes > REQUEST_BYTES_MAX:
-            raise ProtocolError("too big request")
+    def _limit(self, what: str, actual: int, limit: int) -> None:
+        if actual > limit and not self._excess:
+            self._excess = f"ERR {actual} {what} exceed the limit of {limit}: split the data"
 
 
 def _number(line: bytes, most: int, fault: str) -> int:

@@ -2,8 +2,10 @@
 
 - There are at most CONNECTIONS_MAX connections, and at most PIPELINE_MAX pipelined requests are taken at a
   time.
-- While the requests of a connection are executed and its replies wait, the server continues to read up to
-  READ_AHEAD_BYTES. Most clients send a whole pipeline before they read a reply.
+- While the requests of a connection are executed and its replies wait, the server continues to read. Most clients send
+  a whole pipeline before they read a reply, and repeat it if they cannot send.
+- A client's timeout begins again with each reply, or with each byte. So a waiting client gets a sign of life: a QUEUED
+  that was held back, or else one more byte of a push message that it ignores.
 - A client that reads no replies for WRITE_S is disconnected. A silent client stays connected, as in Redis.
 - A connection that has to log in gets small limits, and is closed if it has not logged in after LOGIN_S.
 - A connection is closed if its requests or its state exceed the memory that its user may hold.
@@ -45,7 +47,7 @@ from nokv.gateway.resp import (
 from nokv.gateway.security.login import Login, Logins
 from nokv.gateway.security.tls import Tls
 from nokv.gateway.security.users import Users
-from nokv.gateway.session import Session
+from nokv.gateway.session import QUEUED, Session
 from nokv.gateway.waiting.channels import Outlet
 
 CONNECTIONS_MAX: Final = 16_384
@@ -58,7 +60,7 @@ PIPELINE_MAX: Final = 256
 STEPS: Final = 128
 """Number of arguments that are parsed between two checks of the time slice."""
 READ_AHEAD_BYTES: Final = REQUEST_BYTES_MAX
-"""Maximum size of received data of one connection that waits for execution."""
+"""More received data of one connection waits for execution only while its user has spare memory."""
 READ_AHEAD_BYTES_BEFORE_LOGIN: Final = 2 * LINE_BYTES_MAX
 LOGIN_S: Final = 60.0
 """Time for a login. Without a limit, clients without a password could keep all connections."""
@@ -71,6 +73,12 @@ WRITE_S: Final = 30.0
 """A client is disconnected if replies are waiting and it reads none for this long."""
 MESSAGES_BYTES_MAX: Final = 32 << 20
 """A subscriber with more unsent messages is disconnected, as in Redis."""
+SIGN_S: Final = 0.05
+"""Time between two signs of life."""
+HELD_REPLIES_MAX: Final = 8192
+"""Enough signs of life for the longest EXEC."""
+WORKING: Final = b">3\r\n$7\r\nworking\r\n$0\r\n\r\n+"
+"""A push message without its end. Many messages could exhaust the stack of a recursive parser."""
 CLOSE_S: Final = 15.0
 """Time for started requests and their replies at a stop. Only an outage or a client that does not read needs it all."""
 
@@ -184,7 +192,6 @@ class Connection(asyncio.Protocol):
         self._time_slice = share.time_slice()
         self._has_received = False
         """Whether bytes have arrived since the last requests were taken."""
-        self._is_closed = False
         self._is_lost = False
         self._is_stopping = False
         self._is_reading = True
@@ -195,6 +202,12 @@ class Connection(asyncio.Protocol):
         """Published messages that wait for the end of that reply, or for the client to read."""
         self._unsent_bytes = 0
         """What the transport still held after the last messages were passed to it."""
+        self._held_replies: Final[list[Reply]] = []
+        self._push_end = b""
+        """The missing end of WORKING, if it was sent."""
+        self._is_quiet = False
+        """Whether nothing was sent or received since `_sign_timer` was set."""
+        self._sign_timer: asyncio.TimerHandle | None = None
         self._login_due_s: float | None = None
         """When the connection is closed unless it logs in. None: it does not have to."""
 
@@ -218,13 +231,13 @@ class Connection(asyncio.Protocol):
             return
         self._requests.feed(data)
         self._has_received = True
-        self._timer.received()
+        self._timer.resumed()
         self._wake()
         if (held_bytes := self._requests.held_bytes) < COUNTED_BYTES_MIN:
             return
         try:
             self._share.hold(Buffer.RECEIVED, held_bytes)
-            is_full = self._requests.pending_bytes > self._read_ahead_bytes()
+            is_full = not self._may_read_ahead()
         except LimitError:  # the task tries again, and reports the error after the replies to earlier requests
             is_full = True
         if is_full:
@@ -233,15 +246,14 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Handle a client that sends no more data, but may still read replies. TLS connections always end."""
-        self._is_closed = True
-        self._timer.closed()
+        self._timer.closed(has_left=self._session.library.startswith(b"redis-py"))  # it never closes only one side
         self._wake()
         return self._transport.get_extra_info("ssl_object") is None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Let the task end after its current request."""
-        self._is_closed = self._is_lost = True
-        self._timer.lost()
+        self._is_lost = True
+        self._timer.closed(has_left=True)
         self._wake()
 
     def pause_writing(self) -> None:
@@ -275,10 +287,32 @@ class Connection(asyncio.Protocol):
         if not self._is_replying and not self._transport.is_closing():
             messages = bytes(self._messages)
             self._messages.clear()
-            self._transport.write(messages)
+            self._transmit(messages)
             self._unsent_bytes = 0 if self._can_write else self._transport.get_write_buffer_size()
             if self._can_write:
                 self._share.hold(Buffer.MESSAGES, 0)
+
+    def _transmit(self, data: bytes) -> None:
+        self._transport.write(self._push_end + data)
+        self._push_end = b""
+        self._set_sign_timer()
+
+    def _set_sign_timer(self, *, is_quiet: bool = False) -> None:
+        self._is_quiet = is_quiet
+        self._sign_timer = self._sign_timer or self._loop.call_later(SIGN_S, self._send_sign)
+
+    def _send_sign(self) -> None:
+        """Send a sign of life, unless the task waits for the client or a command blocks."""
+        self._sign_timer = None
+        if not self._changed.done() or self._session.unblock is not None or self._transport.is_closing():
+            return
+        if self._is_quiet and not self._is_replying:
+            if self._held_replies:
+                self._transmit(encode(self._held_replies.pop(0), self._session.protocol))
+            elif self._session.ignores_pushes:
+                self._transport.write(b"." if self._push_end else WORKING)
+                self._push_end = b"\r\n"
+        self._set_sign_timer(is_quiet=True)
 
     def abort(self) -> None:
         """Close the connection at once. The task ends after its current request."""
@@ -323,7 +357,7 @@ class Connection(asyncio.Protocol):
                 self._share.hold(Buffer.REQUESTS, 0)
             patience_s = self._patience_s()
             if not (has_more or self._has_received or session.is_closing):
-                if self._is_closed:
+                if self._timer.is_closed:
                     return
                 await self._next_change(patience_s)
 
@@ -333,6 +367,7 @@ class Connection(asyncio.Protocol):
         return changed if patience_s is None else asyncio.wait_for(changed, patience_s)
 
     def _wake(self) -> None:
+        self._set_sign_timer()
         if not self._changed.done():
             self._changed.set_result(None)
 
@@ -344,19 +379,27 @@ class Connection(asyncio.Protocol):
         has_more = bool(batch and self._requests.pending_bytes)
         if batch:
             async for replies in self._session.answer(batch):
-                await self._send(replies)
+                self._held_replies.extend(replies)
+                await self._send_held(HELD_REPLIES_MAX if replies[-1] is QUEUED else 0)
                 self._share.release_command()
                 self._share.hold(Buffer.STATE, self._session.state_bytes)
+        if fault or self._session.is_closing or not has_more:
+            await self._send_held(0)
         if fault and not self._session.is_closing:
             self._refuse(f"ERR Protocol error: {fault}")
         return has_more
+
+    async def _send_held(self, kept: int) -> None:
+        if replies := self._held_replies[: -kept or None]:
+            del self._held_replies[: len(replies)]
+            await self._send(replies)
 
     def _refuse(self, error: str) -> None:
         """Send the last reply of the connection."""
         self._server.metrics.errors += 1
         self._session.is_closing = True
         if not self._is_lost:
-            self._transport.write(encode(ErrorReply(error), self._session.protocol))
+            self._transmit(encode(ErrorReply(error), self._session.protocol))
 
     def _patience_s(self) -> float | None:
         """How long the client may stay silent. None: for ever.
@@ -373,15 +416,17 @@ class Connection(asyncio.Protocol):
             raise TimeoutError
         return self._login_due_s - now_s
 
-    def _read_ahead_bytes(self) -> int:
-        return READ_AHEAD_BYTES_BEFORE_LOGIN if self._session.login.is_missing else READ_AHEAD_BYTES
+    def _may_read_ahead(self) -> bool:
+        if self._session.login.is_missing:
+            return self._requests.pending_bytes <= READ_AHEAD_BYTES_BEFORE_LOGIN
+        return self._requests.pending_bytes <= READ_AHEAD_BYTES or self._share.has_spare_memory
 
     async def _send(self, replies: Sequence[Reply]) -> None:
         """Send replies in chunks.
 
         Raises:
             ConnectionError: the client has disconnected.
-            TimeoutError: see `_wait_for_reader`.
+            TimeoutError: the client has neither read nor sent any data for WRITE_S.
         """
         if self._messages:  # they must precede the confirmation of UNSUBSCRIBE
             self._send_messages()
@@ -409,9 +454,10 @@ class Connection(asyncio.Protocol):
     async def _write(self, parts: list[bytes]) -> None:
         if self._is_lost:
             raise ConnectionError("the client has disconnected")
-        self._transport.write(b"".join(parts))
-        if not self._can_write:
-            await self._wait_for_reader()
+        self._transmit(b"".join(parts))
+        while not self._can_write and not self._is_lost:
+            await self._next_change(WRITE_S)
+            self._timer.resumed()
 
     async def _take(self, batch: list[list[bytes]]) -> str:
         """Add the next complete requests to a batch. Returns the error in the data that follows them.
@@ -441,26 +487,16 @@ class Connection(asyncio.Protocol):
             fault = str(error)
         self._share.hold(Buffer.RECEIVED, self._requests.held_bytes)
         self._share.hold(Buffer.REQUESTS, batch_bytes)
-        if not self._is_reading and self._requests.pending_bytes <= self._read_ahead_bytes():
+        if not self._is_reading and self._may_read_ahead():
             self._is_reading = True
             self._transport.resume_reading()
         return fault
-
-    async def _wait_for_reader(self) -> None:
-        """Wait until the client has read replies.
-
-        Raises:
-            TimeoutError: the client has neither read nor sent any data for WRITE_S.
-        """
-        while not self._can_write and not self._is_lost:
-            await self._next_change(WRITE_S)
-        self._timer.resumed()
 
     async def _deliver_and_close(self) -> None:
         """Close the connection when the client has received everything and is silent. A closed socket answers further
         requests with a reset, which destroys the replies that are on their way."""
         self._send_messages()
-        while not self._is_closed and not self._transport.is_closing():
+        while not self._timer.is_closed and not self._transport.is_closing():
             was_delivered = self._is_delivered()
             try:
                 await self._next_change(CLOSED_S)
@@ -480,7 +516,7 @@ class Connection(asyncio.Protocol):
         """Close the connection. Replies that are not sent within WRITE_S are dropped."""
         commands, subscriber = self._session.commands, self._session.subscriber
         commands.waiters.handovers.end(self._session.id)
-        if self._is_stopping and not self._is_closed:
+        if self._is_stopping and not self._timer.is_closed:
             await commands.services.channels.catch_up(subscriber, REQUEST_S)
         commands.services.channels.remove(subscriber)
         if self._is_stopping:
@@ -489,16 +525,15 @@ class Connection(asyncio.Protocol):
             limit.cancel()
         self._transport.close()
         deadline_s = self._loop.time() + WRITE_S
-        server, session_id = self._server, self._session.id
         while not self._is_lost:
             try:
                 await self._next_change(max(0, deadline_s - self._loop.time()))
             except TimeoutError:
                 self._transport.abort()
                 deadline_s = self._loop.time() + WRITE_S
-        server.metrics.active -= 1
+        self._server.metrics.active -= 1
         self._share.close()
-        del server.connections[session_id], server.sessions[session_id]
+        del self._server.connections[self._session.id], self._server.sessions[self._session.id]
 
 
 def _connections_max() -> int:

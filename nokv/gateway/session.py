@@ -79,18 +79,7 @@ class Session(SessionState):
     ) -> None:
         login = login or Login(Logins(Users(time.monotonic), metrics), addresses[0])
         share = share or Share(Resources(1))
-        super().__init__(
-            metrics,
-            timer,
-            login,
-            share,
-            session_id,
-            addresses,
-            sessions,
-            commands.now_ms(),
-            commands.started_ms,
-            outlet,
-        )
+        super().__init__(metrics, timer, login, share, session_id, addresses, sessions, commands.now_ms(), outlet)
         self.commands: Final = commands
         self._time_slice = share.time_slice()
 
@@ -177,6 +166,7 @@ class Session(SessionState):
             yield await execute_blocking(self, self.commands.waiters, request, attempt)
             return
         self.commands.count(name)
+        self.has_subscribed = True
         try:
             self._check(request, self.database)
             async for reply in answer_subscriber(self, self.commands.services.channels, request):

@@ -7,8 +7,8 @@ entry skips it, so new entries are used only when no older node can ever apply t
 4   version 0.4.0 and later: conditional writes and sequences (kv.FORMAT_OF), and limits of roles
 5   version 0.5.0 and later: writes that name, keep or check an expiry (kv.Until, updates.Assign, kv.WithExpiry),
     commits that name their secondaries (kv.Secondaries), and holds with a user and a purpose
-6   version 0.6.0 and later: claims of items in another region (kv.Claim.listed_ts), and closed locks
-    (kv.TxnHeartbeatRequest)
+6   version 0.6.0 and later: claims of items in another region (kv.Claim.listed_ts), closed locks
+    (kv.TxnHeartbeatRequest), and the placeholders of large Redis strings
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -31,6 +31,7 @@ LARGE_ENTRIES_FORMAT: Final = 5
 LISTED_CLAIM_FORMAT: Final = 6
 LONG_TXN_FORMAT: Final = 6
 """Transactions renew reservations of any size, and readers pass their locks until they close them."""
+PLACEHOLDER_FORMAT: Final = 6
 NEWEST_FORMAT: Final = 6
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

@@ -12,9 +12,12 @@ from nokv.gateway.batching import queues
 from nokv.gateway.call import Command
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data import keyspace
+from nokv.gateway.fairness.share import Share
+from nokv.gateway.request_timer import REQUEST_S, RequestTimer
 from nokv.gateway.resp import OK
-from nokv.gateway.waiting.channels import Outlet
+from nokv.gateway.session import Session
 from nokv.proto.access import Role
+from nokv.testing import ManualClock
 from tests.gateway.memory_gateway import MemoryGateway
 from tests.gateway.security.policies import apply, codes, logged_in
 
@@ -96,7 +99,7 @@ async def test_a_waiting_command_is_not_executed_without_its_right_or_its_client
             refused, lost = (asyncio.create_task(gateway(lines[-1], session=session)) for session in sessions)
             await asyncio.sleep(0)
             await apply(gateway.users, Role("batch"))
-            sessions[1].timer.lost()
+            sessions[1].timer.closed(has_left=True)
         assert codes(await refused) == ["NOPERM"]
         with pytest.raises(ConnectionError):
             await lost
@@ -151,49 +154,21 @@ def all_are_large(monkeypatch):
     monkeypatch.setattr(keyspace, "PROGRESS_STEPS", 1)
 
 
-async def redis_py(gateway):
-    """A connection of redis-py 8, and the push messages for it."""
-    session, pushes = gateway.connect(), asyncio.Queue()
-    session.subscriber.outlet = Outlet(pushes.put_nowait, lambda: None)
-    await gateway("HELLO 3", "CLIENT SETINFO LIB-NAME redis-py", "CLIENT SETINFO LIB-VER 8.0.0", session=session)
-    return session, pushes
-
-
 @pytest.mark.usefixtures("all_are_large")
-async def test_a_large_write_keeps_its_keys_and_lets_redis_py_wait():
+async def test_a_large_write_keeps_its_keys():
     gateway = MemoryGateway()
     async with gateway.db:
-        (first, progress), (second, pushes) = await redis_py(gateway), await redis_py(gateway)
-        async with hanging(gateway, "hot", first):
-            await progress.get()
-            waiting = asyncio.create_task(gateway("INCR hot", "INCR other", session=second))
-            assert [await pushes.get() for _ in range(3)] == [[b"working"]] * 3
-            assert await gateway("INCR other") == [1]
+        clock, other = ManualClock(), gateway.connect()
+        waiter = Session(gateway.commands, gateway.metrics, RequestTimer(clock), share=Share(gateway.resources))
+        async with hanging(gateway, "hot"):
+            await asyncio.sleep(2 * queues.PATIENCE_S)  # the timer of the batch comes first, and finds it large
+            waiting = asyncio.create_task(gateway("INCR hot", "INCR other", session=waiter))
+            for _ in range(3):
+                clock.advance(1)
+                while waiter.timer.left_s() < REQUEST_S:  # the time behind a large write does not count
+                    await asyncio.sleep(0)
+            assert await gateway("INCR other", session=other) == [1]
         assert await waiting == [1, 2]
-
-
-@pytest.mark.usefixtures("all_are_large")
-@pytest.mark.parametrize(("gives_up", "element", "length"), [(True, "a", 1), (True, "b", 2), (False, "a", 2)])
-async def test_a_large_write_that_redis_py_repeats_is_applied_once(monkeypatch, gives_up, element, length):
-    gateway, started, released, push = MemoryGateway(), asyncio.Event(), asyncio.Event(), COMMANDS[b"RPUSH"].run
-
-    async def slow_push(call, request):
-        started.set()
-        await released.wait()
-        return await push(call, request)
-
-    monkeypatch.setitem(COMMANDS, b"RPUSH", Command(slow_push))
-    async with gateway.db:
-        (first, progress), (second, pushes) = await redis_py(gateway), await redis_py(gateway)
-        original = asyncio.create_task(gateway("RPUSH q a", session=first))
-        await asyncio.gather(started.wait(), progress.get())
-        if gives_up:
-            first.timer.lost()
-        again = asyncio.create_task(gateway(f"RPUSH q {element}", session=second))
-        await pushes.get()
-        released.set()
-
-        assert await original + await again + await gateway("LLEN q") == [1, length, length]
 
 
 async def test_a_command_changes_more_elements_than_one_request_up_to_the_limit_of_a_commit(monkeypatch):

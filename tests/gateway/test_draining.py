@@ -117,6 +117,6 @@ async def test_the_record_of_a_popped_task_waits_for_the_reserve(full, monkeypat
 
 async def test_the_record_of_a_popped_task_stops_waiting_when_its_client_disconnects(full, monkeypatch):
     record = await record_task_beyond_the_reserve(full, monkeypatch)
-    full.session.timer.lost()
+    full.session.timer.closed(has_left=True)
     with pytest.raises(ConnectionError):
         await record

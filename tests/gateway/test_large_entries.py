@@ -5,6 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
+from nokv.client.limits import Limits
 from nokv.gateway.data.chunks import CHUNK_BYTES
 from nokv.gateway.data.layout import MARK
 from nokv.gateway.data.sweeper import sweep
@@ -70,6 +71,48 @@ async def test_a_string_that_fits_again_is_stored_under_its_name(gateway, lines)
     for line in lines:
         await gateway(line)
     assert await stored(gateway) == {b"k": b"v"}
+
+
+BOXING = ["SETRANGE k 2000000 x", f"SET k v EX {DISTANT_S}"]
+
+
+@pytest.mark.parametrize("line", BOXING)
+@pytest.mark.parametrize("name", ["k", "k" * 300], ids=len)
+async def test_a_boxed_string_stays_deleted_after_the_python_client_has_replaced_it(gateway, line, name):
+    await gateway(line.replace(" k ", f" {name} "))
+
+    await gateway.db.put(name.encode(), b"new")
+    await gateway.db.delete(name.encode())
+
+    assert await gateway(f"GET {name}", f"EXISTS {name}", "KEYS *", f"APPEND {name} v") == [None, 0, [], 1]
+    assert await stored(gateway) == {name.encode(): b"v"}
+
+
+@pytest.mark.parametrize(("line", "life_s"), [("EXPIRE k 10", 10), (f"EXPIRE k {DISTANT_S}", DISTANT_S)])
+async def test_a_boxed_string_expires_with_its_placeholder(gateway, line, life_s):
+    await gateway("SETRANGE k 2000000 x", "EXPIRE k 5")
+    await gateway(line)
+    gateway.clock.advance(life_s - 1)
+    assert await gateway("KEYS *", "STRLEN k") == [[b"k"], 2000001]
+
+    gateway.clock.advance(2)
+
+    assert await gateway("GET k") == [None]
+    assert await stored(gateway) == {}
+
+
+@pytest.mark.parametrize("line", BOXING)
+async def test_a_boxed_string_of_format_5_is_read_and_gets_a_placeholder_with_its_next_write(monkeypatch, line):
+    monkeypatch.setattr(store, "NEWEST_FORMAT", 5)
+    gateway = MemoryGateway()
+    async with gateway.db:
+        [_, value] = await gateway(line, "GET k")
+        assert b"k" not in await stored(gateway)
+        monkeypatch.setattr(type(gateway.db), "limits", Limits(data_format=6))
+        assert await gateway("GET k", "KEYS *", "APPEND k y") == [value, [b"k"], len(value) + 1]
+        assert await gateway("GET k", "KEYS *") == [value + b"y", [b"k"]]
+        await gateway.db.delete(b"k")
+        assert await gateway("GET k") == [None]
 
 
 async def test_the_largest_entries_of_older_versions_keep_their_form(gateway):

@@ -17,7 +17,7 @@ def clock() -> ManualClock:
 def test_requests_that_arrive_together_have_one_deadline(clock: ManualClock) -> None:
     timer = RequestTimer(clock)
     clock.advance(10)
-    timer.received()
+    timer.resumed()
     assert timer.left_s() == REQUEST_S <= 3
     clock.advance(2)
     timer.answered([FAILED])
@@ -47,13 +47,13 @@ def test_progress_prolongs_one_request_up_to_a_limit(clock: ManualClock) -> None
 
 def test_nothing_starts_after_the_client_has_disconnected(clock: ManualClock) -> None:
     timer = RequestTimer(clock)
-    timer.received()
+    timer.resumed()
     timer.closed()
     timer.check()  # it may have closed only its sending side
     clock.advance(CLOSED_S + 0.01)
     with pytest.raises(ConnectionError):
         timer.check()
     lost = RequestTimer(clock)
-    lost.lost()
+    lost.closed(has_left=True)
     with pytest.raises(ConnectionError):
         lost.check()

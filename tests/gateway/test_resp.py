@@ -64,10 +64,11 @@ def test_quotes_of_inline_commands_have_the_rules_of_redis(line: bytes, words: l
     ("data", "fault"),
     [
         (b"*x\r\n", "invalid multibulk length"),
-        (b"*1048577\r\n", "invalid multibulk length"),
+        (b"*2147483648\r\n", "invalid multibulk length"),
         (b"*1\r\n:1\r\n", "expected '$', got ':'"),
         (b"*1\r\n$-1\r\n", "invalid bulk length"),
         (b"*1\r\n$99999999999999999999999\r\n", "invalid bulk length"),
+        (b"*1\r\n$536870913\r\n", "invalid bulk length"),
         (b"*1\r\n$\r\n", "invalid bulk length"),
         (b'set a "b\r\n', "unbalanced quotes in request"),
         (b"set a 'b\\'\r\n", "unbalanced quotes in request"),
@@ -84,15 +85,27 @@ def test_invalid_bytes_are_refused_with_the_text_of_redis(data: bytes, fault: st
     assert str(caught.value) == fault
 
 
-def test_an_endless_request_is_refused_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resp, "REQUEST_BYTES_MAX", 1000)
-    requests = Requests()
-    requests.feed(b"*100\r\n")
-    with pytest.raises(ProtocolError, match="too big request"):
-        for _ in range(20):
-            requests.feed(b"$100\r\n" + b"x" * 100 + b"\r\n$100\r\n" + b"x" * 50)
-            assert requests.next() is None
-            requests.feed(b"x" * 50 + b"\r\n")
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ([b"x" * 5000], b"5000 bytes in an argument exceed the limit of 500"),
+        ([b"x" * 400] * 20, b"1200 bytes or more in a request exceed the limit of 1000"),
+        ([b"x"] * 1000, b"1000 arguments in a request exceed the limit of 100"),
+    ],
+)
+@pytest.mark.parametrize("step", [1, 7, 100])
+def test_an_oversized_request_is_discarded_while_it_arrives(
+    monkeypatch: pytest.MonkeyPatch, words: list[bytes], error: bytes, step: int
+) -> None:
+    for name, limit in ("ARGUMENT_BYTES_MAX", 500), ("REQUEST_BYTES_MAX", 1000), ("ARGUMENTS_MAX", 100):
+        monkeypatch.setattr(resp, name, limit)
+    data, requests, found = wire(words) + wire([b"PING"]), Requests(), []
+    for at in range(0, len(data), step):
+        requests.feed(data[at : at + step])
+        found += taken(requests)
+        assert requests.held_bytes < 2000
+    assert isinstance(found[0], resp.Oversized) and error in found[0][1]
+    assert found[1:] == [[b"PING"]]
 
 
 @pytest.mark.parametrize(

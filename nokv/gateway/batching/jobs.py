@@ -70,19 +70,6 @@ class Job:
         growths = {*map(growth_of, self.requests), *self.session.script_growths}
         return 1 not in growths or (-1 in growths and (self.is_block or len(self.requests) == 1))
 
-    def answer_repetition(self, waiting: Sequence["Job"]) -> None:
-        """If redis-py has given up this job and has sent it again, give the result to the repetition."""
-        is_abandoned = self.session.timer.is_closed and self.session.library.startswith(b"redis-py")
-        if not is_abandoned or not self.result.done() or self.result.cancelled() or self.result.exception():
-            return
-        for job in reversed(waiting):
-            if not job.session.timer.is_closed and not job.result.done() and job._content() == self._content():
-                job.result.set_result(self.result.result())
-                return
-
-    def _content(self) -> tuple[object, ...]:
-        return self.session.library, self.session.protocol, self.is_block, self.keys, list(self.requests)
-
     def fail(self, error: Exception) -> None:
         """End the job with an error."""
         if not self.result.done():

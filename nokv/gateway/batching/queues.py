@@ -6,6 +6,7 @@ transactions (data/keyspace.py).
   or a region without a leader, they continue separately.
 - A large write keeps its keys until it ends, because each other write would make it begin again. The time of the jobs
   that wait for it does not count.
+- A batch is cancelled when all its clients have given up. This rolls back a commit that is not decided yet.
 - A job that a full disk has refused waits outside the queues, so that it delays no pop.
 """
 
@@ -144,30 +145,33 @@ class Queues:
             if is_large := any(job.is_large for job in jobs):
                 for job in first.waiting:
                     job.session.timer.extend()
-                for job in jobs + first.waiting:
-                    if not job.result.done():
-                        job.session.keep_waiting()
             if not first.is_large:
                 first.is_large = is_large and not jobs[0].only_reads
                 self._release(batches, has_ended=False)
 
-        timer = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience)
+        def cancel_if_abandoned() -> None:
+            if task is not None and all(job.result.done() or job.session.timer.has_given_up for job in jobs):
+                task.cancel()
+
+        timer, task = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience), asyncio.current_task()
+        for job in jobs:
+            job.session.timer.on_close.append(cancel_if_abandoned)
         try:
             if len(batches) == 1:
                 for job in await self._transactions.execute(jobs):
                     asyncio.get_running_loop().call_later(DISK_RETRY_S, self.submit, job)
-                for job in jobs if batches[0].is_large else ():
-                    job.answer_repetition(batches[0].waiting)
                 if len(jobs) > 1:
                     await _await_next_requests(batches[0])
             elif not await self._transactions.try_unrelated(jobs):
                 while batches:
                     self._start([batches.pop()])
-        except Exception as error:  # a bug ends the connections that wait for the result
+        except BaseException as error:  # a bug ends the connections that wait for the result
             for job in jobs:
-                job.fail(error)
+                job.fail(error if isinstance(error, Exception) else ConnectionError("the client has disconnected"))
             raise
         finally:
+            for job in jobs:
+                job.session.timer.on_close.remove(cancel_if_abandoned)
             timer.cancel()
             self._release(batches)
 

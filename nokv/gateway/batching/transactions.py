@@ -202,6 +202,8 @@ class Transactions:
                         results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
                 if not jobs[0].only_reads:
                     await store.write(locks_reads=locks_reads)
+                    if any(job.session.timer.has_given_up for job, _replies in results):
+                        raise _SeparateError
             finally:
                 if store.has_met_limit and await db.current_limits() != store.limits:
                     raise _SeparateError

@@ -310,7 +310,7 @@ async def info(call: Call, request: Request) -> Reply:
     session = call.session
     metrics, process = session.metrics, psutil.Process()
     rss, cpu, clients_max = process.memory_info().rss, os.times(), session.share.resources.connections.size
-    uptime_s = (call.now_ms - session.server_started_ms) // 1000
+    uptime_s = (call.now_ms - call.services.started_ms) // 1000
     sections: dict[str, dict[str, object]] = {
         "Server": {
             "redis_version": REDIS_VERSION,

@@ -1,7 +1,7 @@
 """Commands on keys: deletion, renaming, expiry and listing."""
 
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, nullcontext
 from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
@@ -197,14 +197,16 @@ async def flushdb(call: Call, request: Request) -> Reply:
         raise CommandError(SYNTAX_ERROR)
     databases = map(Database, range(DATABASES)) if request[0].upper() == b"FLUSHALL" else [call.database]
     page: list[Listed] = []
-    for database in databases:
-        for start, end in database.ranges():
+    # Flushes take turns, because a repetition must not reply while the first flush still deletes.
+    async with nullcontext() if call.keyspace else call.services.flushes[call.session.share.user]:
+        call.session.timer.must_finish = call.keyspace is None
+        for start, end in (part for database in databases for part in database.ranges()):
             async for found in _listed(call, start, end):
                 page.append(found)
                 if len(page) == FLUSHED_KEYS:
                     await _delete_page(call, page)
                     page = []
-    await _delete_page(call, page)
+        await _delete_page(call, page)
     return OK
 
 

@@ -28,7 +28,7 @@ from nokv.gateway.data.guesses import Guesses
 from nokv.gateway.data.layout import BOXED, END, MARK, Kind, Metadata, Sweep, stored_keys
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer, Share
 from nokv.gateway.resp import OBJECT_BYTES
-from nokv.proto.formats import LARGE_ENTRIES_FORMAT, RAISE_COMMAND
+from nokv.proto.formats import LARGE_ENTRIES_FORMAT, PLACEHOLDER_FORMAT, RAISE_COMMAND
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition, WithExpiry
 
@@ -189,8 +189,8 @@ class Keyspace:
 
     def _add(self, name: bytes, string: bytes | None, expire_ms: int, record: bytes | None) -> None:
         slot = self._slots[name] = _Slot(string, expire_ms, record)
-        if string is None and (metadata := slot.metadata) is not None and not metadata.has_expired(self.now_ms):
-            slot.value = Collection(self, name, metadata)
+        if (metadata := slot.metadata) is not None and string == metadata.placeholder:
+            slot.value = None if metadata.has_expired(self.now_ms) else Collection(self, name, metadata)
             if metadata.has_chunks and self._chunks is None:
                 self._chunks = chunks.Chunks(self._read_values)
 
@@ -375,7 +375,9 @@ class Keyspace:
             if len(name) > layout.KEY_BYTES_MAX:
                 self._check_format("key_bytes_max", layout.KEY_BYTES_MAX, len(name))
             self._check_format("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
-        return Metadata(kind, b"\1" + os.urandom(layout.GENERATION_BYTES - 1), rest=rest)
+        has_key = len(name) <= layout.KEY_BYTES_MAX and self.limits.data_format >= PLACEHOLDER_FORMAT
+        first = layout.PLACEHELD if kind is Kind.STRING and has_key else b"\1"
+        return Metadata(kind, first + os.urandom(layout.GENERATION_BYTES - 1), rest=rest)
 
     def _check_format(self, what: str, limit: int, actual: int) -> None:
         """Raise LimitError for a limit that applies only to the older data formats."""
@@ -452,7 +454,7 @@ class Keyspace:
                 await self._drop_stored(name, slot)
                 await self._write_string(name, slot, value)
             if tx.size_bytes == size_bytes and name not in protected:
-                only_read += (name,) if slot.had_string else stored_keys(name)
+                only_read += (name,) if slot.had_string and slot.metadata is None else stored_keys(name)
         for key, (record, ttl_s) in self._records.items():
             await (tx.delete(key) if record is None else tx.put(key, record, ttl=ttl_s))
             if steps > PAGE_KEYS and time_slice.is_over:
@@ -478,9 +480,9 @@ class Keyspace:
         """Turn a string into a collection. It keeps the generation of a former box, and so its unchanged chunks."""
         if self._is_blind:  # the expiry needs the oracle's time, and a failed condition would waste a large commit
             raise ConditionError(name)
-        metadata = slot.metadata
-        if metadata is None or metadata.kind is not Kind.STRING or metadata.has_expired(self.now_ms):
-            metadata = self._new_metadata(name, Kind.STRING)
+        metadata, old = self._new_metadata(name, Kind.STRING), slot.metadata
+        if old and old.kind is Kind.STRING and not old.has_expired(self.now_ms):
+            metadata = old if old.placeholder or not metadata.placeholder else metadata
         slot.value = box = Collection(self, name, metadata)
         box.length, box.state, box.expire_ms = 1, len(value).to_bytes(4), slot.expire_ms
         self.count_write(0, -len(value))
@@ -509,7 +511,7 @@ class Keyspace:
         stored, expire_ms, sweep_ms = collection.stored, collection.expire_ms, collection.stored.sweep_ms
         if not collection.is_changed:
             return
-        sweep = Sweep(stored.stem(collection.name), stored.generation)
+        sweep = Sweep(stored.stem(name := collection.name), stored.generation)
         if expire_ms and not 0 < sweep_ms <= expire_ms:  # an earlier sweep finds a prolonged life by itself
             if sweep_ms:
                 self.write_record(sweep.key(sweep_ms), None)
@@ -519,6 +521,9 @@ class Keyspace:
         changed = stored.version + 1, collection.length, collection.state, expire_ms, sweep_ms
         metadata = Metadata(stored.kind, stored.generation, *changed, stored.rest, has_chunks)
         await self.tx.put(sweep.name + MARK, metadata.record())
+        if (placeholder := metadata.placeholder) is not None:
+            is_near = expire_ms and expire_ms - self.now_ms <= VALUE_TTL_MS_MAX
+            await (self.tx.put_until(name, placeholder, expire_ms) if is_near else self.tx.put(name, placeholder))
         await self._write_elements(collection, metadata)
 
     async def _write_elements(self, collection: Collection, metadata: Metadata) -> None:

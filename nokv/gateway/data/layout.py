@@ -16,6 +16,7 @@ Data format 5 adds forms for what does not fit these keys and values:
 - A long name is replaced by its *stem*, and the metadata has the rest of the name.
 - A large element has chunks (chunks.py).
 - A string whose name, value or expiry time does not fit is *boxed*: a collection of Kind.STRING with one element.
+  From format 6 on, its name holds a *placeholder*. The box counts as deleted once another client has changed the name.
 """
 
 from base64 import b64encode
@@ -44,6 +45,8 @@ LARGE_VALUE_BYTES_MAX: Final = 17 << 20
 """The longest argument, and space for the names of its fields. Commands hold whole values in memory."""
 BOXED: Final = b"v"
 """The subkey of the value of a boxed string. The state is the size of the value."""
+PLACEHELD: Final = b"\3"
+"""The first byte of the generation of a box with a placeholder. Other generations begin with 1."""
 END: Final = b"\xff"
 """All subkeys and generations are below this."""
 PLAIN_BYTES_MAX: Final = 80
@@ -87,6 +90,11 @@ class Metadata(Struct, array_like=True, frozen=True):
     def name(self, stem: bytes) -> bytes:
         """The inverse of `stem`."""
         return stem[:HEAD_BYTES] + self.rest if self.rest else stem
+
+    @property
+    def placeholder(self) -> bytes | None:
+        """The value that the name must have for this collection to exist."""
+        return MARK + b" Redis string " + self.generation if self.generation.startswith(PLACEHELD) else None
 
     def record(self) -> bytes:
         """The stored form. The fields of format 5 are inside the state of a Kind.STRING. So a gateway of version 0.4

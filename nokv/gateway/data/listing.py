@@ -15,7 +15,7 @@ OVERDUE_MS: Final = 60_000
 
 
 class Listed(NamedTuple):
-    """A name with its stored key, by which names are ordered. `kind` None: a collection has expired or is hidden."""
+    """A name with its stored key, which gives the order. `kind` None: expired, hidden or listed as a placeholder."""
 
     key: bytes
     name: bytes
@@ -54,7 +54,7 @@ async def stored_names(
             if not mark:
                 yield Listed(key, name, Kind.STRING, keys[key])
             elif key in found:
-                is_gone = whole[key] in strings or records[key].has_expired(now_ms)
+                is_gone = whole[key] in strings or records[key].placeholder or records[key].has_expired(now_ms)
                 yield Listed(key, whole[key], None if is_gone else records[key].kind, records[key].expire_ms)
         if len(keys) < limit:
             return

@@ -129,6 +129,8 @@ async def _spared(tx: AsyncTxn, planned: Sweep, now_ms: int) -> list[tuple[bytes
         return [(start, end) for start, end in used if start < planned.end and planned.start < end]
     if metadata.has_expired(now_ms):
         await tx.delete(name + MARK)
+        if metadata.placeholder and await tx.get(metadata.name(name)) == metadata.placeholder:
+            await tx.delete(metadata.name(name))
         return []
     await tx.put(name + MARK, replace(metadata, sweep_ms=metadata.expire_ms).record())
     if metadata.expire_ms:

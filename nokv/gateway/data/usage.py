@@ -45,8 +45,10 @@ async def used_ranges(value: bytes | Collection | None) -> list[tuple[bytes, byt
 async def checked_collections(snapshot: AsyncSnapshot) -> AsyncIterator[tuple[bytes, bool]]:
     """The name of each collection, and whether it has as many elements as its metadata says. Raises NokvError."""
     async for key, name, kind, _expire_ms in stored_names(snapshot, b"", None, physical_ms(Ts(snapshot.ts))):
-        if kind and key.endswith(MARK) and (record := await snapshot.get(key)):
-            yield name, await _is_complete(snapshot, Collection(ReadOnlyStore(snapshot), name, decode_metadata(record)))
+        if key.endswith(MARK) and (record := await snapshot.get(key)):
+            stored = decode_metadata(record)
+            if kind or (stored.placeholder and stored.placeholder == await snapshot.get(name)):
+                yield name, await _is_complete(snapshot, Collection(ReadOnlyStore(snapshot), name, stored))
 
 
 async def _is_complete(snapshot: AsyncSnapshot, collection: Collection) -> bool:

@@ -191,6 +191,11 @@ class Share:
         self._buffers[buffer] = size_bytes
         self._bytes += growth
 
+    @property
+    def has_spare_memory(self) -> bool:
+        """Whether the user holds less than half of the memory that it may hold."""
+        return 2 * self.resources.memory.held.get(self.user, 0) < self.resources.memory.limit_of(self.user)
+
     def release_command(self) -> None:
         """Record that the replies of the current command are sent."""
         if self._bytes:

@@ -15,9 +15,11 @@ from nokv.gateway.data.layout import GENERATION_BYTES, MARK, SWEEPS, decode_meta
 from nokv.gateway.data.sweeper import sweep
 from nokv.gateway.data.usage import checked_collections
 from nokv.gateway.resp import encode
+from nokv.gateway.server import Server
 from tests.gateway.memory_gateway import MemoryGateway, answers
 from tests.gateway.reference.grammar import Request
 from tests.gateway.reference.replies import Parsed, comparable, read_reply
+from tests.gateway.reference.timeouts import time_out_and_repeat
 
 CALLS: Final = [
     b"return redis.call(unpack(ARGV))",
@@ -61,12 +63,15 @@ class Servers:
         self._gateway = MemoryGateway()
         self._runner.run(self._gateway.db.connect())
         self._other = self._gateway.other_gateway()
+        self._server = Server("127.0.0.1", 0, self._gateway.commands, self._gateway.metrics)
+        self._port = self._runner.run(self._server.start())
         self.ask_redis([b"FLUSHALL"])
 
     def close(self) -> None:
         """End the connections."""
         self._stream.close()
         self._socket.close()
+        self._runner.run(self._server.close())
         self._runner.close()
 
     def ask_redis(self, *requests: Request) -> list[Parsed]:
@@ -94,6 +99,21 @@ class Servers:
             self._compare(requests, found[1:], expected[1:])
         else:
             self._compare([[b"EXEC"]], [found], [expected])
+
+    def send_with_timeout(self, patience: int, *requests: Request) -> None:
+        """Compare requests that are one transaction, whose client times out (timeouts.py). They take effect once for
+        the repetition and once for the other client, and once more only if their commit was decided in time."""
+        is_decided, found = self._runner.run(
+            time_out_and_repeat(self._gateway, self._server, self._port, requests, patience)
+        )
+        expected = [self.ask_redis(*requests) for _ in range(2 + is_decided)][-2:]
+        if requests[0] == [b"MULTI"] and isinstance(expected[0][-1], list):
+            found, expected = ([replies[-1][1:] for replies in both] for both in (found, expected))
+            requests = requests[1:-1]
+        try:
+            self._compare(requests * 2, found[0] + found[1], expected[0] + expected[1])
+        except AssertionError:  # either client may come first
+            self._compare(requests * 2, found[1] + found[0], expected[0] + expected[1])
 
     def _compare(self, requests: Sequence[Request], found: list[Parsed], expected: list[Parsed]) -> None:
         for request, own, other in zip(requests, found, expected, strict=True):
@@ -137,8 +157,9 @@ class Servers:
         for key in stored:
             name, mark, rest = key.partition(MARK)
             if mark and not key.startswith(SWEEPS):
-                assert name + MARK in stored and name not in stored, f"{key!r} has no collection"
+                assert name + MARK in stored, f"{key!r} has no collection"
                 metadata = decode_metadata(stored[name + MARK])
+                assert stored.get(metadata.name(name)) == metadata.placeholder, f"{key!r} is hidden"
                 assert rest[:GENERATION_BYTES] in (b"", metadata.generation), f"{key!r} is of a former collection"
                 assert not metadata.has_expired(int(self._gateway.clock() * 1000)), f"{key!r} has expired"
 

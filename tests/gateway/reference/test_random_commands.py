@@ -11,7 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from msgspec.structs import replace
 
+from nokv.gateway.call import Scope
 from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data import chunks, keyspace, layout
 from nokv.gateway.databases import Database
 from nokv.gateway.types import lists
@@ -30,6 +32,13 @@ def related_requests(random: Random) -> list[Request]:
     """Some requests, most of which are for one type."""
     subjects = [random.choice(WEIGHTED_SUBJECTS)] * 7 + ["key"]
     return [random_request(random.choice(subjects), random) for _ in range(random.randint(1, 10))]
+
+
+def is_joined(request: Request) -> bool:
+    """Whether a request shares the commit of its neighbours in a pipeline."""
+    info, is_script = COMMAND_INFO[request[0]], request[0].startswith(b"EVAL")
+    is_on_keys = COMMANDS[request[0]].scope is Scope.KEYS
+    return is_on_keys and info.accepts(request) and "blocking" not in info.flags and not is_script
 
 
 REQUESTS: Final = RANDOMS.map(related_requests)
@@ -80,6 +89,16 @@ class Comparison(RuleBasedStateMachine):
             self.servers.send(request)
         self.servers.switch_gateway()
         self.one_by_one(requests)
+
+    @rule(requests=REQUESTS, patience=st.integers(1, 6), form=st.sampled_from(["pipeline", "transaction", "script"]))
+    def time_out_and_repeat(self, requests: list[Request], patience: int, form: str) -> None:
+        joined = [[b"INCR", b"repeated"], *filter(is_joined, requests)]
+        if form == "pipeline":
+            self.servers.send_with_timeout(patience, *joined)
+        elif form == "transaction":
+            self.servers.send_with_timeout(patience, [b"MULTI"], *joined, [b"EXEC"])
+        else:
+            self.servers.send_with_timeout(patience, [b"EVAL", CALLS[1], b"0", *joined[-1]])
 
     @rule(count=st.integers(1, 3))
     def pop_random_members(self, count: int) -> None:

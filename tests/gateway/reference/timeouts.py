@@ -1,0 +1,93 @@
+"""A client that times out and repeats its requests, beside a client that sends the same requests. Both use sockets."""
+
+import asyncio
+import socket
+from collections.abc import Sequence
+from contextlib import ExitStack
+from io import BufferedIOBase
+
+import pytest
+
+from nokv.gateway.resp import encode
+from nokv.gateway.server import Server
+from nokv.proto import kv
+from nokv.proto.frame import Frame, Kind, split
+from tests.gateway.memory_gateway import MemoryGateway
+from tests.gateway.reference.grammar import Request
+from tests.gateway.reference.replies import Parsed, read_reply
+
+
+class Client:
+    """A connection of redis-py that gets no push messages, with the protocol and database of the gateway's session."""
+
+    def __init__(self, port: int, gateway: MemoryGateway) -> None:
+        self._socket = socket.create_connection(("127.0.0.1", port), timeout=20)
+        self._stream: BufferedIOBase = self._socket.makefile("rb")
+        self.send(
+            [
+                [b"HELLO", b"%d" % gateway.session.protocol],
+                [b"CLIENT", b"SETINFO", b"LIB-NAME", b"redis-py"],
+                [b"SELECT", b"%d" % gateway.session.database.number],
+            ]
+        )
+
+    def send(self, requests: Sequence[Request]) -> None:
+        self._count = len(requests)
+        self._socket.sendall(b"".join(encode(request, 2) for request in requests))
+
+    async def replies(self) -> list[Parsed]:
+        """The replies to the last requests."""
+        return await asyncio.to_thread(lambda: [read_reply(self._stream) for _ in range(self._count)])
+
+    def close(self) -> None:
+        self._stream.close()
+        self._socket.close()
+
+
+async def time_out_and_repeat(
+    gateway: MemoryGateway, server: Server, port: int, requests: Sequence[Request], patience: int
+) -> tuple[bool, list[list[Parsed]]]:
+    """Send requests, and disconnect when the store gets its message number `patience`. At that moment, two other
+    connections send the same requests.
+
+    Returns whether the store had decided the first commit when the event loop reported the disconnect, and the replies
+    of the two other connections.
+    """
+    receive, messages, is_decided = gateway.store.receive, 0, False
+    first, *others = clients = [Client(port, gateway) for _ in range(3)]
+    timed_out = asyncio.Event()
+
+    def time_out() -> None:
+        if not timed_out.is_set():
+            timed_out.set()
+            first.close()
+            for other in others:
+                other.send(requests)
+
+    def receive_and_count(message: bytes) -> bytes:
+        nonlocal messages, is_decided
+        reply, messages = receive(message), messages + 1
+        is_decided |= not timer.is_closed and any(map(_decides, split(message), split(reply)))
+        if messages == patience or is_decided:
+            time_out()
+        return reply
+
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        for client in clients:
+            stack.callback(client.close)
+            await client.replies()
+        timer = server.sessions[max(server.sessions) - len(others)].timer
+        patch.setattr(gateway.store, "receive", receive_and_count)
+        counted = gateway.metrics.commands.total()
+        first.send(requests)
+        while not timed_out.is_set() and gateway.metrics.commands.total() < counted + len(requests):
+            await asyncio.sleep(0)
+        time_out()  # requests without an effect may end sooner
+        replies = [await other.replies() for other in others]
+    return is_decided, replies
+
+
+def _decides(request: Frame, reply: Frame) -> bool:
+    decoder = kv.WRITE_DECODERS.get(kv.PLAIN_KINDS.get(request.kind, request.kind))
+    body = decoder and decoder.decode(request.body)
+    return reply.kind == Kind.OK and isinstance(body, kv.OnePhaseRequest | kv.DecidingRequest)

@@ -1,0 +1,160 @@
+"""Slow commands take effect once: their clients keep waiting, or their work is dropped when the clients give up."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+import redis
+import redis.asyncio
+
+from nokv.gateway import server as server_module
+from nokv.gateway.commands import keys
+from nokv.gateway.commands.table import COMMANDS
+from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.resp import OK
+from tests.gateway.memory_gateway import MemoryGateway, serving
+
+TIMEOUT_S = 0.5
+
+
+class Gate:
+    """Stops the calls of a function after its work, until `opened` is set."""
+
+    def __init__(self):
+        self.reached, self.opened = asyncio.Event(), asyncio.Event()
+
+    def behind(self, function):
+        async def gated(*args, **kwargs):
+            result = await function(*args, **kwargs)
+            self.reached.set()
+            await self.opened.wait()
+            return result
+
+        return gated
+
+
+@pytest.fixture
+def gate(monkeypatch):
+    """The gate of RPUSH."""
+    gate, push = Gate(), COMMANDS[b"RPUSH"]
+    monkeypatch.setitem(COMMANDS, b"RPUSH", push._replace(run=gate.behind(push.run)))
+    return gate
+
+
+@asynccontextmanager
+async def slow(gate):
+    """A server whose gate stays shut for longer than TIMEOUT_S. It must get only one connection."""
+    async with serving() as (port, metrics):
+        asyncio.get_running_loop().call_later(2 * TIMEOUT_S, gate.opened.set)
+        yield port
+        assert metrics.accepted == 1
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda db: db.rpush("q", "a"),
+        lambda db: db.eval("return redis.call('RPUSH', 'q', 'a')", 0),
+        lambda db: db.pipeline().rpush("q", "a").execute()[0],
+        lambda db: db.pipeline(transaction=False).ping().rpush("q", "a").execute()[1],
+    ],
+    ids=["command", "script", "transaction", "pipeline"],
+)
+async def test_redis_py_waits_for_a_command_that_takes_longer_than_its_timeout(gate, call):
+    async with slow(gate) as port:
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db:
+            assert await asyncio.to_thread(lambda: (call(db), db.llen("q"))) == (1, 1)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_a_client_that_limits_the_time_of_each_reply_waits_for_a_long_transaction(gate, protocol):
+    async with slow(gate) as port, redis.asyncio.Redis(port=port, socket_timeout=TIMEOUT_S, protocol=protocol) as db:
+        pipeline = db.pipeline()
+        for _ in range(300):
+            pipeline.rpush("q", "a")
+        assert await pipeline.execute() == list(range(1, 301))
+
+
+async def test_a_client_that_waits_for_each_queued_gets_it():
+    async with serving() as (port, _metrics):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        for sent, expected in (
+            (b"MULTI\r\n", b"+OK\r\n"),
+            (b"INCR n\r\n", b"+QUEUED\r\n"),
+            (b"INCR n\r\nEX", b"+QUEUED\r\n"),
+        ):
+            writer.write(sent)
+            assert await reader.readline() == expected
+        writer.close()
+
+
+async def test_a_blocked_command_times_out_as_with_redis():
+    async with serving() as (port, _metrics):
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S, retry=None) as db, pytest.raises(redis.TimeoutError):
+            await asyncio.to_thread(db.blpop, "q", 10)
+
+
+async def test_a_client_that_has_closed_only_its_side_gets_the_reply_to_a_slow_command(gate):
+    async with slow(gate) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"RPUSH q a\r\n")
+        writer.write_eof()
+        assert await reader.read() == b":1\r\n"
+        writer.close()
+
+
+async def test_a_pipeline_is_read_completely_while_its_client_reads_no_replies(monkeypatch):
+    monkeypatch.setattr(server_module, "READ_AHEAD_BYTES", 1 << 20)
+    async with serving() as (port, metrics):
+        with redis.Redis(port=port) as db:
+            pipeline = db.pipeline(transaction=False).incr("n")
+            for _ in range(300):
+                pipeline.echo(b"x" * 100_000)
+            assert (await asyncio.to_thread(pipeline.execute))[0] == 1
+        assert metrics.accepted == 1
+
+
+@pytest.mark.parametrize(("transaction", "count"), [(False, b"1"), (True, None)])
+async def test_an_oversized_value_gets_an_error_on_a_connection_that_stays_open(transaction, count):
+    async with serving() as (port, metrics):
+        with redis.Redis(port=port) as db:
+            pipeline = db.pipeline(transaction=transaction).incr("n").set("report", bytes(17 << 20))
+            with pytest.raises(redis.ResponseError, match="bytes in an argument exceed the limit of 16777216"):
+                await asyncio.to_thread(pipeline.execute)
+            assert await asyncio.to_thread(db.mget, "n", "report") == [count, None]
+        assert metrics.accepted == 1
+
+
+async def test_a_client_that_gives_up_leaves_a_shared_transaction_to_the_identical_command_of_another(monkeypatch):
+    gateway, gate = MemoryGateway(), Gate()
+    monkeypatch.setattr(Keyspace, "write", gate.behind(Keyspace.write))
+    async with gateway.db:
+        sessions = gateway.connect(), gateway.connect()
+        abandoned, other = (asyncio.create_task(gateway("RPUSH q a", session=session)) for session in sessions)
+        await gate.reached.wait()
+
+        sessions[0].timer.closed(has_left=True)
+        gate.opened.set()
+
+        with pytest.raises(ConnectionError):
+            await abandoned
+        assert await other + await gateway("LLEN q") == [1, 1]
+
+
+async def test_a_flush_ends_without_its_client_and_before_its_repetition(monkeypatch):
+    gateway, gate = MemoryGateway(), Gate()
+    monkeypatch.setattr(keys, "FLUSHED_KEYS", 2)
+    async with gateway.db:
+        await gateway("MSET a 1 b 2 c 3", "SADD d x", "SADD e x", "SET f 4")
+        delete_many, session = gateway.db.delete_many, gateway.connect()
+        monkeypatch.setattr(gateway.db, "delete_many", gate.behind(delete_many))
+        abandoned = asyncio.create_task(gateway("FLUSHDB", session=session))
+        await gate.reached.wait()
+        monkeypatch.setattr(gateway.db, "delete_many", delete_many)
+
+        session.timer.closed(has_left=True)
+        repeated = asyncio.create_task(gateway("FLUSHDB", "SET f new"))
+        assert not (await asyncio.wait([repeated], timeout=0.1))[0]
+        gate.opened.set()
+
+        assert await abandoned + await repeated + await gateway("KEYS *") == [OK, OK, OK, [b"f"]]

@@ -208,3 +208,23 @@ async def test_an_asyncio_client_changes_a_selection() -> None:
         async with db.begin() as tx:
             assert await users.on(tx).find("place", "Oslo", 130).delete() == 1100
         assert await users.count() == 0 and (await users.check()).ok
+
+
+@pytest.mark.parametrize("way", ["client", "transaction", "loop"])
+def test_an_index_that_waits_for_a_migration_selects_each_record_once(db: MemoryClient, way: str) -> None:
+    old = users_with(db, age=nokv.Index("age"))
+    old.create()
+    old.put_many(User(number, age=number) for number in range(50))
+    step = nokv.Migration(lambda row: row | {"age": row["age"] + 1}, lambda row: row | {"age": row["age"] - 1})
+    users = Users(db, "users", nokv.Json(User), key="id", indexes={"new": nokv.Index("age")}, migrations={2: step})
+    users.create()
+
+    with db.begin() as tx:
+        table = users.on(db if way == "client" else tx)
+        if way == "loop":
+            for user in table.find("new", start=11):
+                table.put(older(user))
+        else:
+            assert table.find("new", start=11).update(older) == 40
+
+    assert [user.age for user in old.scan()] == [*range(10), *range(110, 150)]

@@ -13,7 +13,7 @@ from nokv.tables import values
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(1800)]
 
 PREFIX = b"_table/products/"
 

@@ -37,7 +37,7 @@ SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
 CONDITIONS_MAX: Final = 256
 """A larger write reads its entries, because a failed condition would repeat much work."""
-PART_RECORDS: Final = 1000
+PART_RECORDS: Final = 500
 """Records in one plan. It takes some MB, and less than 0.1 s of CPU time."""
 
 

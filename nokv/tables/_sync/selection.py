@@ -184,7 +184,7 @@ class Selection(SelectionBase[Target, R]):
                 search = Search(self._schema, indexer, self._selected.ranges, 0, self._on_error, visit=visit)
                 found = (self._search(view, search)).count
             for one in () if indexer else self._selected.ranges:
-                for key, value in Walk(view, place, one, keys_only=keys_only, page=10_000):
+                for key, value in Walk(view, place, one, keys_only=keys_only, page=2000 if visit else 10_000):
                     found += 1
                     if visit is not None:
                         visit(value[1:] if is_index else key[len(layout.records) :])

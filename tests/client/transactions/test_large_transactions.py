@@ -90,7 +90,7 @@ def test_the_reads_of_a_large_transaction_have_its_timeout(written_bytes: int, i
 
     async def write_and_read(tx: nokv.AsyncTxn) -> None:
         await tx.put_many(dict.fromkeys(KEYS[:3], bytes(written_bytes)))
-        sim.cluster.fail_next(Kind.KV_LOOKUP, *[Fault.LOSE_REQUEST] * 8)
+        sim.cluster.fail_next(Kind.KV_GET, *[Fault.LOSE_REQUEST] * 8)
         await tx.get(b"other")
 
     async def scenario() -> None:

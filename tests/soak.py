@@ -165,6 +165,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("redis-types", "--seconds", "30", *seed),
             ("orders", "--rollout", *seed),
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
+            ("long-work", "--records", "40000", "--together", "15000", *seed),
             ("table-versions", *seed),
             ("recovery-paths",),
             ("access", "--seconds", "12"),

@@ -13,7 +13,7 @@ from nokv.tables.bounds import Bounds, selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import NewRecord, Order
 from nokv.tables.schema import Schema
-from nokv.tables.visits import Change, Loop, changed, is_selected
+from nokv.tables.visits import Change, Loop, Pages, changed, is_selected
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -77,7 +77,9 @@ class SelectionBase(Generic[T, R]):
             return {}, list(records)
         return {primary: changed(schema, function, primary, record) for primary, record in records.items()}, []
 
-    def _records(self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Loop | None = None) -> Iterator[R]:
+    def _records(
+        self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Loop | Pages | None = None
+    ) -> Iterator[R]:
         prefix = self._schema.layout.records
         for key, value in pairs:
             primary = key[len(prefix) :] if self._index is None else value[1:]

@@ -7,7 +7,7 @@ position, and it needs no old snapshot to continue.
 import inspect
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
-from weakref import WeakKeyDictionary, proxy
+from weakref import WeakKeyDictionary
 
 from sortedcontainers import SortedList
 
@@ -33,15 +33,15 @@ WINDOW_BYTES_MAX: Final = 24 << 20
 """Memory for the primary keys of a change on a client: about 400,000 integers. More keys take further passes."""
 KEY_OVERHEAD_BYTES: Final = 56
 
-PAGED: Final[WeakKeyDictionary[TxnContent, dict[str, dict[bytes | None, "Loop | None"]]]] = WeakKeyDictionary()
-"""For each transaction and selection, the loops that further pages continue, by the last key of the previous page."""
+PAGED: Final[WeakKeyDictionary[TxnContent, dict[str, dict[bytes | None, "Pages"]]]] = WeakKeyDictionary()
+"""For each transaction and selection, the series that further pages continue, by the last key of the previous page."""
 
 
 class Loop:
     """A loop in a transaction. It follows the entries that existed at its beginning, and returns current records."""
 
     def __init__(self, tx: TxnContent, schema: Schema[Any, Any], selected: Selected) -> None:
-        self.tx: Final[TxnContent] = proxy(tx)  # PAGED must not keep it alive
+        self.tx: Final[TxnContent] = tx
         self._schema, self._selected = schema, selected
         ranges = [schema.layout.record_place.range] if selected.order.fallback_indexer else selected.ranges
         self.earlier: Final = tx.writes.copy(KeyRange(ranges[0].start, ranges[-1].end))
@@ -115,6 +115,21 @@ def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record:
         text = f"has changed the primary key {shown(primary)!r:.80}: delete the record and insert a new one"
         raise UsageError(f"the function of update {text}")
     return new
+
+
+class Pages:
+    """A series of pages in a transaction. Each page is a new lookup, without the records that have moved into it."""
+
+    def __init__(self, tx: TxnContent, records: bytes) -> None:
+        self._written, self._records = tx.writes.written, records  # PAGED must not keep the transaction alive
+        self._met: dict[bytes, tuple[bytes, object]] = {}
+        """The entry at which a page has first returned each record, and the transaction's write of the record then."""
+
+    def current(self, entry: bytes, primary: bytes, raw: bytes | None) -> bytes | None:
+        """As in Loop."""
+        own = self._written(self._records + primary)
+        first_entry, first_own = self._met.setdefault(primary, (entry, own))
+        return raw if entry == first_entry or own is first_own else None
 
 
 def is_selected(schema: Schema[Any, Any], selected: Selected, record: Record[Any]) -> bool:

@@ -32,7 +32,7 @@ from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
 from nokv.tables.schema import UNSEEN
 from nokv.tables.search import Search
-from nokv.tables.visits import END, PAGED, Change, Loop, Update, checked_function
+from nokv.tables.visits import END, PAGED, Change, Loop, Pages, Update, checked_function
 
 R = TypeVar("R")
 
@@ -104,12 +104,11 @@ class Selection(SelectionBase[Target, R]):
         if after is not None and self._selected.order.index is UNSEEN:
             self._follow(self._target, self._target.get(self._schema.layout.definition))
         target, key = self._target, None if after is None else self._key_of(after)
+        (pairs, stored), loop = self._read(target, key, size + 1), None
         if isinstance(target, Txn):
-            loops = PAGED.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
-            pairs, stored, loop = self._read_further(target, key, size + 1, loops.get(key))
-            loops.update({pair.key: loop for pair in pairs[size - 1 : -1]})
-        else:
-            (pairs, stored), loop = self._read(target, key, size + 1), None
+            series = PAGED.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
+            loop = series.get(key) or Pages(target, self._schema.layout.records)
+            series.update({pair.key: loop for pair in pairs[size - 1 : -1]})
         token = self._token(pairs[size - 1].key) if len(pairs) > size else None
         return Page(list(self._records(pairs[:size], stored, loop)), token)
 

@@ -133,6 +133,24 @@ def test_a_batch_whose_commit_has_no_answer_is_applied_once(
     assert changes(users) == [1] * COUNT and len(unknown) == 1
 
 
+@pytest.mark.parametrize("timeouts", [batches.FAILED_READS_MAX, batches.FAILED_READS_MAX + 1])
+def test_a_change_outlasts_some_timeouts_and_then_says_how_far_it_has_come(users: Users, timeouts: int) -> None:
+    errors, reports = [nokv.TimeoutError("no answer")] * timeouts, list[nokv.BuildProgress]()
+
+    def failing_after_a_batch(user: User) -> User:
+        if reports and errors:
+            raise errors.pop()
+        return older(user)
+
+    try:
+        done = users.scan().update(failing_after_a_batch, on_progress=reports.append)
+    except nokv.TimeoutError as error:
+        assert f"changed {(done := reports[-1].done)} records" in error.__notes__[-1]
+
+    assert (done == COUNT) == (timeouts <= batches.FAILED_READS_MAX)
+    assert sorted(changes(users)) == [0] * (COUNT - done) + [1] * done
+
+
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_each_record_keeps_its_expiry(db: MemoryClient, users: Users, clock: ManualClock, in_transaction: bool) -> None:
     for number in range(0, COUNT, 3):

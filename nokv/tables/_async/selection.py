@@ -13,13 +13,13 @@ from uuid import uuid4
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import NokvError, UsageError
+from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.priority import draining, low_priority
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
-from nokv.tables._async.batches import BATCH_BYTES, commit_batches
+from nokv.tables._async.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
 from nokv.tables._async.conditions import check_declared_types, check_types
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import prepare, write, write_in_parts
@@ -139,13 +139,23 @@ class AsyncSelection(SelectionBase[Target, R]):
         if not isinstance(db, AsyncClient):
             raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
         key = self._schema.layout.job_position(uuid4().hex if job is None else job)
+        done = failures = 0
         try:
-            while (position := BuildPosition.decode(await db.get(key))).last != END:
-                with low_priority():
-                    await self._visit_keys((change := Change(function, position)).add)
-                async for reached in commit_batches(db, partial(self._write_batch, change, key)):
-                    report(change.progress(self._index, reached))
-            return position.records
+            while True:
+                try:
+                    if (position := BuildPosition.decode(await db.get(key))).last == END:
+                        return position.records
+                    with low_priority():
+                        await self._visit_keys((change := Change(function, position)).add)
+                    async for reached in commit_batches(db, partial(self._write_batch, change, key)):
+                        done, failures = reached.records or 0, 0
+                        report(change.progress(self._index, reached))
+                except (TimeoutError, UnavailableError):
+                    if (failures := failures + 1) > FAILED_READS_MAX:
+                        raise
+        except Exception as error:
+            error.add_note(f"Earlier batches have changed {done} records. Only a call with a job can continue them.")
+            raise
         finally:
             if job is None:
                 with suppress(NokvError):

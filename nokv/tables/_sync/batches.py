@@ -30,6 +30,8 @@ BATCH_BYTES: Final = 256 << 10
 """Size of a batch: large enough to share its round trips, small enough not to delay other requests."""
 STEP_TIMEOUT_S: Final = 60.0
 """Time for one step with all its attempts. A long job should outlast the failure of a node."""
+FAILED_READS_MAX: Final = 12
+"""Timeouts in a row that a change of a selection outlasts. With the client's default, they take about a minute."""
 UNKNOWN_COMMITS_MAX: Final = 3
 """Batches in a row whose commit may stay without an answer."""
 

@@ -10,7 +10,6 @@ memory, and the client for the pauses of its event loop.
 
 import asyncio
 import multiprocessing
-import resource
 import time
 from collections import Counter
 from contextlib import ExitStack, suppress
@@ -147,8 +146,8 @@ def work(url: str, options: Options, may_kill: Event, results: "SimpleQueue[Repo
 
 
 def peak_mb() -> int:
-    """The most memory that this process has used."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1000
+    """The most memory that this process has used. `ru_maxrss` would include that of its parent."""
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 // 10**6
 
 
 class Traffic:

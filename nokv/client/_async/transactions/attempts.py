@@ -210,6 +210,8 @@ class AsyncAttempt(AsyncTxn):
             is_followed = self._is_followed(failure, at_commit=True)
             if not is_followed:
                 raise
+            if self._view.is_large:
+                failure.__traceback__ = None  # its frames form a cycle, which would keep the writes in memory
         else:
             if error is not None:
                 is_followed = self._is_followed(error, at_commit=False)

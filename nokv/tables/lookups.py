@@ -25,14 +25,7 @@ class SelectionBase(Generic[T, R]):
     """Records of the type R, which are read through a client, transaction or snapshot of the type T."""
 
     def __init__(
-        self,
-        target: T,
-        schema: Schema[Any, R],
-        index: str | None,
-        bounds: Bounds,
-        *,
-        reverse: bool,
-        errors: OnCodecError = "strict",
+        self, target: T, schema: Schema[Any, R], index: str | None, bounds: Bounds, reverse: bool, errors: OnCodecError
     ) -> None:
         """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
         self._target = target

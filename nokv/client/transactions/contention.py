@@ -110,8 +110,9 @@ class Reservation:
         """How long the next request should wait. Repeated requests of a long queue would slow down the holder."""
         return min(WAIT_MS_MAX, max(WAIT_MS_MIN, int(2000 * self.waited_s)))
 
-    def add_conflict(self, key: bytes, written: Collection[bytes], start_ts: Ts, attempt_s: float) -> None:
+    def add_conflict(self, key: bytes, written: Iterable[bytes], start_ts: Ts, attempt_s: float) -> None:
         """Record an attempt that has failed because of `key`. The next attempt probably writes the same keys."""
+        written = list(written)
         # One change of a key that many transactions only read must not make their next attempts take turns.
         is_wanted = key and (self.priority or key in written or not written)
         self.add_keys(chain(written, (key,) if is_wanted else ()), self.keys[:RESERVED_KEYS_MAX])

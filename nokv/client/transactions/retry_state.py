@@ -2,7 +2,7 @@
 `_async/transactions/attempts.py` runs the attempts."""
 
 import warnings
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 
 from nokv.client.connections.link import Session
@@ -83,7 +83,7 @@ class RetryState:
         return self._max_attempts is not None and self._count >= self._max_attempts
 
     def add_conflict(
-        self, key: bytes, written: Collection[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
+        self, key: bytes, written: Iterable[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
     ) -> None:
         """Let the next attempt reserve the keys and reads of a commit that has failed because of `key`."""
         self._reservation = self._reservation or Reservation()

@@ -10,11 +10,12 @@ error, and every record has the value under which it was found.
 from collections.abc import Iterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from uuid import uuid4
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
+from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError
 from nokv.client.hooks import observed
@@ -22,15 +23,17 @@ from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.priority import draining, low_priority
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
+from nokv.client.spaces.codecs import OnCodecError
 from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import prepare, write, write_in_parts
+from nokv.tables.bounds import Bounds
 from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
 from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
-from nokv.tables.schema import UNSEEN
+from nokv.tables.schema import UNSEEN, Schema
 from nokv.tables.search import Search
 from nokv.tables.visits import END, PAGED, Change, Loop, Pages, Update, checked_function
 
@@ -54,6 +57,18 @@ class Selection(SelectionBase[Target, R]):
         RecordError: a record cannot be decoded, and `errors` is "strict".
         NokvError: a request has failed.
     """
+
+    def __init__(
+        self,
+        target: Readable,
+        schema: Schema[Any, R],
+        index: str | None,
+        bounds: Bounds,
+        *,
+        reverse: bool,
+        errors: OnCodecError = "strict",
+    ) -> None:
+        super().__init__(cast("Target", target), schema, index, bounds, reverse, errors)
 
     def __iter__(self) -> Iterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""

@@ -376,7 +376,7 @@ class Keyspace:
                 self._check_format("key_bytes_max", layout.KEY_BYTES_MAX, len(name))
             self._check_format("collection_name_bytes_max", layout.NAME_BYTES_MAX, len(name))
         has_key = len(name) <= layout.KEY_BYTES_MAX and self.limits.data_format >= PLACEHOLDER_FORMAT
-        first = layout.PLACEHELD if kind is Kind.STRING and has_key else b"\1"
+        first = layout.PLACEHOLDER_TAG if kind is Kind.STRING and has_key else b"\1"
         return Metadata(kind, first + os.urandom(layout.GENERATION_BYTES - 1), rest=rest)
 
     def _check_format(self, what: str, limit: int, actual: int) -> None:

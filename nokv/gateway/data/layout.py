@@ -45,7 +45,7 @@ LARGE_VALUE_BYTES_MAX: Final = 17 << 20
 """The longest argument, and space for the names of its fields. Commands hold whole values in memory."""
 BOXED: Final = b"v"
 """The subkey of the value of a boxed string. The state is the size of the value."""
-PLACEHELD: Final = b"\3"
+PLACEHOLDER_TAG: Final = b"\3"
 """The first byte of the generation of a box with a placeholder. Other generations begin with 1."""
 END: Final = b"\xff"
 """All subkeys and generations are below this."""
@@ -94,7 +94,7 @@ class Metadata(Struct, array_like=True, frozen=True):
     @property
     def placeholder(self) -> bytes | None:
         """The value that the name must have for this collection to exist."""
-        return MARK + b" Redis string " + self.generation if self.generation.startswith(PLACEHELD) else None
+        return MARK + b" Redis string " + self.generation if self.generation.startswith(PLACEHOLDER_TAG) else None
 
     def record(self) -> bytes:
         """The stored form. The fields of format 5 are inside the state of a Kind.STRING. So a gateway of version 0.4

@@ -7,7 +7,7 @@ polling. nokv.workers.replica.wait_queues has the rules of the leaders.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
   released in the background, and expire if the release is lost.
 - The reservation of a long or large attempt is renewed in the background until the attempt ends, and is made again if a
-  leader has lost it. So the attempt gets its turn, and a dead client frees its keys within HOLD_MS_MAX.
+  leader has lost it. A dead client frees its keys within HOLD_MS_MAX, and so does a client whose renewals are late.
 """
 
 import math

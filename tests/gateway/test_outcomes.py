@@ -14,17 +14,7 @@ from nokv.gateway.resp import OK, Reply
 from nokv.gateway.session import Session
 from nokv.testing import MemoryStore
 from tests.gateway.memory_gateway import MemoryGateway, answers, words_of
-
-LEFT_S = 0.05
-"""Time that the commands of these tests have."""
-
-
-def session_without_time(commands: Commands, metrics: GatewayMetrics) -> Session:
-    """A connection whose requests have to end soon."""
-    times = [0.0]
-    session = Session(commands, metrics, RequestTimer(lambda: times[0]))
-    times[0] = REQUEST_S - LEFT_S
-    return session
+from tests.recipes.support import in_virtual_time
 
 
 class LostAnswers(Hooks):
@@ -45,6 +35,19 @@ class LostAnswers(Hooks):
             self._fault.close()
 
 
+async def with_lost_answer(*commands: str) -> tuple[list[Reply], Reply]:
+    """The replies to commands whose commit gets no answer, and then the value of the key "a", which was 5."""
+    lost = LostAnswers("commit")
+    gateway = MemoryGateway(lost)
+    lost.store = gateway.store
+    async with gateway.db:
+        await gateway.db.put(b"a", b"5")
+        replies = await gateway(*commands)
+        (value,) = await gateway("GET a")
+    assert gateway.metrics.errors == 0
+    return replies, value
+
+
 @pytest.mark.parametrize(
     ("command", "reply", "value"),
     [
@@ -57,28 +60,13 @@ class LostAnswers(Hooks):
         ("INCRBYFLOAT a 0.5", b"5.5", b"5.5"),
     ],
 )
-async def test_a_write_whose_answer_is_lost_gets_its_reply(command: str, reply: Reply, value: bytes) -> None:
-    lost = LostAnswers("commit")
-    gateway = MemoryGateway(lost)
-    lost.store = gateway.store
-    async with gateway.db:
-        await gateway.db.put(b"a", b"5")
-        session = session_without_time(gateway.commands, gateway.metrics)
-        assert await gateway(command, session=session) == [reply]
-        assert await gateway("GET a") == [value]
-        assert gateway.metrics.errors == 0
+def test_a_write_whose_answer_is_lost_gets_its_reply(command: str, reply: Reply, value: bytes) -> None:
+    assert in_virtual_time(with_lost_answer(command)) == ([reply], value)
 
 
 @pytest.mark.parametrize(("keys", "replies"), [("aaaa", [6, 7, 8, 9]), ("abab", [6, 1, 7, 2])])
-async def test_pipelined_increments_whose_answer_is_lost_are_applied_once(keys: str, replies: list[int]) -> None:
-    lost = LostAnswers("commit")
-    gateway = MemoryGateway(lost)
-    lost.store = gateway.store
-    async with gateway.db:
-        await gateway.db.put(b"a", b"5")
-        session = session_without_time(gateway.commands, gateway.metrics)
-        assert await gateway(*(f"INCR {key}" for key in keys), session=session) == replies
-        assert await gateway("GET a") == [b"%d" % max(replies)]
+def test_pipelined_increments_whose_answer_is_lost_are_applied_once(keys: str, replies: list[int]) -> None:
+    assert in_virtual_time(with_lost_answer(*(f"INCR {key}" for key in keys))) == (replies, b"%d" % max(replies))
 
 
 class Unanswered:

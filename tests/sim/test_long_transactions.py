@@ -86,6 +86,36 @@ def test_a_repeated_attempt_gets_its_turn_at_any_duration_and_size(count: int, w
     assert len(attempts) == (2 if way == "transaction" else 3)
 
 
+@pytest.mark.parametrize("delay_s", [1.2, 1.8])
+def test_a_large_attempt_gets_its_turn_at_leaders_that_often_answer_late(
+    delay_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys, receive, random = keys_of(3000), Worker.receive, Random(1)
+
+    async def scenario(world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
+        def with_slow_reservations(worker: Worker, address: bytes, message: bytes, now_ms: int) -> None:
+            if any(frame.kind == Kind.KV_RESERVE for frame in split(message)) and random.random() < 0.25:
+                world.loop.call_later(delay_s, lambda: receive(worker, address, message, now_ms + int(delay_s * 1000)))
+            else:
+                receive(worker, address, message, now_ms)
+
+        async def change_all(tx: nokv.AsyncTxn) -> int:
+            values = await tx.get_many(keys)
+            await asyncio.sleep(12)
+            await tx.put_many({key: b"%d" % (int(value) + 1000) for key, value in values.items()})
+            return tx.attempt
+
+        monkeypatch.setattr(Worker, "receive", with_slow_reservations)
+        for module in ("transactions.contention", "_async.transactions.reservations"):
+            monkeypatch.setattr(f"nokv.client.{module}.RESERVED_KEYS_MAX", 200)
+        writers = [asyncio.create_task(keep_adding(other, keys[-100:], [], "transaction")) for _ in range(2)]
+        assert await db.attempts(timeout=150).run(change_all) == 2
+        for writer in writers:
+            writer.cancel()
+
+    run(scenario, keys)
+
+
 def test_a_long_serializable_attempt_gets_its_turn_for_the_keys_and_ranges_that_it_reads() -> None:
     keys = keys_of(200)
 

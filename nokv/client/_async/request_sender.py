@@ -38,6 +38,7 @@ from nokv.proto.errors import KeyIsLocked, NotLeader, OutcomeUnknown, decode_err
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
 from nokv.proto.kv import PLAIN_KINDS, REPLY_DECODERS, encode_request
+from nokv.proto.waiting.reservations import decode_reserve_reply
 
 T = TypeVar("T")
 
@@ -53,7 +54,7 @@ LIMITS_S: Final = 1.0
 
 DECODERS: Final[dict[int, Decode[Any]]] = {
     kind: REPLY_DECODERS[PLAIN_KINDS.get(kind, kind)].decode for kind in (*REPLY_DECODERS, *PLAIN_KINDS)
-}
+} | {Kind.KV_RESERVE: decode_reserve_reply}
 """The decoder of the reply to each kind of request for keys."""
 
 _decode_hello: Final = msgspec.msgpack.Decoder(HelloReply).decode
@@ -157,6 +158,7 @@ class RequestSender:
         ctx: CallContext,
         requests: Sequence[RegionRequest],
         on_send: Callable[[RegionRequest], None] | None = None,
+        due: float = 0.0,
     ) -> list[Exchange]:
         """Send requests once, in one message to each leader's node. Pass the failures to `recover` before a repetition.
 
@@ -164,7 +166,7 @@ class RequestSender:
             NokvError: the deadline has passed, or an answer is malformed.
         """
         exchanges = []
-        for request, store_id, answer in await self.ask_leaders(ctx, requests, on_send=on_send):
+        for request, store_id, answer in await self.ask_leaders(ctx, requests, due, on_send):
             code, ctx.region = answer[0], request.route.region.id
             if code in (_OK, _ERROR):
                 result = ctx.decode(DECODERS[request.kind] if code == _OK else decode_error, answer[1])

@@ -9,6 +9,7 @@ such call is enough.
 import math
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass
 from enum import Enum
 from itertools import chain, islice
 from typing import Final, NamedTuple
@@ -41,12 +42,13 @@ class Strictness(Enum):
     NEVER = "a reservation has refused a nested call, and a transaction must not block its own nested calls"
 
 
-class Renewal(Enum):
-    """The state of a reservation that its client renews."""
+@dataclass
+class Renewal:
+    """The state of a reservation that its client renews until the `deadline` of its call."""
 
-    QUEUED = "the call still waits for some parts"
-    HELD = "all leaders have the reservation"
-    LOST = "a leader lacks the reservation, so all parts are sent again"
+    deadline: float
+    parts_sent: int | None
+    """The parts that were sent since a leader has last lacked the reservation. None: the call still waits for some."""
 
 
 class Reservation:
@@ -61,7 +63,6 @@ class Reservation:
         "keys",
         "priority",
         "ranges",
-        "renewal",
         "strictness",
         "trace",
         "waited_s",
@@ -86,7 +87,6 @@ class Reservation:
         """Whether a leader may have this reservation."""
         self.is_renewed = False
         """Whether the client renews the reservation during the current attempt, and releases it afterwards."""
-        self.renewal = Renewal.QUEUED
         self.is_in_use = False
         """Whether the program's code runs under this reservation. It also runs if no leader has the reservation."""
 

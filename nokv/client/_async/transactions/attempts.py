@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hash
 from operator import attrgetter
 from random import Random
 from types import TracebackType
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
@@ -101,6 +101,7 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
                     result = await function(tx, *args, **kwargs)
                 if not self._continues:
                     return result
+                result = cast("R", None)  # it may be as large as the transaction
         finally:
             self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
         raise AssertionError("the last attempt neither committed nor raised")

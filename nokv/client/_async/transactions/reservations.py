@@ -3,7 +3,7 @@ polling. nokv.workers.replica.wait_queues has the rules of the leaders.
 
 - A transaction waits between two attempts, so it holds no locks while it waits. Only updates wait during the commit.
 - A reservation only avoids conflicts. If a leader does not answer or belongs to an older version, the call continues
-  with its next attempt.
+  with its next attempt. A long or large attempt would be wasted, so it waits for a leader that does not answer.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
   released in the background, and expire if the release is lost.
 - The reservation of a long or large attempt is renewed in the background until the attempt ends, and is made again if a
@@ -15,7 +15,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from nokv.client._async.request_sender import DECODERS, RequestSender
 from nokv.client._async.transactions.locks import LockResolver
@@ -24,10 +24,9 @@ from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.async_net import RenewTimestamp
 from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.link import UNSENT, Answer
 from nokv.client.connections.net import BuildBody
-from nokv.client.errors import ConflictError, NokvError, UnreachableError
-from nokv.client.routing.retry import OnRefusal, RegionRequest, learn
+from nokv.client.errors import BusyError, ConflictError, NokvError, UnreachableError
+from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
 from nokv.client.transactions.contention import (
     HOLD_MS_MIN,
     WAIT_MS_MIN,
@@ -39,18 +38,12 @@ from nokv.client.transactions.contention import (
     is_nested,
 )
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import REMEDY, KeyIsLocked, Remedy, decode_error
+from nokv.proto.errors import REMEDY, EpochNotMatch, ErrorDetail, KeyIsLocked, Remedy
 from nokv.proto.formats import LONG_TXN_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts
 from nokv.proto.region import printable
-from nokv.proto.waiting.reservations import (
-    HOLD_MS_MAX,
-    RESERVED_KEYS_MAX,
-    ReserveReply,
-    ReserveRequest,
-    decode_reserve_reply,
-)
+from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX, ReserveReply, ReserveRequest
 
 REDIRECTS_MAX: Final = 2
 """Rounds of one wait that may end with a redirect. After that the attempt itself finds the leaders."""
@@ -81,8 +74,7 @@ class Reservations(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The parent releases its reservations."""
         self._unused: deque[Reservation] = deque()
-        self._renewed: dict[Reservation, float] = {}
-        """The reservations to renew, with the deadlines of their calls."""
+        self._renewals: dict[Reservation, Renewal] = {}
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
@@ -108,15 +100,15 @@ class Reservations(Forkable):
             key = min(reservation.contended)
             raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
         if reservation.is_renewed and reservation.trace:  # a leader that was missing may come in time
-            state = Renewal.HELD if outcome is WaitOutcome.GRANTED else Renewal.LOST
-            self._begin_renewals(reservation, state, ctx.deadline)
+            parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
+            self._begin_renewals(reservation, Renewal(ctx.deadline, parts_sent))
         return outcome is WaitOutcome.GRANTED
 
     async def keep(self, reservation: Reservation) -> None:
         """Renew a reservation until the caller is cancelled or the client is closed."""
         try:
             reservation.strictness, reservation.is_renewed = Strictness.STRICT, True
-            self._begin_renewals(reservation, Renewal.LOST, math.inf)
+            self._begin_renewals(reservation, Renewal(math.inf, 0))
             self._renewal_task.wake()
             while not self._net.is_closing:
                 await self._net.sleep(RENEW_S)
@@ -125,11 +117,11 @@ class Reservations(Forkable):
 
     def end_renewals(self, reservation: Reservation) -> None:
         """Let a reservation expire unless a further attempt acquires it."""
-        self._renewed.pop(reservation, None)
+        self._renewals.pop(reservation, None)
 
     def release(self, reservation: Reservation, written: Collection[bytes] = ()) -> None:
         """End a reservation. `written` has the keys that the call has committed."""
-        self._renewed.pop(reservation, None)
+        self._renewals.pop(reservation, None)
         outlasts_writes = reservation.ranges or reservation.is_renewed
         if reservation.is_queued and (outlasts_writes or not all(key in written for key in reservation.keys)):
             reservation.is_queued = False
@@ -225,14 +217,14 @@ class Reservations(Forkable):
         own.deadline = until
         redirects, outcome, strict = 0, WaitOutcome.NO_QUEUE, reservation.strictness is Strictness.STRICT
         part = 0
-        with suppress(UnreachableError):
+        with suppress(UnreachableError, BusyError):
             while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
                 outcome = WaitOutcome.NO_QUEUE
                 replies = await self._ask(own, reservation, part, hold_ms, strict=strict)
                 if replies is None:
                     return outcome
                 if not replies:
-                    redirects += 1
+                    redirects += not reservation.is_renewed
                     continue
                 reservation.waited_s = self._net.now() - own.started
                 for reply in replies:
@@ -241,7 +233,7 @@ class Reservations(Forkable):
                     if (part := part + 1) >= self._parts_of(reservation):
                         reservation.granted(hold_ms)
                         return WaitOutcome.GRANTED
-                    self._begin_renewals(reservation, Renewal.QUEUED, ctx.deadline)
+                    self._begin_renewals(reservation, Renewal(ctx.deadline, None))
                 if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
                     outcome = WaitOutcome.STILL_QUEUED
                 if locks := [reply.lock for reply in replies if reply.lock is not None]:
@@ -253,7 +245,7 @@ class Reservations(Forkable):
     async def _ask(
         self, ctx: CallContext, reservation: Reservation, part: int, hold_ms: int, *, strict: bool, waits: bool = True
     ) -> list[ReserveReply] | None:
-        """Send one round. Returns the replies of all regions; none after a redirect; or None after another failure."""
+        """Send one round. Returns the replies of all regions; none if the round should be repeated; or else None."""
         first = part * RESERVED_KEYS_MAX
         groups = await self._sender.group_by_region(ctx, reservation.keys[first : first + RESERVED_KEYS_MAX])
         now = self._net.now()
@@ -268,20 +260,19 @@ class Reservations(Forkable):
             for route, keys in groups
         ]
         was_queued, reservation.is_queued = reservation.is_queued, True  # the caller may be cancelled while it waits
-        answers = await self._sender.ask_leaders(ctx, requests, due)
-        reservation.is_queued = was_queued or any(code != Kind.ERROR for _, _, (code, _) in answers)
-        replies: list[ReserveReply] = []
-        for request, store_id, answer in answers:
-            if answer[0] == Kind.OK:
-                replies.append(ctx.decode(decode_reserve_reply, answer[1]))
-                continue
+        exchanges = await self._sender.send_all(ctx, requests, due=due)
+        reservation.is_queued = was_queued or any(one.answer[0] != Kind.ERROR for one in exchanges)
+        if not (failed := [one for one in exchanges if one.answer[0] != Kind.OK]):
+            return [cast("ReserveReply", one.result) for one in exchanges]
+        if reservation.is_renewed and all(is_temporary(one.result) for one in failed):
+            await self._sender.recover(ctx, failed)
+            return []
+        for request, result, store_id, answer in failed:
             learn(self._cache, route=request.route, store_id=store_id, answer=answer)
-            detail = ctx.decode(decode_error, answer[1]) if answer[0] == Kind.ERROR else None
-            if detail is not None:
-                self._sender.older_nodes.learn(Kind.KV_RESERVE, detail)
-            if detail is None or REMEDY[type(detail)] is not Remedy.REROUTE:
+            self._sender.older_nodes.learn(Kind.KV_RESERVE, detail := cast("ErrorDetail", result))
+            if answer[0] != Kind.ERROR or REMEDY[type(detail)] is not Remedy.REROUTE:
                 return None
-        return replies if len(replies) == len(answers) else []
+        return []
 
     def _parts_of(self, reservation: Reservation) -> int:
         """An older node would replace each part by the next one."""
@@ -302,36 +293,51 @@ class Reservations(Forkable):
         if reservation.parts > 1 and reservation.is_queued:
             await self._ask_known_leaders(ctx, self._requests_without_keys(reservation, 0))
 
-    def _begin_renewals(self, reservation: Reservation, state: Renewal, deadline: float) -> None:
-        reservation.renewal, self._renewed[reservation] = state, deadline
+    def _begin_renewals(self, reservation: Reservation, renewal: Renewal) -> None:
+        self._renewals[reservation] = renewal
         if not self._renewal_task.is_sleeping:  # a sleep ends before this renewal is due
             self._renewal_task.wake()
 
     async def _renew(self) -> float | None:
-        ctx = self._sender.context("reserve", RENEW_S)
-        renewed = {one: one.renewal for one, deadline in self._renewed.copy().items() if ctx.started < deadline}
-        is_held = dict.fromkeys(renewed, False)
-        if self._sender.session.limits.data_format >= LONG_TXN_FORMAT:  # older nodes need the keys each time
-            requests = [(one, request) for one in renewed for request in self._requests_without_keys(one, HOLD_MS_MAX)]
+        next_s = (now := self._net.now()) + RENEW_S
+        renewals = {one: renewal for one, renewal in self._renewals.copy().items() if now < renewal.deadline}
+        lost = await self._lost_after_renewal(renewals)
+        for one, renewal in renewals.items():
+            if one in lost and renewal.parts_sent == self._parts_of(one):
+                renewal.parts_sent = 0
             with suppress(NokvError):
-                answers = await self._ask_known_leaders(ctx, [request for _, request in requests])
-                is_held = dict.fromkeys([one for one, _ in requests], True)
-                for (one, _), (code, body) in zip(requests, answers, strict=True):
-                    is_held[one] &= code == Kind.OK and ctx.decode(decode_reserve_reply, body).granted
-        for one, state in renewed.items():
-            if state is Renewal.LOST or (state is Renewal.HELD and not is_held.get(one)):
-                await self._reserve_again(one)
-        return max(0.0, ctx.deadline - self._net.now()) if self._renewed and not self._net.is_closing else None
+                await self._reserve_again(one, renewal, next_s)
+        return max(0.0, next_s - self._net.now()) if self._renewals and not self._net.is_closing else None
 
-    async def _reserve_again(self, reservation: Reservation) -> None:
-        """Put all parts into the queues of the present leaders, without waiting for their turn."""
-        reservation.renewal, strict = Renewal.LOST, reservation.strictness is Strictness.STRICT
+    async def _lost_after_renewal(self, reservations: Collection[Reservation]) -> Collection[Reservation]:
+        """Renew reservations. Returns those that a leader says it lacks. A late answer is no loss."""
+        if self._sender.session.limits.data_format < LONG_TXN_FORMAT:  # older nodes need the keys each time
+            return reservations
+        owners = {request: one for one in reservations for request in self._requests_without_keys(one, HOLD_MS_MAX)}
+        ctx, requests = self._sender.context("reserve", ATTEMPT_S), list(owners)
+        lost = set(reservations).difference(owners.values())
         with suppress(NokvError):
-            for part in range(self._parts_of(reservation)):
-                ctx, is_wanted = self._sender.context("reserve", ATTEMPT_S), reservation in self._renewed
-                if not (is_wanted and await self._ask(ctx, reservation, part, HOLD_MS_MAX, strict=strict, waits=False)):
-                    return
-            reservation.renewal = Renewal.HELD
+            while requests:
+                exchanges, requests = await self._sender.send_all(ctx, requests, due=ctx.deadline), []
+                for request, result, _store_id, (code, _body) in exchanges:
+                    if is_temporary(result) and not isinstance(result, EpochNotMatch):
+                        requests.append(request)
+                    elif code != Kind.OK or not cast("ReserveReply", result).granted:
+                        lost.add(owners[request])
+                await self._sender.recover(ctx, [one for one in exchanges if is_temporary(one.result)])
+        return lost
+
+    async def _reserve_again(self, reservation: Reservation, renewal: Renewal, until: float) -> None:
+        """Put missing parts into the queues of the present leaders, without waiting for their turn. Stop at `until`,
+        because the other parts need their next renewal."""
+        ctx, strict = self._sender.context("reserve", 2 * RENEW_S), reservation.strictness is Strictness.STRICT
+        while renewal.parts_sent is not None and renewal.parts_sent < self._parts_of(reservation):
+            if self._renewals.get(reservation) is not renewal:
+                return
+            replies = await self._ask(ctx, reservation, renewal.parts_sent, HOLD_MS_MAX, strict=strict, waits=False)
+            renewal.parts_sent += bool(replies)
+            if replies is None or self._net.now() >= until:
+                return
 
     async def _send_releases(self) -> None:
         requests: list[RegionRequest] = []
@@ -341,14 +347,10 @@ class Reservations(Forkable):
         with suppress(NokvError):  # the client was closed
             await self._ask_known_leaders(ctx, requests)
 
-    async def _ask_known_leaders(self, ctx: CallContext, requests: Sequence[RegionRequest]) -> list[Answer]:
-        """The answers to the requests. A region without a known leader is not asked, so that it delays no other."""
-        known = [at for at, request in enumerate(requests) if self._cache.endpoint(request.route.leader_store)]
-        due = min(ctx.deadline, self._net.now() + ATTEMPT_S)
-        answers = dict(
-            zip(known, await self._sender.ask_leaders(ctx, [requests[at] for at in known], due), strict=True)
-        )
-        return [answers[at][2] if at in answers else (UNSENT, b"") for at in range(len(requests))]
+    async def _ask_known_leaders(self, ctx: CallContext, requests: Sequence[RegionRequest]) -> None:
+        """Send requests once. A region without a known leader is not asked, so that it delays no other."""
+        known = [request for request in requests if self._cache.endpoint(request.route.leader_store)]
+        await self._sender.ask_leaders(ctx, known, min(ctx.deadline, self._net.now() + ATTEMPT_S))
 
     def _requests_without_keys(self, reservation: Reservation, hold_ms: int) -> list[RegionRequest]:
         """A renewal, or with `hold_ms` 0 a release, for each region."""

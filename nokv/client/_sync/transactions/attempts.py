@@ -13,7 +13,7 @@ from collections.abc import Iterator, Awaitable, Callable, Collection, Hashable,
 from operator import attrgetter
 from random import Random
 from types import TracebackType
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.transactions.txn_view import TxnParts
@@ -104,6 +104,7 @@ class Attempts(RetryState, Iterator["Attempt"]):
                     result = function(tx, *args, **kwargs)
                 if not self._continues:
                     return result
+                result = cast("R", None)  # it may be as large as the transaction
         finally:
             self._suppressed = ""  # an interrupt between two attempts is not a mistake in the program
         raise AssertionError("the last attempt neither committed nor raised")

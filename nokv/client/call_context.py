@@ -168,6 +168,7 @@ class CallContext:
         "_timed_out_at",
         "_variables",
         "attempts",
+        "before_cleanup",
         "deadline",
         "last",
         "maybe_applied",
@@ -223,6 +224,8 @@ class CallContext:
         """None until an attempt fails, which is the usual case."""
         self.reservation: Reservation | None = None
         """None until the call has met a conflict, a lock or a reserved key."""
+        self.before_cleanup: Callable[[], None] | None = None
+        """See TxnContent."""
         self._variables: Context | None = None
         self._backoff: Backoff | None = None
         self._last_now = now

@@ -7,6 +7,7 @@ import pytest
 import redis
 import redis.asyncio
 
+from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.gateway import server as server_module
 from nokv.gateway.commands import keys
 from nokv.gateway.commands.table import COMMANDS
@@ -139,6 +140,25 @@ async def test_a_client_that_gives_up_leaves_a_shared_transaction_to_the_identic
         with pytest.raises(ConnectionError):
             await abandoned
         assert await other + await gateway("LLEN q") == [1, 1]
+
+
+async def test_a_large_command_gets_its_reply_before_its_locks_are_removed(monkeypatch):
+    gateway, gate, clean_up_now = MemoryGateway(), Gate(), BackgroundCommits.clean_up_now
+
+    async def late(*arguments):
+        gate.reached.set()
+        await gate.opened.wait()
+        await clean_up_now(*arguments)
+
+    monkeypatch.setattr(BackgroundCommits, "clean_up_now", late)
+    async with gateway.db:
+        count = (await gateway.db.current_limits()).txn_keys_max + 1
+
+        replies = await asyncio.wait_for(gateway("RPUSH q" + " a" * count), 20)
+
+        assert replies == [count] and gate.reached.is_set()
+        gate.opened.set()
+        assert await gateway("RPUSH q b", "LINDEX q -2") == [count + 1, b"a"]
 
 
 async def test_a_flush_ends_without_its_client_and_before_its_repetition(monkeypatch):

@@ -49,6 +49,8 @@ class TxnContent:
         self._conditions: list[Condition] = []
         self.assumptions: list[Assumption] = []
         """Those that are not confirmed yet. The commit sends their values as conditions."""
+        self.before_cleanup: Callable[[], None] | None = None
+        """Called if the transaction has committed and its caller still waits for the removal of its locks."""
         self._write: Write | None = None
         """What the commit has sent."""
         self._commit_ts = 0

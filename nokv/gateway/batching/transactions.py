@@ -179,9 +179,23 @@ class Transactions:
             if all(task.done() for task in renewals):  # or writers of other gateways would win every conflict
                 renewals[:] = [asyncio.create_task(attempts.keep_reserved())]
 
+        def announce_commit() -> None:
+            store.tx.before_cleanup = None
+            self._committed(store)
+            for function in store.after_commit:
+                function()
+
+        def reply_early() -> None:
+            """A client that times out during the removal of many locks would repeat a committed command."""
+            announce_commit()
+            for job, replies in results:
+                if not job.result.done():
+                    job.result.set_result(replies)
+
         async def attempt(tx: AsyncTxn) -> None:
             nonlocal store
             results.clear()
+            tx.before_cleanup = reply_early
             assumes = tx.attempt == 1 and not are_unrelated
             guesses = self._guesses if assumes and may_guess else None
             store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses, progress, lacks_space=drains)
@@ -223,9 +237,8 @@ class Transactions:
         if not jobs[0].only_reads and access is not Access.OVERWRITE:
             checks_expiry = db.limits.data_format >= EXPIRY_FORMAT
             self._guesses.learn(store.first_reads, store.tx.mutations, with_strings=checks_expiry)
-        self._committed(store)
-        for function in store.after_commit:
-            function()
+        if store.tx.before_cleanup is not None:
+            announce_commit()
         return results
 
 

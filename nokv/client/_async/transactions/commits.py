@@ -359,6 +359,8 @@ class Commits:
             if machine.commit_ts and (
                 (ctx.reservation and ctx.reservation.contended) or len(write.mutations) > limits.txn_keys_max
             ):
+                if ctx.before_cleanup is not None:
+                    ctx.before_cleanup()
                 await self._background.clean_up_now(ctx, machine)
         except NokvError as failure:
             error = failure

@@ -563,6 +563,7 @@ class AsyncTxn(TxnContent):
         self._is_committing = True
         try:
             self._prepare_commit(ctx)
+            ctx.before_cleanup = self.before_cleanup
             await self._parts.commits.commit_transaction(ctx, write, self._check_age if write.snapshot_ts else None)
             return
         except ConditionError:

@@ -566,6 +566,7 @@ class Txn(TxnContent):
         self._is_committing = True
         try:
             self._prepare_commit(ctx)
+            ctx.before_cleanup = self.before_cleanup
             self._parts.commits.commit_transaction(ctx, write, self._check_age if write.snapshot_ts else None)
             return
         except ConditionError:

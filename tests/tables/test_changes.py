@@ -97,6 +97,20 @@ def test_a_job_continues_after_a_crash_and_stays_complete(db: MemoryClient, user
     assert changes(users) == [1] * COUNT
 
 
+def test_a_complete_job_warns_that_it_changes_nothing(users: Users, caplog: pytest.LogCaptureFixture) -> None:
+    users.scan().update(older, job="older")
+    assert not caplog.text
+
+    assert users.scan().delete(job="older") == users.scan().count() == COUNT
+    assert "already complete" in caplog.text
+
+
+def test_a_wrong_on_progress_is_refused_before_the_first_batch(users: Users) -> None:
+    with pytest.raises(TypeError, match="on_progress must be a function, not bool"):
+        users.scan().update(older, on_progress=True)
+    assert not any(changes(users))
+
+
 def test_two_programs_share_a_job(users: Users) -> None:
     def run_another(_progress: object) -> None:
         with pytest.raises(ZeroDivisionError):

@@ -30,7 +30,7 @@ from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
 from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
-from nokv.tables.schema import UNSEEN, Schema
+from nokv.tables.schema import UNSEEN, Schema, log
 from nokv.tables.search import Search
 from nokv.tables.visits import END, PAGED, Change, Loop, Pages, Update, checked_function
 
@@ -145,7 +145,9 @@ class AsyncSelection(SelectionBase[Target, R]):
             return await self._change(None, job, on_progress)
 
     async def _change(self, function: Update[R] | None, job: str | None, on_progress: OnProgress) -> int:
-        db, report = self._target, on_progress or (lambda _progress: None)
+        if not callable(report := on_progress or (lambda _progress: None)):
+            raise TypeError(f"on_progress must be a function, not {type(on_progress).__name__}")
+        db = self._target
         if isinstance(db, AsyncTxn) and job is None:
             await self._visit_keys((change := Change(function, None)).add)
             done = await write_in_parts(db, self._schema, change.primaries, partial(self._write_part, db, change))
@@ -159,6 +161,8 @@ class AsyncSelection(SelectionBase[Target, R]):
             while True:
                 try:
                     if (position := BuildPosition.decode(await db.get(key))).last == END:
+                        if not done and position.records:
+                            log.warning("the job %r of %r was already complete: use a new name for new work", job, self)
                         return position.records
                     with low_priority():
                         await self._visit_keys((change := Change(function, position)).add)

@@ -13,83 +13,34 @@ import multiprocessing
 import time
 from collections import Counter
 from contextlib import ExitStack, suppress
-from multiprocessing.queues import SimpleQueue
-from multiprocessing.synchronize import Event
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
 import msgspec
 import psutil
-from msgspec import Struct
 from msgspec.structs import replace
 
 import nokv
 from nokv.backup.files import Directory, state_in
 from nokv.backup.index import ALL_KEYS
 from nokv.backup.source import open_source
-from nokv.proto.ids import Ts
+from nokv.proto.ids import TS_LOGICAL_BITS, Ts
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
 from ops.bench.scaling.workers import equal_parts
 from ops.cluster_tests.load import WAIT_S
 from ops.cluster_tests.point_in_time import NOKV_NODE
-from ops.cluster_tests.program import Log, Program, log_to_stderr
+from ops.cluster_tests.program import Log, Program
+from ops.cluster_tests.tables.long_work_client import RAISE, Item, Options, Report, items, work
 
 SPAWN: Final = multiprocessing.get_context("spawn")
 PREFIX: Final = b"_table/items/"
 RECORDS: Final = PREFIX + b"r/", PREFIX + b"r0"
-RAISE: Final = 100
-"""What the transaction adds to a price. `update` adds 1."""
-TIMEOUT_S: Final = 900.0
 MB_MAX: Final = 100
 """Memory of the client and of the follower. A transaction may add BYTES_FACTOR times its size."""
 BYTES_FACTOR: Final = 5
 PAUSE_S_MAX: Final = 0.3
-
-
-class Options(Struct, frozen=True):
-    """Options of a run."""
-
-    records: int = 200_000
-    together: int = 50_000
-    rate: float = 50.0
-    seed: int = 1
-
-
-class Report(Struct):
-    """The result of a run. `failed` single updates had no effect; they wait for the keys of the transaction."""
-
-    update_s: float = 0.0
-    update_mb: int = 0
-    transaction_s: float = 0.0
-    transaction_mb: int = 0
-    transaction_bytes: int = 0
-    attempts: int = 0
-    commit_ts: int = 0
-    pause_s: float = 0.0
-    follower_mb: int = 0
-    single_updates: dict[str, int] = {}
-    findings: list[str] = []
-
-    @property
-    def passed(self) -> bool:
-        """Whether there are no findings."""
-        return not self.findings
-
-
-class Item(Struct):
-    """A record. Long work changes `price`, and single updates change `sold`."""
-
-    id: int
-    price: int = 0
-    sold: int = 0
-    note: str = "a record has about 100 bytes, like the row of a small table"
-
-
-def items(db: nokv.AsyncClient) -> nokv.AsyncTable[int, Item]:
-    """The table."""
-    return nokv.AsyncTable(db, "items", nokv.Msgpack(Item), key="id", indexes={"price": nokv.Index("price")})
 
 
 async def load(url: str, records: int) -> None:
@@ -100,54 +51,6 @@ async def load(url: str, records: int) -> None:
         for first in range(0, records, 2000):
             await items(db).put_many(map(Item, range(first, min(records, first + 2000))))
         await db.cluster.split(*equal_parts({key: len(key) + len(value) async for key, value in db.scan()}, 8))
-
-
-def work(url: str, options: Options, may_kill: Event, results: "SimpleQueue[Report]") -> None:
-    """Do both steps. `may_kill` is set in the middle of the first, and when a repeated transaction commits."""
-    report, halfway = Report(), list[Item]()
-
-    async def measure_pauses() -> None:
-        while True:
-            before_s = time.thread_time()
-            await asyncio.sleep(0.005)
-            report.pause_s = max(report.pause_s, round(time.thread_time() - before_s, 3))
-
-    def add_one(item: Item) -> Item:
-        if item.id == options.records // 2 and not halfway:
-            halfway.append(item)
-            may_kill.set()
-        return replace(item, price=item.price + 1)
-
-    async def raise_prices(tx: nokv.AsyncTxn) -> nokv.AsyncTxn:
-        await table.on(tx).scan(end=options.together).update(lambda item: replace(item, price=item.price + RAISE))
-        report.attempts, report.transaction_bytes = tx.attempt, tx.size_bytes
-        if tx.attempt == 2:
-            may_kill.set()
-        return tx
-
-    def log_retry(error: nokv.NokvError, attempt: int) -> None:
-        log_to_stderr(f"attempt {attempt} has failed: {error}")
-
-    async def main() -> None:
-        async with db:
-            pauses, began = asyncio.create_task(measure_pauses()), time.monotonic()
-            await table.find("price", end=RAISE).update(add_one)
-            report.update_s, report.update_mb, began = round(time.monotonic() - began, 1), peak_mb(), time.monotonic()
-            log_to_stderr(f"updated in {report.update_s} s")
-            report.commit_ts = (
-                await db.attempts(timeout=TIMEOUT_S, on_retry=log_retry).run(raise_prices)
-            ).commit_ts or 0
-            report.transaction_s, report.transaction_mb = round(time.monotonic() - began, 1), peak_mb()
-            pauses.cancel()
-
-    table = items(db := nokv.AsyncClient(url))
-    asyncio.run(main())
-    results.put(report)
-
-
-def peak_mb() -> int:
-    """The most memory that this process has used. `ru_maxrss` would include that of its parent."""
-    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 // 10**6
 
 
 class Traffic:
@@ -237,6 +140,14 @@ def kill_leader(cluster: LocalCluster, log: Log) -> None:
     node.start()
 
 
+def moments_of(report: Report, random: Random) -> list[int]:
+    """The moments to restore: at the commit and just before it, during the attempts, and while locks are removed."""
+    if not report.commit_ts:
+        return []
+    during = [random.randrange(report.first_start_ts, report.commit_ts) for _ in range(3)]
+    return [report.commit_ts, report.commit_ts - 1, *during, report.commit_ts + (1000 << TS_LOGICAL_BITS)]
+
+
 def raised_at(path: Path, ts: int) -> int:
     """The number of records that have the transaction's price in the backup of a moment."""
     decode = msgspec.msgpack.Decoder(Item).decode
@@ -254,8 +165,8 @@ def run(options: Options, *, log: Log) -> Report:
         follower: Any = psutil.Popen([*NOKV_NODE, "backup", str(path), "--follow", "--url", cluster.url], stdout=2)
         try:
             report = asyncio.run(beside_traffic(cluster, url, options, follower, log))
-            for ts, expected in ((report.commit_ts, options.together), (report.commit_ts - 1, 0)):
-                if report.commit_ts and (raised := raised_at(path, ts)) != expected:
+            for ts in moments_of(report, Random(options.seed)):
+                if (raised := raised_at(path, ts)) != options.together * (ts >= report.commit_ts):
                     report.findings.append(f"the backup has {raised} records of the transaction at {ts}")
         finally:
             follower.kill()

@@ -13,7 +13,7 @@ from nokv.tables.bounds import Bounds, selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import NewRecord, Order
 from nokv.tables.schema import Schema
-from nokv.tables.visits import Change, Loop, Pages, changed, is_selected
+from nokv.tables.visits import SelectionChange, Iteration, PageSeries, changed, is_selected
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -52,7 +52,7 @@ class SelectionBase(Generic[T, R]):
             self._selected = selected(order, self._bounds)
 
     def _changes(
-        self, change: Change[R], stored: Mapping[bytes, bytes]
+        self, change: SelectionChange[R], stored: Mapping[bytes, bytes]
     ) -> tuple[dict[bytes, NewRecord[R]], list[bytes]]:
         """The puts, or without a function the deletes, for those `stored` records that are still selected."""
         schema, records = self._schema, {}
@@ -71,7 +71,7 @@ class SelectionBase(Generic[T, R]):
         return {primary: changed(schema, function, primary, record) for primary, record in records.items()}, []
 
     def _records(
-        self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Loop | Pages | None = None
+        self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Iteration | PageSeries | None = None
     ) -> Iterator[R]:
         prefix = self._schema.layout.records
         for key, value in pairs:

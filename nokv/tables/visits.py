@@ -33,11 +33,11 @@ WINDOW_BYTES_MAX: Final = 24 << 20
 """Memory for the primary keys of a change on a client: about 400,000 integers. More keys take further passes."""
 KEY_OVERHEAD_BYTES: Final = 56
 
-PAGED: Final[WeakKeyDictionary[TxnContent, dict[str, dict[bytes | None, "Pages"]]]] = WeakKeyDictionary()
+PAGE_SERIES: Final[WeakKeyDictionary[TxnContent, dict[str, dict[bytes | None, "PageSeries"]]]] = WeakKeyDictionary()
 """For each transaction and selection, the series that further pages continue, by the last key of the previous page."""
 
 
-class Loop:
+class Iteration:
     """A loop in a transaction. It follows the entries that existed at its beginning, and returns current records."""
 
     def __init__(self, tx: TxnContent, schema: Schema[Any, Any], selected: Selected) -> None:
@@ -62,7 +62,7 @@ class Loop:
         return raw if is_selected(self._schema, self._selected, self._schema.decoded(primary, raw)) else None
 
 
-class Change(Generic[R]):
+class SelectionChange(Generic[R]):
     """An `update`, or without a function a `delete`, of the records whose primary keys one pass has collected.
 
     It keeps the lowest distinct keys above the position `begin`.
@@ -117,16 +117,16 @@ def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record:
     return new
 
 
-class Pages:
+class PageSeries:
     """A series of pages in a transaction. Each page is a new lookup, without the records that have moved into it."""
 
     def __init__(self, tx: TxnContent, records: bytes) -> None:
-        self._written, self._records = tx.writes.written, records  # PAGED must not keep the transaction alive
+        self._written, self._records = tx.writes.written, records  # PAGE_SERIES must not keep the transaction alive
         self._met: dict[bytes, tuple[bytes, object]] = {}
         """The entry at which a page has first returned each record, and the transaction's write of the record then."""
 
     def current(self, entry: bytes, primary: bytes, raw: bytes | None) -> bytes | None:
-        """As in Loop."""
+        """As in Iteration."""
         own = self._written(self._records + primary)
         first_entry, first_own = self._met.setdefault(primary, (entry, own))
         return raw if entry == first_entry or own is first_own else None

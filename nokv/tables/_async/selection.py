@@ -32,7 +32,7 @@ from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
 from nokv.tables.schema import UNSEEN, Schema, log
 from nokv.tables.search import Search
-from nokv.tables.visits import END, PAGED, Change, Loop, Pages, Update, checked_function
+from nokv.tables.visits import END, PAGE_SERIES, SelectionChange, Iteration, PageSeries, Update, checked_function
 
 R = TypeVar("R")
 
@@ -118,8 +118,8 @@ class AsyncSelection(SelectionBase[Target, R]):
         target, key = self._target, None if after is None else self._key_of(after)
         (pairs, stored), loop = await self._read(target, key, size + 1), None
         if isinstance(target, AsyncTxn):
-            series = PAGED.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
-            loop = series.get(key) or Pages(target, self._schema.layout.records)
+            series = PAGE_SERIES.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
+            loop = series.get(key) or PageSeries(target, self._schema.layout.records)
             series.update({pair.key: loop for pair in pairs[size - 1 : -1]})
         token = self._token(pairs[size - 1].key) if len(pairs) > size else None
         return Page(list(self._records(pairs[:size], stored, loop)), token)
@@ -149,7 +149,7 @@ class AsyncSelection(SelectionBase[Target, R]):
             raise TypeError(f"on_progress must be a function, not {type(on_progress).__name__}")
         db = self._target
         if isinstance(db, AsyncTxn) and job is None:
-            await self._visit_keys((change := Change(function, None)).add)
+            await self._visit_keys((change := SelectionChange(function, None)).add)
             done = await write_in_parts(db, self._schema, change.primaries, partial(self._write_part, db, change))
             report(BuildProgress(self._index or "", done, done))
             return done
@@ -165,7 +165,7 @@ class AsyncSelection(SelectionBase[Target, R]):
                             log.warning("the job %r of %r was already complete: use a new name for new work", job, self)
                         return position.records
                     with low_priority():
-                        await self._visit_keys((change := Change(function, position)).add)
+                        await self._visit_keys((change := SelectionChange(function, position)).add)
                     async for reached in commit_batches(db, partial(self._write_batch, change, key)):
                         done, failures = reached.records or 0, 0
                         report(change.progress(self._index, reached))
@@ -180,7 +180,7 @@ class AsyncSelection(SelectionBase[Target, R]):
                 with suppress(NokvError):
                     await db.delete(key)
 
-    async def _write_batch(self, change: Change[R], key: bytes, tx: AsyncTxn, size: int) -> Reached:
+    async def _write_batch(self, change: SelectionChange[R], key: bytes, tx: AsyncTxn, size: int) -> Reached:
         position = BuildPosition.decode(await tx.get(key))
         primaries, last = change.batch_after(position.last, size >> (tx.attempt - 1), BATCH_BYTES)
         done = position.records + await self._write_part(tx, change, primaries, None)
@@ -188,7 +188,7 @@ class AsyncSelection(SelectionBase[Target, R]):
         return Reached(done, last >= change.last)
 
     async def _write_part(
-        self, tx: AsyncTxn, change: Change[R], part: Sequence[bytes], later: Entries[R] | None
+        self, tx: AsyncTxn, change: SelectionChange[R], part: Sequence[bytes], later: Entries[R] | None
     ) -> int:
         schema, key = self._schema, self._schema.layout.definition
         wanted = [schema.layout.records + primary for primary in part]
@@ -217,13 +217,13 @@ class AsyncSelection(SelectionBase[Target, R]):
         return found
 
     async def _read_further(
-        self, view: Target, after: bytes | None, limit: int, loop: Loop | None
-    ) -> tuple[list[KV], dict[bytes, bytes | None], Loop | None]:
+        self, view: Target, after: bytes | None, limit: int, loop: Iteration | None
+    ) -> tuple[list[KV], dict[bytes, bytes | None], Iteration | None]:
         """As `_read`. In a transaction, it continues a loop or begins one."""
         with loop.tx.reading_with(loop.earlier) if loop else nullcontext():
             pairs, stored = await self._read(view, after, limit)
         if loop is None and pairs and isinstance(view, AsyncTxn):
-            loop = Loop(view, self._schema, self._selected)
+            loop = Iteration(view, self._schema, self._selected)
         return pairs, stored, loop
 
     async def _read(

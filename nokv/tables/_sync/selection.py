@@ -35,7 +35,7 @@ from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
 from nokv.tables.schema import UNSEEN, Schema, log
 from nokv.tables.search import Search
-from nokv.tables.visits import END, PAGED, Change, Loop, Pages, Update, checked_function
+from nokv.tables.visits import END, PAGE_SERIES, SelectionChange, Iteration, PageSeries, Update, checked_function
 
 R = TypeVar("R")
 
@@ -121,8 +121,8 @@ class Selection(SelectionBase[Target, R]):
         target, key = self._target, None if after is None else self._key_of(after)
         (pairs, stored), loop = self._read(target, key, size + 1), None
         if isinstance(target, Txn):
-            series = PAGED.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
-            loop = series.get(key) or Pages(target, self._schema.layout.records)
+            series = PAGE_SERIES.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
+            loop = series.get(key) or PageSeries(target, self._schema.layout.records)
             series.update({pair.key: loop for pair in pairs[size - 1 : -1]})
         token = self._token(pairs[size - 1].key) if len(pairs) > size else None
         return Page(list(self._records(pairs[:size], stored, loop)), token)
@@ -152,7 +152,7 @@ class Selection(SelectionBase[Target, R]):
             raise TypeError(f"on_progress must be a function, not {type(on_progress).__name__}")
         db = self._target
         if isinstance(db, Txn) and job is None:
-            self._visit_keys((change := Change(function, None)).add)
+            self._visit_keys((change := SelectionChange(function, None)).add)
             done = write_in_parts(db, self._schema, change.primaries, partial(self._write_part, db, change))
             report(BuildProgress(self._index or "", done, done))
             return done
@@ -168,7 +168,7 @@ class Selection(SelectionBase[Target, R]):
                             log.warning("the job %r of %r was already complete: use a new name for new work", job, self)
                         return position.records
                     with low_priority():
-                        self._visit_keys((change := Change(function, position)).add)
+                        self._visit_keys((change := SelectionChange(function, position)).add)
                     for reached in commit_batches(db, partial(self._write_batch, change, key)):
                         done, failures = reached.records or 0, 0
                         report(change.progress(self._index, reached))
@@ -183,7 +183,7 @@ class Selection(SelectionBase[Target, R]):
                 with suppress(NokvError):
                     db.delete(key)
 
-    def _write_batch(self, change: Change[R], key: bytes, tx: Txn, size: int) -> Reached:
+    def _write_batch(self, change: SelectionChange[R], key: bytes, tx: Txn, size: int) -> Reached:
         position = BuildPosition.decode(tx.get(key))
         primaries, last = change.batch_after(position.last, size >> (tx.attempt - 1), BATCH_BYTES)
         done = position.records + self._write_part(tx, change, primaries, None)
@@ -191,7 +191,7 @@ class Selection(SelectionBase[Target, R]):
         return Reached(done, last >= change.last)
 
     def _write_part(
-        self, tx: Txn, change: Change[R], part: Sequence[bytes], later: Entries[R] | None
+        self, tx: Txn, change: SelectionChange[R], part: Sequence[bytes], later: Entries[R] | None
     ) -> int:
         schema, key = self._schema, self._schema.layout.definition
         wanted = [schema.layout.records + primary for primary in part]
@@ -220,13 +220,13 @@ class Selection(SelectionBase[Target, R]):
         return found
 
     def _read_further(
-        self, view: Target, after: bytes | None, limit: int, loop: Loop | None
-    ) -> tuple[list[KV], dict[bytes, bytes | None], Loop | None]:
+        self, view: Target, after: bytes | None, limit: int, loop: Iteration | None
+    ) -> tuple[list[KV], dict[bytes, bytes | None], Iteration | None]:
         """As `_read`. In a transaction, it continues a loop or begins one."""
         with loop.tx.reading_with(loop.earlier) if loop else nullcontext():
             pairs, stored = self._read(view, after, limit)
         if loop is None and pairs and isinstance(view, Txn):
-            loop = Loop(view, self._schema, self._selected)
+            loop = Iteration(view, self._schema, self._selected)
         return pairs, stored, loop
 
     def _read(

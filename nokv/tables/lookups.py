@@ -13,7 +13,7 @@ from nokv.tables.bounds import Bounds, selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import NewRecord, Order
 from nokv.tables.schema import Schema
-from nokv.tables.visits import SelectionChange, Iteration, PageSeries, changed, is_selected
+from nokv.tables.visits import Iteration, PageSeries, SelectionChange, changed, is_selected
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -35,7 +35,7 @@ from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
 from nokv.tables.schema import UNSEEN, Schema, log
 from nokv.tables.search import Search
-from nokv.tables.visits import END, PAGE_SERIES, SelectionChange, Iteration, PageSeries, Update, checked_function
+from nokv.tables.visits import END, PAGE_SERIES, Iteration, PageSeries, SelectionChange, Update, checked_function
 
 R = TypeVar("R")
 

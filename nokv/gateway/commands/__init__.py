@@ -2,7 +2,7 @@
 
     table        the table of commands
     strings      commands on values, such as GET, SET and INCR
-    keys         deletion, renaming, expiry and listing of keys
+    keys         deletion, renaming, expiry, inspection and listing of keys
     connection   commands about the connection and the server
     scripts      EVAL and SCRIPT
     bits         strings as bitmaps

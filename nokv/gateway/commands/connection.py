@@ -10,7 +10,7 @@ from typing import Final
 import psutil
 
 import nokv
-from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, subcommand_syntax_error
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.commands import sort
 from nokv.gateway.commands.info import COMMAND_INFO
@@ -203,9 +203,7 @@ def _unblock(session: SessionState, word: bytes, reason: bytes) -> int:
     """CLIENT UNBLOCK, for the connections of the same user."""
     if reason not in (b"TIMEOUT", b"ERROR"):
         raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-    if (number := integer_of(word)) is None:
-        raise CommandError("ERR value is not an integer or out of range")
-    other, login = session.sessions.get(number), session.login
+    other, login = session.sessions.get(number_in(word)), session.login
     if other is None or other.unblock is None or (login.users.login_required and not login.is_same_user(other.login)):
         return 0
     other.unblock(NO_LIST if reason == b"TIMEOUT" else ErrorReply("UNBLOCKED client unblocked via CLIENT UNBLOCK"))

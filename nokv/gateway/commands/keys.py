@@ -1,13 +1,20 @@
-"""Commands on keys: deletion, renaming, expiry and listing."""
+"""Commands on keys: deletion, renaming, expiry, inspection and listing.
+
+Tools inspect a key with MEMORY USAGE and OBJECT REFCOUNT. The other subcommands describe data structures of Redis that
+the gateway does not have.
+"""
 
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, nullcontext
+from functools import partial
 from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Command, Request, Scope
 from nokv.gateway.data import layout
+from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.layout import Kind
 from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
 from nokv.gateway.data.usage import used_ranges
 from nokv.gateway.databases import DATABASES, Database, copy_options, database_of
@@ -27,6 +34,7 @@ FLUSHED_KEYS: Final = 1000
 """Number of keys that FLUSHDB deletes together."""
 SAMPLE_KEYS: Final = 1000
 """Number of keys from which RANDOMKEY chooses."""
+MEMORY_SAMPLES: Final = 5
 
 # ---- existence and deletion -----------------------------------------------------------------------------------------
 
@@ -38,6 +46,12 @@ async def exists(call: Call, request: Request) -> Reply:
 
 async def type_(call: Call, request: Request) -> Reply:
     return Status(call.store.kind(request[1]) or "none")
+
+
+async def length(call: Call, request: Request, *, kind: Kind) -> Reply:
+    """HLEN, LLEN, SCARD, ZCARD and XLEN: the number of elements of a collection."""
+    collection = call.store.find(request[1], kind)
+    return 0 if collection is None else collection.length
 
 
 async def delete(call: Call, request: Request) -> Reply:
@@ -141,6 +155,34 @@ async def persist(call: Call, request: Request) -> Reply:
         return 0
     call.store.set_expiry(request[1], None)
     return 1
+
+
+# ---- inspection -----------------------------------------------------------------------------------------------------
+
+
+async def memory(call: Call, request: Request) -> Reply:
+    """MEMORY USAGE: the bytes of the stored keys and values. For a collection, they are estimated from samples."""
+    if request[1].upper() == b"HELP":
+        return [Status("MEMORY USAGE key [SAMPLES count]")]
+    name, samples, words = request[2], MEMORY_SAMPLES, iter(request[3:])
+    for word in words:
+        if word.upper() != b"SAMPLES" or (number := next(words, None)) is None or (samples := number_in(number)) < 0:
+            raise CommandError(SYNTAX_ERROR)
+    if not isinstance(value := call.store.value(name), Collection):
+        return None if value is None else len(name) + len(value)
+    pairs = await value.scan(limit=samples or None)
+    size_bytes = sum(len(value.prefix) + len(subkey) + len(element) for subkey, element in pairs)
+    count = value.length * (2 if value.kind in (Kind.SET, Kind.ZSET) else 1)  # a member has a key in two indexes
+    if 0 < len(pairs) == samples < count:
+        size_bytes = size_bytes * count // samples
+    return len(layout.stored_keys(name)[1]) + len(value.stored.record()) + size_bytes
+
+
+async def object_(call: Call, request: Request) -> Reply:
+    """OBJECT REFCOUNT. Keys never share a value."""
+    if request[1].upper() == b"HELP":
+        return [Status("OBJECT REFCOUNT key")]
+    return None if call.store.kind(request[2]) is None else 1
 
 
 # ---- all keys of a database -----------------------------------------------------------------------------------------
@@ -261,6 +303,11 @@ COMMANDS: Final = {
     b"EXISTS": Command(exists),
     b"TOUCH": Command(exists),
     b"TYPE": Command(type_),
+    b"HLEN": Command(partial(length, kind=Kind.HASH)),
+    b"LLEN": Command(partial(length, kind=Kind.LIST)),
+    b"SCARD": Command(partial(length, kind=Kind.SET)),
+    b"ZCARD": Command(partial(length, kind=Kind.ZSET)),
+    b"XLEN": Command(partial(length, kind=Kind.STREAM)),
     b"DEL": Command(delete),
     b"UNLINK": Command(delete),
     b"RENAME": Command(rename),
@@ -276,6 +323,8 @@ COMMANDS: Final = {
     b"EXPIREAT": Command(expire),
     b"PEXPIREAT": Command(expire),
     b"PERSIST": Command(persist),
+    b"MEMORY": Command(memory),
+    b"OBJECT": Command(object_),
     b"DBSIZE": Command(dbsize, scope=Scope.CLUSTER),
     b"KEYS": Command(keys, scope=Scope.CLUSTER),
     b"SCAN": Command(scan, scope=Scope.CLUSTER),

@@ -96,7 +96,7 @@ async def _increment(call: Call, key: bytes, arguments: Request) -> Reply:
 async def _increment_existing(call: Call, key: bytes, arguments: Request) -> Reply:
     if await call.store.get(key) is None:
         return None
-    return await call.services.run(call, (b"INCRBY", key, arguments[0]))
+    return await _increment(call, key, arguments)
 
 
 SCRIPTS: Final[Mapping[str, Builtin]] = {

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from nokv.gateway.call import Command
-from nokv.gateway.commands import bits, connection, keys, lcs, objects, publish, scripts, sort, strings
+from nokv.gateway.commands import bits, connection, keys, lcs, publish, scripts, sort, strings
 from nokv.gateway.types import hashes, lists, sets, sorted_sets, streams
 
 COMMANDS: Final[Mapping[bytes, Command]] = {
@@ -12,7 +12,6 @@ COMMANDS: Final[Mapping[bytes, Command]] = {
     **lcs.COMMANDS,
     **bits.COMMANDS,
     **keys.COMMANDS,
-    **objects.COMMANDS,
     **sort.COMMANDS,
     **hashes.COMMANDS,
     **lists.COMMANDS,

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final, TypeVar
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, ScanOptions, number_in, scan_options
-from nokv.gateway.call import Call
+from nokv.gateway.call import Call, Request
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 
 T = TypeVar("T")
@@ -67,3 +67,27 @@ def element_scan_options(arguments: Sequence[bytes]) -> ScanOptions:
     if options.type is not None:
         raise CommandError(SYNTAX_ERROR)
     return ScanOptions(options.pattern, min(options.count, SCAN_ELEMENTS_MAX))
+
+
+def draw_arguments(request: Request, option: bytes) -> tuple[int, bool]:
+    """The count of HRANDFIELD or ZRANDMEMBER, and whether the request has its only option. Raises CommandError."""
+    count, has_option = signed_count_in(request[2]) if len(request) > 2 else 1, len(request) > 3
+    if len(request) > 4 or (has_option and request[3].upper() != option):
+        raise CommandError(SYNTAX_ERROR)
+    if has_option and abs(count) > INTEGER_MAX // 2:
+        raise CommandError("ERR value is out of range")
+    return count, has_option
+
+
+def multi_pop_arguments(request: Request, ends: tuple[bytes, bytes]) -> tuple[Sequence[bytes], bytes, int]:
+    """The keys, the end and the count of LMPOP, ZMPOP or their blocking forms. Raises CommandError."""
+    number, *words = request[2 if request[0].upper().startswith(b"B") else 1 :]
+    key_count = count_in(number, 1, NO_KEYS)
+    if key_count >= len(words) or (end := words[key_count].upper()) not in ends:
+        raise CommandError(SYNTAX_ERROR)
+    options, count = words[key_count + 1 :], 1
+    if len(options) >= 2 and options[0].upper() == b"COUNT":
+        count, options = count_in(options[1], 1, "ERR count should be greater than 0"), options[2:]
+    if options:
+        raise CommandError(SYNTAX_ERROR)
+    return words[:key_count], end, count

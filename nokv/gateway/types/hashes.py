@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
+from nokv.gateway.arguments import CommandError, number_in
 from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.commands.strings import float_in, float_sum
 from nokv.gateway.data.collection import Collection
@@ -26,9 +26,9 @@ from nokv.gateway.types.counts import (
     SMALL_LENGTH_MAX,
     chunks,
     cursor_in,
+    draw_arguments,
     element_scan_options,
     random_indexes,
-    signed_count_in,
 )
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 
@@ -105,11 +105,6 @@ async def hmget(call: Call, request: Request) -> Reply:
     return [values.get(name) for name in request[2:]]
 
 
-async def hlen(call: Call, request: Request) -> Reply:
-    fields = call.store.find(request[1], Kind.HASH)
-    return 0 if fields is None else fields.length
-
-
 async def hgetall(call: Call, request: Request) -> Reply:
     return {field.name: field.value for field in await _all(call, request[1])}
 
@@ -139,11 +134,7 @@ async def hscan(call: Call, request: Request) -> Reply:
 
 
 async def hrandfield(call: Call, request: Request) -> Reply:
-    count, with_values = signed_count_in(request[2]) if len(request) > 2 else 1, len(request) > 3
-    if len(request) > 4 or (with_values and request[3].upper() != b"WITHVALUES"):
-        raise CommandError(SYNTAX_ERROR)
-    if with_values and abs(count) > INTEGER_MAX // 2:
-        raise CommandError("ERR value is out of range")
+    count, with_values = draw_arguments(request, b"WITHVALUES")
     if (fields := call.store.find(request[1], Kind.HASH)) is None or not count:
         return [] if len(request) > 2 else None
     size = min(fields.length, abs(count) + SAMPLE_FIELDS)
@@ -222,7 +213,6 @@ COMMANDS: Final = {
     b"HEXISTS": Command(hexists, _named),
     b"HSTRLEN": Command(hstrlen, _named),
     b"HMGET": Command(hmget, _named),
-    b"HLEN": Command(hlen),
     b"HGETALL": Command(hgetall),
     b"HKEYS": Command(hkeys),
     b"HVALS": Command(hvals),

@@ -23,8 +23,9 @@ from nokv.gateway.call import Blocked, Call, Command, Request
 from nokv.gateway.data.collection import PAGE_PAIRS_MAX, Collection
 from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.resp import NO_LIST, OK, Reply
-from nokv.gateway.types.counts import NO_KEYS, chunks, count_in
+from nokv.gateway.types.counts import chunks, count_in, multi_pop_arguments
 
+ENDS: Final = (b"LEFT", b"RIGHT")
 ORIGIN: Final = 1 << 63
 NEAR_ELEMENTS: Final = 16
 """Elements that a search reads first."""
@@ -215,11 +216,11 @@ async def blocking_pop(call: Call, request: Request) -> Reply:
 
 async def lmpop(call: Call, request: Request) -> Reply:
     """LMPOP and BLMPOP."""
-    keys, left, count = _lmpop_arguments(request)
+    keys, end, count = multi_pop_arguments(request, ENDS)
     timeout_s = timeout_in(request[1]) if request[0].upper() == b"BLMPOP" else None
     for key in call.keys_to_try(request, keys, Kind.LIST):
         if (items := call.store.find(key, Kind.LIST)) is not None:
-            return [call.database.name_of(key), await _take(call, items, count, left=left)]
+            return [call.database.name_of(key), await _take(call, items, count, left=end == b"LEFT")]
     return Blocked(keys, timeout_s, request) if call.may_block and timeout_s is not None else NO_LIST
 
 
@@ -238,22 +239,9 @@ async def lmove(call: Call, request: Request) -> Reply:
 
 
 def _is_left(word: bytes) -> bool:
-    if word.upper() not in (b"LEFT", b"RIGHT"):
+    if word.upper() not in ENDS:
         raise CommandError(SYNTAX_ERROR)
     return word.upper() == b"LEFT"
-
-
-def _lmpop_arguments(request: Request) -> tuple[Sequence[bytes], bool, int]:
-    """The keys, whether the end is the left end, and the count."""
-    number, *words = request[2 if request[0].upper() == b"BLMPOP" else 1 :]
-    if (key_count := count_in(number, 1, NO_KEYS)) >= len(words):
-        raise CommandError(SYNTAX_ERROR)
-    left, options, count = _is_left(words[key_count]), words[key_count + 1 :], 1
-    if len(options) >= 2 and options[0].upper() == b"COUNT":
-        count, options = count_in(options[1], 1, "ERR count should be greater than 0"), options[2:]
-    if options:
-        raise CommandError(SYNTAX_ERROR)
-    return words[:key_count], left, count
 
 
 def _end_and_count(request: Request) -> tuple[bool, int]:
@@ -262,18 +250,14 @@ def _end_and_count(request: Request) -> tuple[bool, int]:
         case b"LPOP" | b"RPOP":
             return name == b"LPOP", count_in(request[2]) if len(request) > 2 else 1
         case b"LMPOP" | b"BLMPOP":
-            return _lmpop_arguments(request)[1:]
+            _keys, end, count = multi_pop_arguments(request, ENDS)
+            return end == b"LEFT", count
         case b"LMOVE" | b"BLMOVE":
             return _is_left(request[3]), 1
     return name == b"BLPOP", 1
 
 
 # ---- indexes --------------------------------------------------------------------------------------------------------
-
-
-async def llen(call: Call, request: Request) -> Reply:
-    items = call.store.find(request[1], Kind.LIST)
-    return 0 if items is None else items.length
 
 
 async def lindex(call: Call, request: Request) -> Reply:
@@ -423,7 +407,6 @@ COMMANDS: Final = {
     **dict.fromkeys(
         (b"LMOVE", b"BLMOVE", b"RPOPLPUSH", b"BRPOPLPUSH"), Command(lmove, partial(_popped, only_source=True))
     ),
-    b"LLEN": Command(llen),
     b"LINDEX": Command(lindex, _indexed),
     b"LSET": Command(lset),
     b"LRANGE": Command(lrange, _indexed),

@@ -129,11 +129,6 @@ async def srem(call: Call, request: Request) -> Reply:
     return 0 if collection is None else await _remove(call, collection, request[2:])
 
 
-async def scard(call: Call, request: Request) -> Reply:
-    collection = call.store.find(request[1], Kind.SET)
-    return 0 if collection is None else collection.length
-
-
 async def smismember(call: Call, request: Request) -> list[int]:
     if (collection := call.store.find(request[1], Kind.SET)) is None:
         return [0] * len(request[2:])
@@ -300,7 +295,6 @@ def _whole(collection: Collection, _requests: Sequence[Request]) -> list[bytes]:
 COMMANDS: Final = {
     b"SADD": Command(sadd, _named),
     b"SREM": Command(srem, _removed),
-    b"SCARD": Command(scard),
     b"SISMEMBER": Command(sismember, _named),
     b"SMISMEMBER": Command(smismember, _named),
     b"SMEMBERS": Command(smembers, _whole),

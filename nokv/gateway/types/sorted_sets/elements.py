@@ -11,13 +11,13 @@ from nokv.gateway.data.layout import Kind
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import NO_LIST, Reply
 from nokv.gateway.types.counts import (
-    NO_KEYS,
     chunks,
     count_in,
     cursor_in,
+    draw_arguments,
     element_scan_options,
+    multi_pop_arguments,
     random_indexes,
-    signed_count_in,
 )
 from nokv.gateway.types.sorted_sets.scores import score_in
 from nokv.gateway.types.sorted_sets.sorted_set import (
@@ -29,7 +29,6 @@ from nokv.gateway.types.sorted_sets.sorted_set import (
     reply_of,
     root_subkeys,
 )
-from nokv.proto.kv import INTEGER_MAX
 
 ADD_OPTIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 SMALL_LENGTH_MAX: Final = 128
@@ -105,12 +104,6 @@ async def zrem(call: Call, request: Request) -> Reply:
     return len(items)
 
 
-async def zcard(call: Call, request: Request) -> Reply:
-    """The number of members."""
-    collection = call.store.find(request[1], Kind.ZSET)
-    return 0 if collection is None else collection.length
-
-
 async def zmscore(call: Call, request: Request) -> Sequence[float | None]:
     """The scores of members."""
     zset = SortedSet.find(call, request[1])
@@ -154,15 +147,7 @@ async def bzpop(call: Call, request: Request) -> Reply:
 async def zmpop(call: Call, request: Request) -> Reply:
     """ZMPOP and BZMPOP."""
     blocks = request[0].upper() == b"BZMPOP"
-    number, *words = request[1 + blocks :]
-    key_count = count_in(number, 1, NO_KEYS)
-    if key_count >= len(words) or (end := words[key_count].upper()) not in (b"MIN", b"MAX"):
-        raise CommandError(SYNTAX_ERROR)
-    keys, options, count = words[:key_count], words[key_count + 1 :], 1
-    if len(options) >= 2 and options[0].upper() == b"COUNT":
-        count, options = count_in(options[1], 1, "ERR count should be greater than 0"), options[2:]
-    if options:
-        raise CommandError(SYNTAX_ERROR)
+    keys, end, count = multi_pop_arguments(request, (b"MIN", b"MAX"))
     timeout_s = timeout_in(request[1]) if blocks else 0
     for key in call.keys_to_try(request, keys, Kind.ZSET):
         if (zset := SortedSet.find(call, key)) is not None:
@@ -173,11 +158,7 @@ async def zmpop(call: Call, request: Request) -> Reply:
 
 async def zrandmember(call: Call, request: Request) -> Reply:
     """Random members."""
-    count, with_scores = signed_count_in(request[2]) if len(request) > 2 else 1, len(request) > 3
-    if len(request) > 4 or (with_scores and request[3].upper() != b"WITHSCORES"):
-        raise CommandError(SYNTAX_ERROR)
-    if with_scores and abs(count) > INTEGER_MAX // 2:
-        raise CommandError("ERR value is out of range")
+    count, with_scores = draw_arguments(request, b"WITHSCORES")
     if (zset := SortedSet.find(call, request[1])) is None or not count:
         return [] if len(request) > 2 else None
     size = min(zset.length, abs(count) + SAMPLE_MEMBERS)
@@ -231,7 +212,6 @@ COMMANDS: Final = {
     b"ZADD": Command(zadd, _added),
     b"ZINCRBY": Command(zadd, _added),
     b"ZREM": Command(zrem, _ranked),
-    b"ZCARD": Command(zcard),
     b"ZSCORE": Command(zscore, _named),
     b"ZMSCORE": Command(zmscore, _named),
     b"ZRANK": Command(zrank, _ranked),

@@ -82,8 +82,8 @@ class _Scores(_Range):
         return await zset.first(self._start, self._end, limit, reverse=reverse)
 
     async def ranks(self, zset: SortedSet) -> range:
-        stop = await zset.count_below(self._end)  # in a short range, this scan also reads what the next one needs
-        return range(await zset.count_below(self._start), stop)
+        stop = await zset.index.count_below(self._end)  # in a short range, this scan also reads what the next one needs
+        return range(await zset.index.count_below(self._start), stop)
 
 
 class _Members(_Range):

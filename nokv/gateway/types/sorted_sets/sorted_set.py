@@ -159,7 +159,7 @@ class SortedSet:
         if len(separator) <= _DIGEST_AT:
             return separator, rank
         separator = tie_of(separator)[upward]
-        return separator, await self.count_below(separator)
+        return separator, await self.index.count_below(separator)
 
     async def first(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> list[Item]:
         """The first items of a range that splits no tie."""
@@ -170,15 +170,11 @@ class SortedSet:
                 break
         return items[:limit]
 
-    async def count_below(self, position: bytes) -> int:
-        """The number of items below a subkey that splits no tie."""
-        return await self.index.count_below(position)
-
     async def rank(self, item: Item) -> int:
         """The number of items below an item, which need not exist."""
         low, high = tie_of(position := self.position(item))
         tie = await self.first(low, high, self.length) if len(position) > _DIGEST_AT else []
-        return await self.count_below(low) + bisect_left(tie, item)
+        return await self.index.count_below(low) + bisect_left(tie, item)
 
     # ---- changes ----------------------------------------------------------------------------------------------------
 

@@ -117,12 +117,6 @@ def _count_in(text: bytes, option: str) -> int:
     return count
 
 
-async def xlen(call: Call, request: Request) -> Reply:
-    """The number of entries."""
-    collection = call.store.find(request[1], Kind.STREAM)
-    return 0 if collection is None else collection.length
-
-
 async def xrange(call: Call, request: Request) -> Reply:
     """XRANGE and XREVRANGE."""
     reverse = request[0].upper() == b"XREVRANGE"
@@ -180,7 +174,6 @@ async def xsetid(call: Call, request: Request) -> Reply:
 COMMANDS: Final = {
     b"XADD": Command(xadd),
     b"XTRIM": Command(xtrim),
-    b"XLEN": Command(xlen),
     b"XRANGE": Command(xrange),
     b"XREVRANGE": Command(xrange),
     b"XDEL": Command(xdel, _deleted),

@@ -55,11 +55,11 @@ def test_histograms_add_and_travel() -> None:
         value = random.randrange(1 << random.randrange(1, 30))
         (one if at % 3 else two).record(value)
         whole.record(value)
-    merged = Histogram.unpack(one.pack())
-    merged.add(Histogram.unpack(two.pack()))
-    assert merged.pack() == whole.pack()
+    merged, sent, empty = msgspec.json.decode(msgspec.json.encode([one, two, Histogram()]), type=list[Histogram])
+    merged.add(sent)
+    assert merged == whole
     assert merged.count == 2000
-    assert Histogram.unpack(Histogram().pack()).percentile(99) == 0
+    assert empty.percentile(99) == 0
 
 
 SPEC = LoadSpec("nokv://x", "put", 100, 128, 64, 0.0, 0.0, 1.0, 2.0, 7)
@@ -69,7 +69,7 @@ def result(**changes: object) -> LoadResult:
     histogram = Histogram()
     for value in range(1, 1001):
         histogram.record(value * 10)
-    base = LoadResult(histogram.pack(), histogram.pack(), cpu_share=0.5)
+    base = LoadResult(histogram, histogram, cpu_share=0.5)
     return msgspec.structs.replace(base, **changes)
 
 
@@ -130,9 +130,9 @@ async def test_every_ycsb_workload_gets_right_answers(workload: str) -> None:
         while done.count < 10:
             load = Load(msgspec.structs.replace(spec, start_at_s=time.monotonic()), db)
             await load.prepare()
-            result = await load.run(0.0)
+            result = await load.run()
             assert (result.errors, result.wrong) == (0, 0)
-            done.add(Histogram.unpack(result.latency))
+            done.add(result.latency)
 
 
 async def run_briefly(db: AsyncMemoryClient, **changes: object) -> LoadResult:
@@ -141,8 +141,8 @@ async def run_briefly(db: AsyncMemoryClient, **changes: object) -> LoadResult:
     while True:
         load = Load(msgspec.structs.replace(spec, start_at_s=time.monotonic()), db)
         await load.prepare()
-        result = await load.run(0.0)
-        if Histogram.unpack(result.latency).count:
+        result = await load.run()
+        if result.latency.count:
             return result
 
 
@@ -151,7 +151,7 @@ async def test_requests_with_many_keys_count_each_key(workload: str) -> None:
     async with AsyncMemoryClient(regions=4) as db:
         await db.put_many({key_of(number): bytes(SPEC.value_bytes) for number in range(SPEC.keys)})
         result = await run_briefly(db, workload=workload, batch=30, clients=1)
-        requests = Histogram.unpack(result.latency).count
+        requests = result.latency.count
         assert (result.errors, result.wrong) == (0, 0)
         assert requests <= result.keys <= 30 * requests, "a scan may end with the last key"
         assert workload == "scan" or result.keys == 30 * requests
@@ -161,7 +161,7 @@ async def test_an_answer_that_lacks_a_key_is_wrong() -> None:
     async with AsyncMemoryClient(regions=4) as db:
         await db.put_many({key_of(number): bytes(SPEC.value_bytes) for number in range(SPEC.keys - 1)})
         result = await run_briefly(db, workload="get-many", batch=SPEC.keys)
-        assert result.wrong == Histogram.unpack(result.latency).count
+        assert result.wrong == result.latency.count
 
 
 @pytest.mark.parametrize(("reads", "written"), [(1.0, False), (0.0, True)])
@@ -196,7 +196,7 @@ async def test_the_load_tells_which_keys_it_has_written(workload: str) -> None:
         while not written:  # a machine that stands still may let the moment pass
             load = Load(msgspec.structs.replace(spec, start_at_s=time.monotonic()), db)
             await load.prepare()
-            written = (await load.run(0.0)).written
+            written = (await load.run()).written
         assert {pair.key async for pair in db.scan()} == written
 
 

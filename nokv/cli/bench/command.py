@@ -222,8 +222,8 @@ def summarise(spec: LoadSpec, results: list[LoadResult], fill_s: float) -> Bench
     """Combine the results of all client processes."""
     latency, service = Histogram(), Histogram()
     for result in results:
-        latency.add(Histogram.unpack(result.latency))
-        service.add(Histogram.unpack(result.service))
+        latency.add(result.latency)
+        service.add(result.service)
     return BenchResult(
         workload=spec.workload,
         loop="open" if spec.rate else "closed",

@@ -4,8 +4,9 @@ Values are whole microseconds. Values below 64 have a bucket each; above, each p
 reported percentile is at most 1/32 (3.1 %) too high. Maximum and sum are exact.
 """
 
-from collections.abc import Sequence
 from typing import Final
+
+from msgspec import Struct, field
 
 LINEAR: Final = 64
 """Values below this have a bucket each; a power of two."""
@@ -40,14 +41,13 @@ def upper_end(bucket: int) -> int:
 _BUCKETS: Final = bucket_of(VALUE_MAX) + 1
 
 
-class Histogram:
+class Histogram(Struct):
     """Counts for each bucket."""
 
-    def __init__(self) -> None:
-        self.counts = [0] * _BUCKETS
-        self.count = 0
-        self.sum_us = 0
-        self.max_us = 0
+    counts: list[int] = field(default_factory=lambda: [0] * _BUCKETS)
+    count: int = 0
+    sum_us: int = 0
+    max_us: int = 0
 
     def record(self, value_us: int) -> None:
         """Count one value; below zero counts as zero."""
@@ -79,18 +79,3 @@ class Histogram:
     def mean_us(self) -> float:
         """The exact mean, 0 if empty."""
         return self.sum_us / self.count if self.count else 0.0
-
-    def pack(self) -> list[list[int]]:
-        """Serialise the histogram for another process: [[bucket, count], ...], then [sum, max] last."""
-        pairs = [[bucket, count] for bucket, count in enumerate(self.counts) if count]
-        return [*pairs, [self.sum_us, self.max_us]]
-
-    @classmethod
-    def unpack(cls, packed: Sequence[Sequence[int]]) -> "Histogram":
-        """The inverse of `pack`."""
-        made = cls()
-        *pairs, (made.sum_us, made.max_us) = packed
-        for bucket, count in pairs:
-            made.counts[bucket] = count
-            made.count += count
-        return made

@@ -23,7 +23,7 @@ from typing import BinaryIO
 
 import msgspec
 import uvloop
-from msgspec import Struct
+from msgspec import Struct, field
 
 import nokv
 from nokv.cli.bench.histogram import Histogram
@@ -76,8 +76,8 @@ class LoadSpec(Struct, frozen=True):
 class LoadResult(Struct):
     """What one process measured, warm-up excluded. `overloaded`: due requests that were not sent."""
 
-    latency: list[list[int]]
-    service: list[list[int]]
+    latency: Histogram = field(default_factory=Histogram)
+    service: Histogram = field(default_factory=Histogram)
     errors: int = 0
     error_samples: list[str] = []
     wrong: int = 0
@@ -105,16 +105,9 @@ class Load:
             Records(spec.workload, spec.keys, spec.process, spec.processes) if spec.workload in MIXES else None
         )
 
-        self._latency = Histogram()
-        self._service = Histogram()
         self._borders: list[bytes] = []
-        self._errors = 0
-        self._samples: list[str] = []
-        self._wrong = 0
-        self._keys = 0
         self._batches = 0
-        self._overloaded = 0
-        self._written: set[bytes] = set()
+        self._result = LoadResult()
 
     def start_at(self, start_s: float) -> None:
         """Set the start of the load on the monotonic clock."""
@@ -146,29 +139,17 @@ class Load:
         await asyncio.gather(*(write() for _ in range(FILL_IN_FLIGHT)))
         return time.monotonic() - began
 
-    async def run(self, fill_s: float) -> LoadResult:
+    async def run(self) -> LoadResult:
         """Run the load from its start to its end, and return the measurements."""
-        late_s = max(0.0, time.monotonic() - self._start)
+        self._result.late_start_s = max(0.0, time.monotonic() - self._start)
         await asyncio.sleep(max(0.0, self._start - time.monotonic()))
         cpu_began, began = time.process_time(), time.monotonic()
         if self._spec.rate > 0:
             await self._open_loop()
         else:
             await asyncio.gather(*(self._closed_loop() for _ in range(self._spec.clients)))
-        share = (time.process_time() - cpu_began) / (time.monotonic() - began)
-        return LoadResult(
-            self._latency.pack(),
-            self._service.pack(),
-            self._errors,
-            self._samples,
-            self._wrong,
-            self._overloaded,
-            fill_s,
-            share,
-            late_s,
-            self._written,
-            self._keys,
-        )
+        self._result.cpu_share = (time.process_time() - cpu_began) / (time.monotonic() - began)
+        return self._result
 
     async def _closed_loop(self) -> None:
         while (now := time.monotonic()) < self._end:
@@ -188,7 +169,7 @@ class Load:
                 tasks.add(task)
                 task.add_done_callback(tasks.discard)
             elif due >= self._measure_from:
-                self._overloaded += 1
+                self._result.overloaded += 1
             due += distance_s
         if tasks:
             await asyncio.gather(*tasks)
@@ -201,17 +182,17 @@ class Load:
             keys = await operation()
         except nokv.NokvError as error:
             if due >= self._measure_from:
-                self._errors += 1
-                if len(self._samples) < 3:
-                    self._samples.append(f"{type(error).__name__}: {error}")
+                self._result.errors += 1
+                if len(self._result.error_samples) < 3:
+                    self._result.error_samples.append(f"{type(error).__name__}: {error}")
             return
         ended = time.monotonic()
         if due < self._measure_from:
             return
-        self._latency.record(int((ended - due) * 1e6))
-        self._service.record(int((ended - began) * 1e6))
-        self._wrong += not keys
-        self._keys += keys
+        self._result.latency.record(int((ended - due) * 1e6))
+        self._result.service.record(int((ended - began) * 1e6))
+        self._result.wrong += not keys
+        self._result.keys += keys
 
     def _operation(self) -> Callable[[], Awaitable[int]]:
         """The next request. Its result is the number of keys that it has read or written, 0 if the answer was wrong."""
@@ -260,7 +241,7 @@ class Load:
 
     async def _modify(self, tx: nokv.AsyncTxn, key: bytes) -> int:
         value = await tx.get(key)
-        self._written.add(key)
+        self._result.written.add(key)
         await tx.put(key, self._value)
         return int(value is not None and len(value) == len(self._value))
 
@@ -269,12 +250,12 @@ class Load:
         return int(value is not None and len(value) == len(self._value))
 
     async def _put(self, key: bytes) -> int:
-        self._written.add(key)
+        self._result.written.add(key)
         await self._db.put(key, self._value)
         return 1
 
     async def _two_puts(self, tx: nokv.AsyncTxn, one: bytes, other: bytes) -> int:
-        self._written.update((one, other))
+        self._result.written.update((one, other))
         await tx.put(one, self._value)
         await tx.put(other, self._value)
         return 2
@@ -285,7 +266,7 @@ class Load:
         return len(keys) if right else 0
 
     async def _put_many(self, keys: set[bytes]) -> int:
-        self._written |= keys
+        self._result.written |= keys
         await self._db.put_many(dict.fromkeys(keys, self._value))
         return len(keys)
 
@@ -322,22 +303,19 @@ async def main_async(spec: LoadSpec, out: BinaryIO) -> LoadResult:
     async with nokv.AsyncClient(spec.url, timeout=10.0, max_inflight=LATE_TASKS_MAX) as db:
         load = Load(spec, db)
         if spec.fill_to > spec.fill_from:
-            fill_s = await load.fill()
-            return LoadResult([[0, 0]], [[0, 0]], fill_s=fill_s)
+            return LoadResult(fill_s=await load.fill())
         await load.prepare()
         out.write(READY)
         out.flush()
         load.start_at(float(await asyncio.to_thread(sys.stdin.readline)))
-        return await load.run(0.0)
+        return await load.run()
 
 
 def main() -> int:
     """Run the load that the first argument describes (a `LoadSpec` as JSON), and print the result."""
     spec = msgspec.json.decode(sys.argv[1], type=LoadSpec)
     with open(sys.stdout.fileno(), "wb", closefd=False) as out:  # has a buffer even with PYTHONUNBUFFERED
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            result = runner.run(main_async(spec, out))
-        out.write(msgspec.json.encode(result))
+        out.write(msgspec.json.encode(uvloop.run(main_async(spec, out))))
     return 0
 
 

@@ -149,7 +149,7 @@ class Client:
 
     def _report(self) -> None:
         """The process stays alive afterwards, because its CPU time can only be read while it runs."""
-        self._parent.send((self._times.pack(), self._errors))
+        self._parent.send((self._times, self._errors))
         self._parent.poll(GRACE_S)
 
 
@@ -184,8 +184,8 @@ def _measure(spec: Spec) -> Load:
         client.send(begin_s)
     times, errors = Histogram(), 0
     for client in clients:
-        packed, failed = _receive(client, spec.period.warmup_s + spec.period.seconds + GRACE_S)
-        times.add(Histogram.unpack(packed))
+        own, failed = _receive(client, spec.period.warmup_s + spec.period.seconds + GRACE_S)
+        times.add(own)
         errors += failed
     sys.stdin.readline()  # the launcher has read the CPU time of the clients
     for process in processes:

@@ -2,16 +2,14 @@
 
 import base64
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
-from nokv.client.errors import UsageError
 from nokv.client.results import KV
-from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
-from nokv.tables.bounds import Bounds, selected
+from nokv.tables.bounds import Selected
 from nokv.tables.errors import PageTokenError, RecordError, subject
-from nokv.tables.indexes import NewRecord, Order
+from nokv.tables.indexes import NewRecord
 from nokv.tables.schema import Schema
 from nokv.tables.visits import Iteration, PageSeries, SelectionChange, changed, is_selected
 
@@ -24,32 +22,18 @@ _DIGEST_BYTES: Final = 6
 class SelectionBase(Generic[T, R]):
     """Records of the type R, which are read through a client, transaction or snapshot of the type T."""
 
-    def __init__(
-        self, target: T, schema: Schema[Any, R], index: str | None, bounds: Bounds, reverse: bool, errors: OnCodecError
-    ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
-        self._target = target
-        self._schema = schema
-        self._index = index
-        self._bounds = bounds
-        self._reverse = reverse
-        self._on_error = codec_error_handler(errors)
-        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
+    _target: T
+    _schema: Schema[Any, R]
+    _index: str | None
+    _reverse: bool
+    _on_error: Callable[[RecordError], object]
+    _selected: Selected
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
 
     def __bool__(self) -> NoReturn:
         raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
-
-    def _use(self, order: Order) -> None:
-        """Select the keys by a stored index."""
-        fields, used = order.index.fields, len(self._bounds.equal) + self._selected.rows[0].is_bound
-        if fields and used > len(fields):
-            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
-            raise UsageError(f"{subject(self._schema.layout.name, self._index)} {text}")
-        if order is not self._selected.order:
-            self._selected = selected(order, self._bounds)
 
     def _changes(
         self, change: SelectionChange[R], stored: Mapping[bytes, bytes]

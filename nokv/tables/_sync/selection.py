@@ -23,14 +23,15 @@ from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.priority import draining, low_priority
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
-from nokv.client.spaces.codecs import OnCodecError
+from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
 from nokv.tables._sync.conditions import check_declared_types, check_types
 from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import prepare, write, write_in_parts
-from nokv.tables.bounds import Bounds
+from nokv.tables.bounds import Bounds, selected
 from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
+from nokv.tables.errors import subject
 from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
 from nokv.tables.schema import UNSEEN, Schema, log
@@ -68,7 +69,14 @@ class Selection(SelectionBase[Target, R]):
         reverse: bool,
         errors: OnCodecError = "strict",
     ) -> None:
-        super().__init__(cast("Target", target), schema, index, bounds, reverse, errors)
+        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        self._target = cast("Target", target)
+        self._schema = schema
+        self._index = index
+        self._bounds = bounds
+        self._reverse = reverse
+        self._on_error = codec_error_handler(errors)
+        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
 
     def __iter__(self) -> Iterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
@@ -282,7 +290,12 @@ class Selection(SelectionBase[Target, R]):
         schema, found = self._schema, None
         while (order := schema.ready_order(stored_definition, self._index, found)) is None:
             found = view.get_many([schema.layout.annex, schema.layout.history])
-        self._use(order)
+        fields, used = order.index.fields, len(self._bounds.equal) + self._selected.rows[0].is_bound
+        if fields and used > len(fields):
+            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
+            raise UsageError(f"{subject(schema.layout.name, self._index)} {text}")
+        if order is not self._selected.order:
+            self._selected = selected(order, self._bounds)
 
     def _check_types(self, view: Target, *, is_empty: bool) -> None:
         check_types(view, self._selected.order, self._selected.rows)

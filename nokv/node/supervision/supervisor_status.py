@@ -80,9 +80,11 @@ class SupervisorStatus:
 
     def write_if_due(self, now_ms: int) -> None:
         """Write the status if something has changed or a second has passed."""
-        if self._writer is None or not (self._changed or now_ms >= self._next_ms):
+        if not (self._changed or now_ms >= self._next_ms):
             return
         self._changed, self._next_ms = False, now_ms + STATUS_MS
+        if self._writer is None:
+            return
         with open("/proc/self/statm", "rb") as statm:
             rss_bytes = int(statm.read().split()[1]) * PAGE_BYTES
         self._writer.write(

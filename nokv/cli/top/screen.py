@@ -315,7 +315,7 @@ class Top(App[None]):
 
     def on_data_table_row_highlighted(self, _event: DataTable.RowHighlighted) -> None:
         """Show the details of the row that is selected now."""
-        if self.board is not None and self._rows:
+        if self.board is not None and self._rows and self.query(DataTable):  # the event may come after the last widget
             self._show_note()
 
     def action_view(self, name: str) -> None:

@@ -27,7 +27,7 @@ from nokv.proto.control import RegionRoute, StatusReply, StoreInfo
 from nokv.proto.formats import is_being_raised
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.labels import Labels
-from nokv.proto.stats import SERVING
+from nokv.proto.stats import SERVING, NodeStatus
 from nokv.runtime.topology import Topology, encode, parse, presplit
 from nokv.testing.keys import add_node, make_keys
 from nokv.testing.local_node import POLL_S, LocalNode
@@ -207,25 +207,24 @@ class LocalCluster:
         self.nodes.append(node)
         node.start()
         deadline = time.monotonic() + timeout_s
-        while (lacks := self._lacks_of(node)) is not None:
+        while isinstance(status := self._status_if_serving(node), str):
             if time.monotonic() >= deadline or node.has_ended():
-                raise ClusterError(f"{name} has not joined: {lacks}\n{node.log_tail()}")
+                raise ClusterError(f"{name} has not joined: {status}\n{node.log_tail()}")
             time.sleep(POLL_S)
-        node.store_id = self.status(node).node.store_id
+        node.store_id = status.store_id
         return node
 
-    def _lacks_of(self, node: LocalNode) -> str | None:
-        """Why a node does not serve yet; None if it does."""
+    def _status_if_serving(self, node: LocalNode) -> NodeStatus | str:
+        """The status of a node, or why the node does not serve yet."""
         try:
-            status = self.status(node)
+            status = self.status(node).node
         except AdminError as error:
             return error.reason
-        workers = status.node.workers
-        if len(workers) < self.workers or any(worker.state not in SERVING for worker in workers):
-            return f"workers are {', '.join(worker.state for worker in workers)}"
-        if not all(status.node.router_pids):
+        if len(status.workers) < self.workers or any(worker.state not in SERVING for worker in status.workers):
+            return f"workers are {', '.join(worker.state for worker in status.workers)}"
+        if not all(status.router_pids):
             return "not all routers are up"
-        return None if status.node.control_leader else "no leader of group 0"
+        return status if status.control_leader else "no leader of group 0"
 
     @property
     def url(self) -> str:
@@ -366,19 +365,11 @@ class LocalCluster:
                 if node.has_ended():
                     raise ClusterError(f"node {node.store_id} exited with code {node.exit_code(0)}\n{self.log_tails()}")
                 continue
-            try:
-                status = self.status(node)
-            except AdminError as error:
-                return f"node {node.store_id}: {error.reason}"
-            workers = status.node.workers
-            if len(workers) < self.workers or any(worker.state not in SERVING for worker in workers):
-                return f"node {node.store_id}: workers are {', '.join(worker.state for worker in workers)}"
-            if not all(status.node.router_pids):
-                return f"node {node.store_id}: not all routers are up"
-            led += status.node.leaders
-            formats.append(status.node.formats)
-            if not status.node.control_leader:
-                return f"node {node.store_id}: no leader of group 0"
+            status = self._status_if_serving(node)
+            if isinstance(status, str):
+                return f"node {node.store_id}: {status}"
+            led += status.leaders
+            formats.append(status.formats)
         if len(formats) == len(self.nodes) and is_being_raised(formats):
             return "the data format is not recorded yet"
         regions = len(self.topology.regions)  # at least the initial number: splits may have added some

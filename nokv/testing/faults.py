@@ -9,7 +9,7 @@ ends, also after an exception.
 
 import os
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from random import Random
 from typing import Final, NamedTuple
@@ -24,10 +24,8 @@ from nokv.proto.ids import StoreId
 from nokv.proto.stats import SERVING
 from nokv.runtime.process import FAULT_SITE
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.local_node import KINDS, POLL_S, LocalNode, is_alive, quietly
+from nokv.testing.local_node import KINDS, POLL_S, LocalNode, kill_processes, quietly
 
-GONE_S: Final = 20.0
-"""How long a killed process may take to end: the kernel first releases its memory."""
 CHAOS_TIMEOUT_MS: Final = 2000
 
 
@@ -52,17 +50,6 @@ def deaths_at(node: LocalNode, site: str) -> int:
     """How often a process of a node has died at a fault site, according to its log."""
     lines = node.log_path.read_text(errors="replace").splitlines()
     return sum(line.endswith(f"at fault site {site}") for line in lines)
-
-
-def kill_processes(processes: Sequence[psutil.Process]) -> None:
-    """Send SIGKILL to all processes, then wait until all have ended."""
-    for process in processes:
-        quietly(process.kill)
-    deadline = time.monotonic() + GONE_S
-    for process in processes:
-        while is_alive(process):
-            assert time.monotonic() < deadline, f"process {process.pid} is still alive after SIGKILL"
-            time.sleep(POLL_S)
 
 
 def kill_everything(nodes: Iterable[LocalNode]) -> None:

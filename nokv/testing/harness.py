@@ -13,8 +13,8 @@ from typing import Any, Final
 from nokv.client._async.client import AsyncClient
 from nokv.client._sync.client import Client
 from nokv.testing.cluster import READY_TIMEOUT_S, ClusterError, LocalCluster
-from nokv.testing.faults import is_whole, isolated, kill_processes, suspended
-from nokv.testing.local_node import KINDS, POLL_S, LocalNode
+from nokv.testing.faults import is_whole, isolated, suspended
+from nokv.testing.local_node import KINDS, POLL_S, LocalNode, kill_processes
 from nokv.testing.slow_network import EVERYBODY
 
 SETTINGS: Final = {"chaos.enabled": True}

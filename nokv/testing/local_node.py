@@ -118,7 +118,7 @@ class LocalNode:
             self.kill()
             return -signal.SIGKILL
         finally:
-            _kill_all(family)
+            kill_processes(family)
 
     def kill(self) -> None:
         """Kill all processes of the node at once and wait until they have ended."""
@@ -130,7 +130,7 @@ class LocalNode:
             quietly(process.kill)
         self._process.kill()
         self._process.wait()
-        _kill_all(family)
+        kill_processes(family)
 
     def processes(self) -> list[psutil.Process]:
         """The running processes: the supervisor and its children."""
@@ -214,12 +214,12 @@ def is_alive(process: psutil.Process) -> bool:
         return False
 
 
-def _kill_all(family: Sequence[psutil.Process]) -> None:
-    """Kill what is left of a node."""
-    for process in family:
+def kill_processes(processes: Sequence[psutil.Process]) -> None:
+    """Send SIGKILL to all processes, then wait until all have ended. The kernel first releases their memory."""
+    for process in processes:
         quietly(process.kill)
     deadline = time.monotonic() + EXIT_WAIT_S
-    for process in family:
+    for process in processes:
         while is_alive(process):
             assert time.monotonic() < deadline, f"process {process.pid} is still alive after SIGKILL"
             time.sleep(POLL_S)

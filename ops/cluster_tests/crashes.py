@@ -26,17 +26,8 @@ from msgspec import Struct
 
 import nokv
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.faults import (
-    Victim,
-    is_whole,
-    kill_children,
-    kill_everything,
-    kill_processes,
-    pick_child,
-    supervisor_of,
-    suspended,
-)
-from nokv.testing.local_node import is_alive
+from nokv.testing.faults import Victim, is_whole, kill_children, kill_everything, pick_child, supervisor_of, suspended
+from nokv.testing.local_node import is_alive, kill_processes
 from ops.cluster_tests.load import WAIT_S, CheckedLoad
 from ops.cluster_tests.program import Log, Program
 

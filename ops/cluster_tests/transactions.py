@@ -35,8 +35,9 @@ from nokv.proto.region import printable
 from nokv.testing.checkers.history import PROCESSES_MAX, Call, Event, History, Outcome, Phase, calls_of, merge, tally
 from nokv.testing.checkers.operations import Audit, ListTransaction, Rotate, Transfer, Walk, WriteTogether
 from nokv.testing.cluster import ClusterError, LocalCluster
-from nokv.testing.faults import kill_processes, pick_child, suspended
+from nokv.testing.faults import pick_child, suspended
 from nokv.testing.left_locks import left_locks
+from nokv.testing.local_node import kill_processes
 from nokv.testing.workloads.catalog import WORKLOADS
 from nokv.testing.workloads.client_process import ClientProcess, ClientSettings
 from nokv.testing.workloads.site import Site, Workload

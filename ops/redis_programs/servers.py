@@ -17,8 +17,8 @@ from msgspec import Struct
 
 import nokv
 from nokv.testing.cluster import READY_TIMEOUT_S, ClusterError, LocalCluster
-from nokv.testing.faults import kill_processes, suspended
-from nokv.testing.local_node import LocalNode
+from nokv.testing.faults import suspended
+from nokv.testing.local_node import LocalNode, kill_processes
 from nokv.testing.ports import PortLease
 from ops.cluster_tests.program import Skipped
 

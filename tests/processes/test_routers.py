@@ -14,8 +14,8 @@ from nokv.node.admin import Address
 from nokv.proto.frame import Kind
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_PORT
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.faults import is_whole, kill_processes, supervisor_of, suspended
-from nokv.testing.local_node import LocalNode
+from nokv.testing.faults import is_whole, supervisor_of, suspended
+from nokv.testing.local_node import LocalNode, kill_processes
 from nokv.testing.ports import PortLease
 from tests.processes.raw import RawClient
 from tests.processes.waiting import start_and_wait, wait_until

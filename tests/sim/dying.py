@@ -22,8 +22,8 @@ from nokv.proto.frame import Frame, Kind, split
 from nokv.proto.kv import WRITE_KINDS
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, Phase
-from nokv.testing.workloads.serializable.running import split_at, until_done
-from nokv.testing.workloads.site import Site, Workload
+from nokv.testing.workloads.serializable.running import split_at
+from nokv.testing.workloads.site import Site, Workload, until_done
 from tests.sim.clients import OPERATOR
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.layers.table import NAME, Records

@@ -55,7 +55,7 @@ def check_watches(calls: Iterable[Call]) -> list[Anomaly]:
             *_transactions(seen, writes),
             *_missing_deletes(seen, writes),
             *_missing(seen, writes, follows[0][0], follows[-1][0]),
-            *_expiries(seen, writes, first, last),
+            *_expiries(seen, writes, last),
         ]
         found += (Anomaly(name, f"watcher {watcher}, {first} to {last}: {proof}") for name, proof in problems)
     return found
@@ -136,7 +136,7 @@ def _missing(seen: Sequence[SeenCommit], writes: Writes, first: Call, last: Call
             yield "missing change", f"{write} was acknowledged and never returned"
 
 
-def _expiries(seen: Sequence[SeenCommit], writes: Writes, first: int, last: int) -> Problems:
+def _expiries(seen: Sequence[SeenCommit], writes: Writes, last: int) -> Problems:
     """`due` has the times at which the current values expire, 0 for never. It lacks keys that were written before the
     watch began."""
     due: dict[str, int] = {}

@@ -11,20 +11,15 @@ from collections.abc import Callable
 
 import nokv
 from nokv.testing.lost_writes.ledger import Ledger, encode_version
+from nokv.testing.workloads.naming import in_form
 
 VALUE_BYTES = 128
 PAUSE_AFTER_ERROR_S = 0.01
-ALPHANUMERICS = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 
 def key_of(number: int) -> bytes:
     """The key with this number: hexadecimal text, alphanumeric text or plain bytes, evenly distributed."""
-    digest = hashlib.blake2b(b"%d" % number, digest_size=12).digest()
-    if number % 3 == 0:
-        return digest.hex().encode()
-    if number % 3 == 1:
-        return bytes(ALPHANUMERICS[byte % len(ALPHANUMERICS)] for byte in digest)
-    return digest
+    return in_form(hashlib.blake2b(b"%d" % number, digest_size=12).digest(), number)
 
 
 class Writers:

@@ -33,9 +33,7 @@ class Bank:
     async def work(self, site: Site, operations: int) -> None:
         """Do one audit for every three transfers."""
         actor = Actor(site)
-        for _ in range(operations):
-            if site.stopping():
-                break
+        for _ in site.turns(operations):
             if site.random.random() < 0.25:
                 await actor.perform(Audit(), partial(self._audit, site))
             else:

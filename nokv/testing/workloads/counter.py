@@ -3,7 +3,7 @@ addition remains visible, because it makes the counter too small or too large by
 
 from collections.abc import Sequence
 from functools import partial
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, get_args
 
 import nokv
 from nokv.testing.checkers.counter import check_counters
@@ -18,15 +18,13 @@ By = Literal["add", "run"]
 
 
 class Counter:
-    """A workload with `counters` keys. Every tenth operation is a read. All other operations add one, with the method
-    `by`."""
+    """A workload with `counters` keys for each method in `By`. Every tenth operation is a read. All other operations
+    add one."""
 
     name: ClassVar[str] = "counter"
 
-    def __init__(self, counters: int = 2, by: By | None = None) -> None:
-        """`by` None: use both methods, each on its own keys."""
-        ways: tuple[By, ...] = ("add", "run") if by is None else (by,)
-        self._keys: dict[str, By] = {f"c{at}.{way}": way for way in ways for at in range(counters)}
+    def __init__(self, counters: int = 2) -> None:
+        self._keys: dict[str, By] = {f"c{at}.{way}": way for way in get_args(By) for at in range(counters)}
 
     async def prepare(self, site: Site) -> None:
         """Do nothing: counters start without a value."""
@@ -34,9 +32,7 @@ class Counter:
     async def work(self, site: Site, operations: int) -> None:
         """Add one to random counters."""
         actor = Actor(site)
-        for _ in range(operations):
-            if site.stopping():
-                break
+        for _ in site.turns(operations):
             key = site.random.choice(list(self._keys))
             if site.random.random() < 0.1:
                 await actor.perform(Get(key), partial(read, site))

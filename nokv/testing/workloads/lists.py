@@ -40,9 +40,7 @@ class Lists:
     async def work(self, site: Site, operations: int) -> None:
         """Run transactions of 1 to STEPS_MAX steps, with one attempt each."""
         actor = Actor(site)
-        for _ in range(operations):
-            if site.stopping():
-                break
+        for _ in site.turns(operations):
             planned = ListTransaction(tuple(self._step(site, actor) for _ in range(site.random.randint(1, STEPS_MAX))))
             done = await actor.perform(planned, partial(transact, site.db))
             if done is not None:

@@ -17,14 +17,16 @@ HASH_BYTES: Final = 4
 def key_of(name: str) -> bytes:
     """The key of a name: a hash in one of three forms, followed by the name."""
     digest = hashlib.blake2b(name.encode(), digest_size=HASH_BYTES + 1).digest()
-    form, digest = digest[0] % 3, digest[1:]
-    if form == 0:
-        front = digest.hex().encode()
-    elif form == 1:
-        front = bytes(ALPHANUMERICS[byte % len(ALPHANUMERICS)] for byte in digest)
-    else:
-        front = digest
-    return front + b"/" + name.encode()
+    return in_form(digest[1:], digest[0]) + b"/" + name.encode()
+
+
+def in_form(digest: bytes, choice: int) -> bytes:
+    """A hash as hexadecimal text, alphanumeric text or plain bytes, depending on `choice`."""
+    if choice % 3 == 0:
+        return digest.hex().encode()
+    if choice % 3 == 1:
+        return bytes(ALPHANUMERICS[byte % len(ALPHANUMERICS)] for byte in digest)
+    return digest
 
 
 def to_value(number: int) -> bytes:

@@ -65,9 +65,7 @@ class Registers:
     async def _operate(self, site: Site, operations: int) -> None:
         values = Actor(site).new_value
         clients = [_Client(site, self._registers, self._sums, values) for _ in range(ABREAST)]
-        for _ in range(operations):
-            if site.stopping():
-                return
+        for _ in site.turns(operations):
             if site.random.random() < ABREAST_SHARE:
                 await asyncio.gather(*(client.operate() for client in clients))
             else:

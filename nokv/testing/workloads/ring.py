@@ -30,9 +30,7 @@ class Ring:
     async def work(self, site: Site, operations: int) -> None:
         """Walk around the ring once for every four rotations."""
         actor = Actor(site)
-        for _ in range(operations):
-            if site.stopping():
-                break
+        for _ in site.turns(operations):
             if site.random.random() < 0.2:
                 await actor.perform(Walk(), partial(self._walk, site))
             else:

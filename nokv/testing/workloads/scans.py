@@ -40,9 +40,7 @@ class Scans:
         actor = Actor(site)
         own = [key_of(f"k{site.client}.{at}") for at in range(self._keys_each)]
         adjacent = [key_of(f"run{site.client}") + b".%02d" % at for at in range(ADJACENT)]
-        for _ in range(operations):
-            if site.stopping():
-                return
+        for _ in site.turns(operations):
             key = site.random.choice(site.random.choice((own, adjacent)))
             dice = site.random.random()
             if dice < 0.2:

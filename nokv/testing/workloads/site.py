@@ -10,7 +10,8 @@ only if nothing was or will be written; every other error means that the outcome
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import takewhile
 from random import Random
 from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
 
@@ -56,6 +57,10 @@ class Site(NamedTuple):
     """Longest of the short pauses after the begin of a transaction and before its commit. 0 means no such pauses."""
     note: Callable[[Phase], None] = lambda _phase: None
     """Receives the moments within a transaction. `Actor.note` records them."""
+
+    def turns(self, operations: int) -> Iterator[int]:
+        """Like `range`, but ends when the client must stop."""
+        return takewhile(lambda _turn: not self.stopping(), range(operations))
 
 
 class Workload(Protocol):
@@ -161,9 +166,14 @@ async def write_first(site: Site, key: bytes, value: bytes) -> None:
     The function uses compare-and-set, because an attempt without an answer may still arrive after the workload has
     begun. An attempt that arrives late must have no effect.
     """
+    await until_done(site, lambda: site.db.cas(key, None, value))
+
+
+async def until_done(site: Site, step: Callable[[], Awaitable[object]]) -> None:
+    """Repeat an idempotent step until it succeeds."""
     while True:
         try:
-            await site.db.cas(key, None, value)
+            await step()
             return
         except nokv.UsageError:
             raise

@@ -51,9 +51,7 @@ class Watching:
     async def work(self, site: Site, operations: int) -> None:
         """Write transactions, and follow all changes of all clients."""
         actor, racer, follower = Actor(site), Actor(site), _Follower(site, self.names)
-        for _ in range(operations):
-            if site.stopping():
-                break
+        for _ in site.turns(operations):
             if site.random.random() < FOLLOW_SHARE:
                 await actor.perform(Follow(follower.number), follower.follow)
                 continue
@@ -89,10 +87,7 @@ async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
     """Commit the transaction."""
     async with site.db.begin() as tx:
         for name in asked.puts:
-            if asked.ttl_ms:
-                await tx.put(key_of(name), to_value(asked.number), ttl=asked.ttl_ms / 1000)
-            else:
-                await tx.put(key_of(name), to_value(asked.number))
+            await tx.put(key_of(name), to_value(asked.number), ttl=asked.ttl_ms / 1000 or None)
         for name in asked.deletes:
             await tx.delete(key_of(name))
     return asked

@@ -9,7 +9,7 @@ from typing import Final
 import nokv
 from nokv.testing import faults
 from nokv.testing.cluster import ClusterError, LocalCluster
-from nokv.testing.local_node import LocalNode
+from nokv.testing.local_node import LocalNode, kill_processes
 from ops.cluster_tests import regions
 from ops.cluster_tests.load import WAIT_S
 from ops.cluster_tests.program import Log
@@ -70,7 +70,7 @@ class Damage:
             time.sleep(DOWN_S)
             node.start()
         elif fault == "kill process":
-            faults.kill_processes([faults.pick_child(node, self._random).process])
+            kill_processes([faults.pick_child(node, self._random).process])
         else:
             with faults.suspended(*node.processes()) if fault == "pause leader" else faults.isolated(cluster, node):
                 time.sleep(DOWN_S)

@@ -18,8 +18,8 @@ from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.region import FIRST_EPOCH, Region
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.faults import is_whole, kill_processes, supervisor_of, suspended
-from nokv.testing.local_node import LocalNode
+from nokv.testing.faults import is_whole, supervisor_of, suspended
+from nokv.testing.local_node import LocalNode, kill_processes
 from tests.processes.raw import NoAnswer, RawClient, detail_of
 from tests.processes.waiting import retry, settled, wait_until
 

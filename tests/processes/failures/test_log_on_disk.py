@@ -18,7 +18,8 @@ import nokv
 from nokv.cli.inspect.stats import file_figures
 from nokv.runtime.exit_codes import EXIT_DATA_DIR
 from nokv.testing.cluster import LocalCluster
-from nokv.testing.faults import kill_everything, kill_processes
+from nokv.testing.faults import kill_everything
+from nokv.testing.local_node import kill_processes
 from tests.processes.waiting import retry, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(150), pytest.mark.xdist_group("log_on_disk")]

@@ -15,8 +15,7 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import REFRESH_VISITED_MAX, SPANS_MAX
 from nokv.testing.checkers.operations import OutdatedRead, ReadCall
 from nokv.testing.workloads.naming import key_of
-from nokv.testing.workloads.serializable.running import until_done
-from nokv.testing.workloads.site import Actor, Declined, Site
+from nokv.testing.workloads.site import Actor, Declined, Site, until_done
 
 OUTDATING: Final = 0.06
 """Share of the operations that have an outdated read."""

@@ -13,7 +13,7 @@ import nokv
 from nokv.client.transactions.read_set import Isolation
 from nokv.testing.checkers.history import Phase
 from nokv.testing.workloads.naming import key_of
-from nokv.testing.workloads.site import PAUSE_S, Actor, Site
+from nokv.testing.workloads.site import Actor, Site, until_done
 
 Done = TypeVar("Done")
 Operate = Callable[[Site, Actor], Awaitable[None]]
@@ -61,17 +61,6 @@ async def split_at(site: Site, borders: Sequence[bytes]) -> None:
             await site.db.cluster.split(*borders)
 
     await until_done(site, split)
-
-
-async def until_done(site: Site, step: Callable[[], Awaitable[None]]) -> None:
-    """Repeat an idempotent step until it succeeds."""
-    while True:
-        try:
-            return await step()
-        except nokv.UsageError:
-            raise
-        except nokv.NokvError:
-            await asyncio.sleep(site.random.uniform(*PAUSE_S))
 
 
 async def run_client(site: Site, operations: int, operate: Operate) -> None:

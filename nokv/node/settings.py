@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from nokv.client.config import config_of
+from nokv.client.config import ClientConfig, config_of
 from nokv.client.errors import UsageError
 from nokv.config import (
     HTTP_OFF,
@@ -131,7 +131,8 @@ def load(
     if not _has_data(config, cwd):  # these checks must not stop a store that already has data
         if env.misnamed:
             raise ConfigError("", env.misnamed[0])
-        _check_join(config)
+        if config.node.join:
+            join_target(config.node.join)
     switches = switch_doubts(flatten(config), origins)
     warnings = (*env.misnamed, *doubts_of(layers), *switches, *label_doubts(topology.labels if topology else {}))
     return Settings(config, origins, topology, tuple(sources), warnings)
@@ -172,17 +173,14 @@ def _has_data(config: NodeConfig, cwd: Path) -> bool:
     return data_dir.is_dir() and any(path.name != "lost+found" for path in data_dir.iterdir())
 
 
-def _check_join(config: NodeConfig) -> None:
-    """Refuse `node.join` without addresses.
+def join_target(join: str) -> ClientConfig:
+    """Parse `node.join`: "host:port,host:port", or a client URL, which may contain a server key and a cluster id.
 
     Raises:
-        ConfigError: see above.
+        ConfigError: it is neither.
     """
-    if not config.node.join:
-        return
-    join = config.node.join
     try:
-        config_of(join if "://" in join else f"nokv://{join}", {})
+        return config_of(join if "://" in join else f"nokv://{join}", {})
     except UsageError as error:
         raise ConfigError("node.join", str(error)) from error
 

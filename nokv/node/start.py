@@ -28,7 +28,7 @@ from nokv.node import pinning, rundir, runtime_settings
 from nokv.node.admin import Address, AdminClient, AdminError
 from nokv.node.local_nodes import title_of
 from nokv.node.runtime_settings import CHANGEABLE
-from nokv.node.settings import Settings, with_changes
+from nokv.node.settings import Settings, join_target, with_changes
 from nokv.node.startup import joining, preflight, readmission, rehoming, separate_recovery, summary
 from nokv.node.startup.seeds import SeedDiscovery
 from nokv.node.supervision.children import ChildSpec, gateway_child, node_children
@@ -328,7 +328,7 @@ class _Node:
         seeds: list[Address] = []
         if self._config.node.join:
             with suppress(ConfigError):  # a store that has joined starts even if this setting is invalid
-                named = joining.target_of(self._config.node.join)
+                named = join_target(self._config.node.join)
                 seeds = [Address(seed, key) for seed, key in named.keyed_seeds.items()]
         return SeedDiscovery(self._address(), seeds, self._run_dir, self._keys)
 

@@ -22,10 +22,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from nokv.client.config import ClientConfig, config_of
-from nokv.client.errors import UsageError
-from nokv.config import ConfigError, NodeConfig, client_addr, http_addr, peer_addr
+from nokv.client.config import ClientConfig
+from nokv.config import NodeConfig, client_addr, http_addr, peer_addr
 from nokv.node.admin import Address, AdminClient, AdminError, AdminRequest, status_request
+from nokv.node.settings import join_target
 from nokv.proto import errors
 from nokv.proto.control import RoutesReply, StatusReply
 from nokv.proto.formats import NEWEST_FORMAT
@@ -98,7 +98,7 @@ def _is_another_cluster(join: str, own: ClusterId, admin: AdminClient) -> bool:
     If one of them does not answer or belongs to the store's own cluster, the store starts as usual: the addresses of
     nodes that have left may be in use by others.
     """
-    target = target_of(join)
+    target = join_target(join)
     requests = {seed: status_request(Address(seed, key)) for seed, key in target.keyed_seeds.items()}
     answers = admin.request_all(requests, StatusReply, timeout_ms=CHECK_TIMEOUT_MS).values()
     cluster_ids = [answer.node.cluster_id if isinstance(answer, StatusReply) else 0 for answer in answers]
@@ -153,7 +153,7 @@ def join(
         ConfigError: `node.join` is not an address.
         ProcessRefused: the cluster refuses the store (exit code 5), or does not answer in time (exit code 4).
     """
-    target = target_of(config.node.join)
+    target = join_target(config.node.join)
     record = read_join_record(data.path)
     if record is None:
         record = JoinRecord(secrets.token_bytes(NONCE_BYTES))
@@ -176,18 +176,6 @@ def join(
     record = JoinRecord(request.nonce, cluster_id, reply.store_id, reply.stores, reply.group_zero)
     write_join_record(data.path, record)
     return record
-
-
-def target_of(join: str) -> ClientConfig:
-    """Parse `node.join`: "host:port,host:port", or a client URL, which may contain a server key and a cluster id.
-
-    Raises:
-        ConfigError: it is neither.
-    """
-    try:
-        return config_of(join if "://" in join else f"nokv://{join}", {})
-    except UsageError as error:
-        raise ConfigError("node.join", str(error)) from error
 
 
 def _register(admin: AdminClient, target: ClientConfig, request: JoinRequest) -> tuple[ClusterId, JoinReply]:

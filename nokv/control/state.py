@@ -149,18 +149,19 @@ class ControlState:
             CorruptionError: a record cannot be decoded.
         """
         engine = self._engine
-        tso_ahead, next_id = _read_int(engine, CONTROL_TSO_KEY, 0), _read_int(engine, CONTROL_NEXT_ID_KEY, FIRST_ID)
+        tso_ahead = _read(_int_decoder, engine, CONTROL_TSO_KEY, 0)
+        next_id = _read(_int_decoder, engine, CONTROL_NEXT_ID_KEY, FIRST_ID)
         assert tso_ahead >= self._tso_ahead and next_id >= self.next_id, "a snapshot is newer than what it replaces"
         self._tso_ahead = Ts(tso_ahead)
-        self._tso_origin = Ts(_read_int(engine, CONTROL_TSO_ORIGIN_KEY, 0))
-        self._release = _read_release(engine)
+        self._tso_origin = Ts(_read(_int_decoder, engine, CONTROL_TSO_ORIGIN_KEY, 0))
+        self._release = _read(_release_decoder, engine, CONTROL_TSO_RELEASE_KEY, (Ts(0), Ts(0)))
         self._ids = IdAllocator(next_id)
         self._stores = {store.id: store for store in read_stores(engine)}
         self._records = read_store_records(engine)
         self._directory = Directory(read_regions(engine))
-        self._safe_point = read_safe_point(engine)
-        self._data_format = _read_int(engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
-        self._cluster_records = read_cluster_records(engine)
+        self._safe_point = _read(_safe_point_decoder, engine, CONTROL_SAFE_POINT_KEY, SafePoint())
+        self._data_format = _read(_int_decoder, engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
+        self._cluster_records = _read(_cluster_records_decoder, engine, CONTROL_RECORDS_KEY, ClusterRecords())
 
     @classmethod
     def seed(
@@ -515,34 +516,14 @@ def read_regions(reader: Reader) -> tuple[Region, ...]:
     )
 
 
-def read_safe_point(reader: Reader) -> SafePoint:
-    """The stored safe point.
+def _read(decoder: "msgspec.msgpack.Decoder[T]", reader: Reader, key: bytes, default: T) -> T:
+    """The record at `key`, or `default` if there is none.
 
     Raises:
         CorruptionError: the record cannot be decoded.
     """
-    value = reader.get(_META, CONTROL_SAFE_POINT_KEY)
-    return SafePoint() if value is None else _decode(_safe_point_decoder, CONTROL_SAFE_POINT_KEY, value)
-
-
-def read_cluster_records(reader: Reader) -> ClusterRecords:
-    """The stored cluster records.
-
-    Raises:
-        CorruptionError: they cannot be decoded.
-    """
-    value = reader.get(_META, CONTROL_RECORDS_KEY)
-    return ClusterRecords() if value is None else _decode(_cluster_records_decoder, CONTROL_RECORDS_KEY, value)
-
-
-def _read_release(reader: Reader) -> tuple[Ts, Ts]:
-    value = reader.get(_META, CONTROL_TSO_RELEASE_KEY)
-    return (Ts(0), Ts(0)) if value is None else _decode(_release_decoder, CONTROL_TSO_RELEASE_KEY, value)
-
-
-def _read_int(reader: Reader, key: bytes, default: int) -> int:
     value = reader.get(_META, key)
-    return default if value is None else _decode(_int_decoder, key, value)
+    return default if value is None else _decode(decoder, key, value)
 
 
 def _decode(decoder: "msgspec.msgpack.Decoder[T]", key: bytes, value: bytes) -> T:

@@ -15,11 +15,10 @@ The docstring of `nokv.control` proves that this is safe when leaders change, an
 from collections import deque
 from typing import Final
 
-from msgspec import Struct
-
 from nokv.proto.control import ExtendTsoWindow, TsoReply
 from nokv.proto.errors import InvalidArgument
 from nokv.proto.ids import TS_LOGICAL_BITS, TS_STEP, Ts, physical_ms, ts_of
+from nokv.proto.stats import OracleStats
 
 TSO_WINDOW_MS: Final = 3_000
 """Length of a window. Longer windows need fewer log entries, and shorter windows waste fewer timestamps when the
@@ -55,28 +54,6 @@ TS_MAX: Final = ts_of(PHYSICAL_MS_MAX + (1 << 44))
 _UNKNOWN: Final = Ts(0)
 
 assert (1 << TS_LOGICAL_BITS) % TS_STEP == 0, "a physical timestamp is a multiple of the step"
-
-
-class OracleStatistics(Struct, frozen=True):
-    """Counters since the process started.
-
-    `waits`: requests that had to wait for a window. `foreign_windows`: times when the window of another leader stopped
-    the oracle. `steps_back`, `jumps`, `refused_readings`: suspicious readings of the wall clock; if they rise, check
-    the time service of the node. `ahead_ms`: how far the oracle is ahead of the corrected wall clock. `wall_off_ms`:
-    how far the wall clock of this store is ahead of the median of all voters (negative: behind).
-    """
-
-    grants: int
-    timestamps: int
-    windows: int
-    waits: int
-    foreign_windows: int
-    steps_back: int
-    jumps: int
-    jump_ms_max: int
-    refused_readings: int
-    ahead_ms: int
-    wall_off_ms: int
 
 
 class Oracle:
@@ -278,9 +255,10 @@ class Oracle:
         assert first % TS_STEP == 0
         return TsoReply(first, count, TS_STEP, origin)
 
-    def statistics(self) -> OracleStatistics:
+    def statistics(self) -> OracleStats:
         """Counters since the process started."""
-        return OracleStatistics(
+        return OracleStats(
+            leading=self.leading,
             grants=self._grants,
             timestamps=self._timestamps,
             windows=self._windows,

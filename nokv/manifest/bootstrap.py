@@ -79,58 +79,24 @@ class NotAMemberError(Exception):
     def __init__(self, store_id: StoreId, listed: Sequence[StoreId]) -> None:
         names = ", ".join(map(str, listed)) or "none"
         super().__init__(f"this node was started as store {store_id}, but the topology lists only: {names}")
-        self.store_id = store_id
-        self.listed = tuple(listed)
 
 
-class Started:
+class Started(Struct, frozen=True):
     """An opened store.
 
     `stores`: all stores with the addresses to use. `group_zero`: the region of group 0 for a new replica. `joins`: the
-    store has joined and was not founded. `listed`: the stores in the topology file. `notes`: lines for the log. For
-    `awaited`, `bound` and `start` see Founding.
+    store has joined and was not founded. `notes`: lines for the log.
     """
 
-    __slots__ = (
-        "awaited",
-        "bound",
-        "catalog",
-        "control",
-        "first_start",
-        "group_zero",
-        "identity",
-        "joins",
-        "listed",
-        "notes",
-        "start",
-        "stores",
-    )
-
-    def __init__(
-        self,
-        identity: StoreIdentity,
-        control: ControlState,
-        catalog: Catalog,
-        *,
-        first_start: bool,
-        stores: tuple[StoreInfo, ...],
-        group_zero: Region,
-        joins: bool = False,
-        founding: Founding,
-        notes: tuple[str, ...] = (),
-    ) -> None:
-        self.identity = identity
-        self.control = control
-        self.catalog = catalog
-        self.first_start = first_start
-        self.stores = stores
-        self.group_zero = group_zero
-        self.joins = joins
-        self.listed = founding.stores
-        self.notes = notes
-        self.awaited = founding.awaited(identity.store_id, stores)
-        self.bound = founding.bound
-        self.start = founding.start
+    identity: StoreIdentity
+    control: ControlState
+    catalog: Catalog
+    first_start: bool
+    stores: tuple[StoreInfo, ...]
+    group_zero: Region
+    founding: Founding
+    joins: bool = False
+    notes: tuple[str, ...] = ()
 
 
 def start(

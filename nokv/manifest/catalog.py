@@ -10,7 +10,7 @@ whether this is the first start of the replica or a loss of data.
 - Changes are in the open transaction of the engine until the next checkpoint.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Container
 from typing import Final
 
 import msgspec
@@ -52,14 +52,6 @@ class CatalogEntry(Struct, array_like=True, frozen=True):
 
 
 _entry_decoder: Final = msgspec.msgpack.Decoder(CatalogEntry)
-
-
-class CatalogCounts(Struct, frozen=True):
-    """Numbers of regions: in the cluster, with a replica on this store, and without one."""
-
-    total: int
-    here: int
-    elsewhere: int
 
 
 class CatalogError(ValueError):
@@ -135,12 +127,6 @@ class Catalog:
             for region_id, entry in sorted(self._entries.items())
             if entry.worker_id != worker_id and (entry.exists or entry.worker_id in workers)
         )
-
-    def counts(self, listed: Iterable[RegionId]) -> CatalogCounts:
-        """Numbers for the summary at the start. `listed`: the regions of group 0's directory."""
-        here = {region_id for region_id, _worker_id in self.placement()}
-        elsewhere = sum(1 for region_id in listed if region_id not in here)
-        return CatalogCounts(len(here) + elsewhere, len(here), elsewhere)
 
     # ---- changes ----------------------------------------------------------------------------------------------------
 

@@ -36,7 +36,7 @@ from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
 from nokv.manifest.role_usage import UsageBoard
-from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard, oracle_stats
+from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard
 from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
 from nokv.manifest.stores.founders import Founders
 from nokv.manifest.stores.labels import StoreLabels
@@ -174,9 +174,10 @@ class ManifestCore:
 
         # The state of this node
         identity, catalog, workers = started.identity, started.catalog, started.identity.workers
+        founding = started.founding
         self._status: Final = NodeStatusBoard.of_node(config, identity, pid, clock_ms())
         self.processes: Final = Processes(
-            self._settings.current, identity, catalog, started.stores, self._status, started.start, state.records
+            self._settings.current, identity, catalog, started.stores, self._status, founding.start, state.records
         )
         self.moves: Final = WorkerMoves(catalog, incarnation, workers, moved=self.processes.push_routing)
         self._compactions: Final = CompactionRelay(workers)
@@ -186,17 +187,16 @@ class ManifestCore:
         self._heartbeat_delta: Final = HeartbeatDelta(self.heartbeats)
         self._labels: Final = StoreLabels(state, self.heartbeats)
         self._round_trips: Final = RoundTrips(self.store_id, self._stopwatch_us())
-        self._addresses: Final = Addresses(self.store_id, started.listed, started.stores)
-        self._bound_address: Final = () if started.bound is None else (StoreLocation(started.bound, started.start),)
+        self._addresses: Final = Addresses(self.store_id, founding.stores, started.stores)
+        self._bound_address: Final = () if founding.bound is None else (StoreLocation(founding.bound, founding.start),)
         self._found_stores: Final = found
         self._runs: Final = Runs(state.runs(), clock_ms())
         self._store_lifecycle: Final = StoreLifecycle(
             config, self.cluster_id, state, replica, self.heartbeats, now_ms=clock_ms(), may_join=may_join
         )
+        awaited = founding.awaited(identity.store_id, started.stores)
         has_founded = started.first_start and not started.joins
-        self.founders: Final = Founders(
-            identity, started.awaited, state, engine, now_ms=clock_ms(), has_founded=has_founded
-        )
+        self.founders: Final = Founders(identity, awaited, state, engine, now_ms=clock_ms(), has_founded=has_founded)
         self._store_membership: Final = StoreMembership(
             self.store_id,
             state,
@@ -947,5 +947,5 @@ class ManifestCore:
     def _group_zero_status(self) -> GroupZeroStatus:
         replica = self._replica
         role = replica.node.basic_status().role.name.lower()
-        leader, oracle = replica.not_leader().leader_store, oracle_stats(self._oracle)
+        leader, oracle = replica.not_leader().leader_store, self._oracle.statistics()
         return GroupZeroStatus(role, leader, replica.term, oracle, self._safe_point.stats(), self._format.formats)

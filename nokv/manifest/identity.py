@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.storage.datadir import missing_text
@@ -55,7 +56,6 @@ class UnknownFormatError(IdentityError):
             f"the manifest's records have format {found}, this version reads {IDENTITY_FORMAT}: "
             + ("install a newer nokv" if found > IDENTITY_FORMAT else "upgrade through an older nokv")
         )
-        self.found = found
 
 
 class UnfinishedRecoveryError(UnknownFormatError):
@@ -64,7 +64,6 @@ class UnfinishedRecoveryError(UnknownFormatError):
     def __init__(self) -> None:
         text = "the recovery of this node was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
         IdentityError.__init__(self, text)
-        self.found = RECOVERING_FORMAT
 
 
 class OtherStoreError(IdentityError):
@@ -76,8 +75,6 @@ class OtherStoreError(IdentityError):
             f"data directory of store {wanted}, or give --store-id {stored} (a node that has joined reads its id from "
             "the file JOIN in its data directory)"
         )
-        self.stored = stored
-        self.wanted = wanted
 
 
 class RetiredError(IdentityError):
@@ -89,7 +86,6 @@ class RetiredError(IdentityError):
             "needed any more. To use this node again, empty the directory and start the node with --join, "
             "without --topology and --store-id"
         )
-        self.stored = stored
 
 
 class LostDataError(IdentityError):
@@ -128,8 +124,6 @@ class OtherClusterError(IdentityError):
             f"the data directory belongs to cluster {stored}, but the topology names cluster {wanted}: "
             f"use the topology file of cluster {stored}, or an empty data directory"
         )
-        self.stored = stored
-        self.wanted = wanted
 
 
 class OtherWorkersError(IdentityError):
@@ -140,8 +134,6 @@ class OtherWorkersError(IdentityError):
             f"the data directory was laid out for {stored} workers, but this node was started with {wanted}: "
             "start the node with nokv-node start, which first moves the regions"
         )
-        self.stored = stored
-        self.wanted = wanted
 
 
 def read_identity(reader: Reader) -> StoreIdentity | None:
@@ -172,30 +164,26 @@ def write_identity(engine: Engine, identity: StoreIdentity) -> None:
     assert identity.format == IDENTITY_FORMAT
     assert identity.cluster_id > 0 and identity.store_id > 0 and identity.workers > 0
     assert engine.get(ColumnFamily.META, STORE_IDENTITY_KEY) is None, "an identity is decided once"
-    engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(identity))
+    _put(engine, identity)
 
 
 def withdraw_identity(engine: Engine) -> None:
     """Make the identity unreadable in the open transaction, so that the store cannot start during a recovery."""
-    engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode([RECOVERING_FORMAT]))
+    _put(engine, [RECOVERING_FORMAT])
 
 
 def write_workers(engine: Engine, identity: StoreIdentity, workers: int) -> None:
     """Change the number of workers in the open transaction. REQUIRES: no region is on a removed worker."""
     assert workers > 0
-    engine.put(
-        ColumnFamily.META,
-        STORE_IDENTITY_KEY,
-        msgspec.msgpack.encode(msgspec.structs.replace(identity, workers=workers)),
-    )
+    _put(engine, replace(identity, workers=workers))
 
 
 def write_nonce(engine: Engine, identity: StoreIdentity, nonce: bytes) -> StoreIdentity:
     """Add a nonce in the open transaction. REQUIRES: the identity has none, because an older version wrote the
     identity."""
     assert nonce and not identity.nonce
-    named = msgspec.structs.replace(identity, nonce=nonce)
-    engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(named))
+    named = replace(identity, nonce=nonce)
+    _put(engine, named)
     return named
 
 
@@ -203,17 +191,18 @@ def write_founded(engine: Engine) -> None:
     """Write to the open transaction that the cluster is founded. REQUIRES: there is an identity."""
     stored = read_identity(engine)
     assert stored is not None
-    founded = msgspec.structs.replace(stored, awaits_founders=False)
-    engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(founded))
+    _put(engine, replace(stored, awaits_founders=False))
 
 
 def retire(engine: Engine) -> None:
     """Write to the open transaction that the store has left its cluster. REQUIRES: there is an identity."""
     stored = read_identity(engine)
     assert stored is not None
-    engine.put(
-        ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(msgspec.structs.replace(stored, retired=True))
-    )
+    _put(engine, replace(stored, retired=True))
+
+
+def _put(engine: Engine, record: StoreIdentity | list[int]) -> None:
+    engine.put(ColumnFamily.META, STORE_IDENTITY_KEY, msgspec.msgpack.encode(record))
 
 
 def verify(stored: StoreIdentity, *, store_id: StoreId, cluster_id: ClusterId, workers: int) -> None:

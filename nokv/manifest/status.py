@@ -18,11 +18,10 @@ from msgspec import Struct
 from nokv import __version__
 from nokv.config import NodeConfig, router_count
 from nokv.control.change_detector import ChangeDetector, reuse_if_equal
-from nokv.control.tso import Oracle
 from nokv.manifest.identity import StoreIdentity
 from nokv.proto.control import RegionRoute, RegionStatus, RouterReport, StatusReply, WorkerHeartbeat
 from nokv.proto.formats import NodeFormats
-from nokv.proto.ids import ClusterId, Incarnation, PeerId, RegionId, StoreId, Term, WorkerId
+from nokv.proto.ids import ClusterId, PeerId, RegionId, StoreId, Term, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
 from nokv.proto.stats import (
@@ -194,11 +193,6 @@ class NodeStatusBoard:
 
     # ---- questions --------------------------------------------------------------------------------------------------
 
-    def incarnation(self, worker_id: WorkerId) -> Incarnation:
-        """The incarnation of a worker's last heartbeat, 0 if there was none."""
-        heartbeat = self._workers[worker_id].heartbeat
-        return Incarnation(0) if heartbeat is None else heartbeat.incarnation
-
     def format_of_workers(self) -> int:
         """The highest data format that all workers know, 0 if a worker has not sent a heartbeat yet."""
         return min(0 if worker.heartbeat is None else worker.heartbeat.known_format for worker in self._workers)
@@ -324,12 +318,6 @@ class NodeStatusBoard:
             seen_ms = self._stores_seen_ms.get(store_id)
             ages.append((store_id, NEVER_MS if seen_ms is None else max(0, now_ms - seen_ms)))
         return tuple(ages)
-
-
-def oracle_stats(oracle: Oracle) -> OracleStats:
-    """The counters of the oracle for the status."""
-    counted = oracle.statistics()
-    return OracleStats(oracle.leading, **msgspec.structs.asdict(counted))
 
 
 def _without_worker(status: RegionStatus) -> RegionStatus:

@@ -17,9 +17,6 @@ RegionId = NewType("RegionId", int)
 PeerId = NewType("PeerId", int)
 """Id of one replica of one region. Peer ids are never used again: a replica that is removed and added again gets a new
 id."""
-RequestId = NewType("RequestId", int)
-"""Id of a request. The sender of a request chooses its id, which is unique for the connection while the request is
-pending."""
 Incarnation = NewType("Incarnation", int)
 """Random 63-bit number for one start of a process, or of a replica in a process. The random number distinguishes a
 start from earlier starts."""

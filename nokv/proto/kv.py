@@ -796,50 +796,30 @@ KvReply = (
     | GcReply
 )
 
-REQUEST_OF: Final[dict[int, type]] = {
-    Kind.KV_GET: GetRequest,
-    Kind.KV_BATCH_GET: BatchGetRequest,
-    Kind.KV_SCAN: ScanRequest,
-    Kind.KV_ONE_PHASE: OnePhaseRequest,
-    Kind.KV_PREWRITE: PrewriteRequest,
-    Kind.KV_COMMIT: CommitRequest,
-    Kind.KV_BATCH_ROLLBACK: BatchRollbackRequest,
-    Kind.KV_RESOLVE_LOCK: ResolveLockRequest,
-    Kind.KV_CHECK_TXN_STATUS: CheckTxnStatusRequest,
-    Kind.KV_TXN_HEARTBEAT: TxnHeartbeatRequest,
-    Kind.KV_ATOMIC: AtomicRequest,
-    Kind.KV_DELETE_RANGE: DeleteRangeRequest,
-    Kind.KV_GC: GcRequest,
-    Kind.KV_CHANGES: ChangesRequest,
-    Kind.KV_EXTENDED_ONE_PHASE: ExtendedOnePhaseRequest,
-    Kind.KV_PREWRITE_UPDATES: PrewriteUpdatesRequest,
-    Kind.KV_REFRESH: RefreshRequest,
-    Kind.KV_CONDITIONAL_WRITE: ConditionalWriteRequest,
-    Kind.KV_SEQUENCE: SequenceRequest,
-    Kind.KV_LOOKUP: LookupRequest,
+_MESSAGES_OF: Final[dict[int, tuple[type, type]]] = {
+    Kind.KV_GET: (GetRequest, GetReply),
+    Kind.KV_BATCH_GET: (BatchGetRequest, BatchGetReply),
+    Kind.KV_SCAN: (ScanRequest, ScanReply),
+    Kind.KV_ONE_PHASE: (OnePhaseRequest, OnePhaseReply),
+    Kind.KV_PREWRITE: (PrewriteRequest, PrewriteReply),
+    Kind.KV_COMMIT: (CommitRequest, CommitReply),
+    Kind.KV_BATCH_ROLLBACK: (BatchRollbackRequest, BatchRollbackReply),
+    Kind.KV_RESOLVE_LOCK: (ResolveLockRequest, ResolveLockReply),
+    Kind.KV_CHECK_TXN_STATUS: (CheckTxnStatusRequest, CheckTxnStatusReply),
+    Kind.KV_TXN_HEARTBEAT: (TxnHeartbeatRequest, TxnHeartbeatReply),
+    Kind.KV_ATOMIC: (AtomicRequest, AtomicReply),
+    Kind.KV_DELETE_RANGE: (DeleteRangeRequest, DeleteRangeReply),
+    Kind.KV_GC: (GcRequest, GcReply),
+    Kind.KV_CHANGES: (ChangesRequest, ChangesReply),
+    Kind.KV_EXTENDED_ONE_PHASE: (ExtendedOnePhaseRequest, OnePhaseReply),
+    Kind.KV_PREWRITE_UPDATES: (PrewriteUpdatesRequest, PrewriteUpdatesReply),
+    Kind.KV_REFRESH: (RefreshRequest, RefreshReply),
+    Kind.KV_CONDITIONAL_WRITE: (ConditionalWriteRequest, OnePhaseReply),
+    Kind.KV_SEQUENCE: (SequenceRequest, SequenceReply),
+    Kind.KV_LOOKUP: (LookupRequest, LookupReply),
 }
-REPLY_OF: Final[dict[int, type]] = {
-    Kind.KV_GET: GetReply,
-    Kind.KV_BATCH_GET: BatchGetReply,
-    Kind.KV_SCAN: ScanReply,
-    Kind.KV_ONE_PHASE: OnePhaseReply,
-    Kind.KV_PREWRITE: PrewriteReply,
-    Kind.KV_COMMIT: CommitReply,
-    Kind.KV_BATCH_ROLLBACK: BatchRollbackReply,
-    Kind.KV_RESOLVE_LOCK: ResolveLockReply,
-    Kind.KV_CHECK_TXN_STATUS: CheckTxnStatusReply,
-    Kind.KV_TXN_HEARTBEAT: TxnHeartbeatReply,
-    Kind.KV_ATOMIC: AtomicReply,
-    Kind.KV_DELETE_RANGE: DeleteRangeReply,
-    Kind.KV_GC: GcReply,
-    Kind.KV_CHANGES: ChangesReply,
-    Kind.KV_EXTENDED_ONE_PHASE: OnePhaseReply,
-    Kind.KV_PREWRITE_UPDATES: PrewriteUpdatesReply,
-    Kind.KV_REFRESH: RefreshReply,
-    Kind.KV_CONDITIONAL_WRITE: OnePhaseReply,
-    Kind.KV_SEQUENCE: SequenceReply,
-    Kind.KV_LOOKUP: LookupReply,
-}
+REQUEST_OF: Final = {kind: request for kind, (request, _reply) in _MESSAGES_OF.items()}
+REPLY_OF: Final = {kind: reply for kind, (_request, reply) in _MESSAGES_OF.items()}
 READ_KINDS: Final = frozenset(
     {Kind.KV_GET, Kind.KV_BATCH_GET, Kind.KV_SCAN, Kind.KV_LOOKUP, Kind.KV_CHANGES, Kind.KV_REFRESH}
 )

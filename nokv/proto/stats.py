@@ -182,10 +182,11 @@ class WorkerStatus(Struct, array_like=True, frozen=True):
 class OracleStats(Struct, array_like=True, frozen=True, gc=False):
     """The timestamp oracle of this node's replica of group 0, since its process started.
 
-    `steps_back`, `jumps`, `refused_readings`: implausible readings of the wall clock. `foreign_windows`: leaderships
-    that ended because another leader committed a window. `waits`: requests that had to wait for a window. `ahead_ms`:
-    how far the oracle is ahead of the wall clock. `wall_off_ms`: how far the node's wall clock is ahead of those of
-    most stores, negative if it is behind. Followers measure `wall_off_ms` too.
+    `steps_back`, `jumps`, `refused_readings`: implausible readings of the wall clock; if they rise, check the node's
+    time service. `foreign_windows`: leaderships that ended because another leader committed a window. `waits`: requests
+    that had to wait for a window. `ahead_ms`: how far the oracle is ahead of the corrected wall clock. `wall_off_ms`:
+    how far the node's wall clock is ahead of the median of all voters, negative if it is behind. Followers measure
+    `wall_off_ms` too.
     """
 
     leading: bool = False

@@ -12,6 +12,7 @@ keys of any one kind.
   data into account, can spread such keys.
 """
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import pairwise
@@ -78,14 +79,7 @@ def _quantile(wanted: Fraction, slack: Fraction) -> bytes:
 
 def _first_byte(weights: _Weights, rest: Fraction) -> int:
     """The highest byte value that has at most `rest` of the weight below it."""
-    low, high = 0, 256
-    while high - low > 1:
-        middle = (low + high) // 2
-        if _mass_below(weights, middle) <= rest:
-            low = middle
-        else:
-            high = middle
-    return low
+    return bisect_right(range(256), rest, key=lambda byte: _mass_below(weights, byte)) - 1
 
 
 def _mass_below(weights: _Weights, byte: int) -> Fraction:

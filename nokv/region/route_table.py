@@ -81,10 +81,6 @@ class RouteTable:
         """
         return iter(self._slice(start, end))
 
-    def reverse(self, start: bytes = b"", end: bytes = b"") -> Iterator[RegionRoute]:
-        """The routes of `forward` in reverse order."""
-        return reversed(self._slice(start, end))
-
     def gaps(self, start: bytes = b"", end: bytes = b"") -> tuple[tuple[bytes, bytes], ...]:
         """The parts of `start <= key < end` that no known region covers, as (start, end) pairs in key order."""
         found: list[tuple[bytes, bytes]] = []
@@ -98,10 +94,6 @@ class RouteTable:
         if not end or covered < end:
             found.append((covered, end))
         return tuple(found)
-
-    def is_complete(self) -> bool:
-        """Whether the known regions cover the whole key space."""
-        return not self.gaps()
 
     # ---- what answers teach -----------------------------------------------------------------------------------------
 

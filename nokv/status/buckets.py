@@ -50,11 +50,7 @@ class Latency:
 
     def histogram(self) -> Histogram:
         """The values counted so far."""
-        counts = self.counts
-        end = BUCKETS
-        while end and not counts[end - 1]:
-            end -= 1
-        return Histogram(self.sum_us, tuple(counts[:end]))
+        return Histogram(self.sum_us, trimmed(self.counts))
 
 
 # ---- arithmetic -----------------------------------------------------------------------------------------------------
@@ -67,7 +63,7 @@ def merge(histograms: Iterable[Histogram]) -> Histogram:
         sum_us += histogram.sum_us
         for bucket, count in enumerate(histogram.counts):
             counts[bucket] += count
-    return Histogram(sum_us, _trim(counts))
+    return Histogram(sum_us, trimmed(counts))
 
 
 def difference(new: Histogram, old: Histogram) -> Histogram:
@@ -79,7 +75,7 @@ def difference(new: Histogram, old: Histogram) -> Histogram:
         counts[bucket] -= count
         if counts[bucket] < 0:
             return new
-    return Histogram(new.sum_us - old.sum_us, _trim(counts))
+    return Histogram(new.sum_us - old.sum_us, trimmed(counts))
 
 
 def percentile_us(histogram: Histogram, percent: float) -> float:
@@ -114,7 +110,8 @@ def at_most(histogram: Histogram, bounds_us: Sequence[int]) -> list[int]:
     return found
 
 
-def _trim(counts: list[int]) -> tuple[int, ...]:
+def trimmed(counts: Sequence[int]) -> tuple[int, ...]:
+    """The counts without the zeros at their end."""
     end = len(counts)
     while end and not counts[end - 1]:
         end -= 1

@@ -37,7 +37,6 @@ from nokv.status.process_status import (
     GATEWAY_NAME,
     OK_OUTCOME,
     LinkMetrics,
-    ManifestMetrics,
     OpMetrics,
     ProcessStatus,
     RaftMetrics,
@@ -350,12 +349,6 @@ def txns_of(metrics: WorkerMetrics) -> dict[str, int]:
         if op.kind in (*COMMIT_KINDS, Kind.KV_COMMIT):
             totals["unknown"] += op.outcomes.get(_UNKNOWN, 0)
     return totals
-
-
-def tso_allocated(statuses: Mapping[str, ProcessStatus]) -> int:
-    """Number of timestamps that this node has issued."""
-    status = statuses.get("manifest")
-    return status.metrics.tso_allocated if status is not None and isinstance(status.metrics, ManifestMetrics) else 0
 
 
 def _pairs(new: tuple[OpMetrics, ...], old: tuple[OpMetrics, ...]) -> list[tuple[Histogram, Histogram]]:

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from nokv.proto.control import STATUS_FRESH_MS, STATUS_PAGE_PATH, StatusPage
 from nokv.proto.stats import SERVING
+from nokv.status.buckets import trimmed
 from nokv.status.cluster_state import REGIONS_MAX, ClusterState
 from nokv.status.events import EventLog
 from nokv.status.health import problem_lines
@@ -147,7 +148,7 @@ class Api:
         return {
             "schema": "nokv.heat.v1",
             "metrics": METRICS,
-            "rows": [rows_row(rows) for rows in self.heat.rows()],
+            "rows": [msgspec.structs.asdict(rows) for rows in self.heat.rows()],
             "columns": [column_row(column) for column in self.heat.columns],
             "points": [msgspec.structs.asdict(point) for point in self.series.points],
         }
@@ -164,7 +165,7 @@ class Api:
                 "txns": txns_document(view),
                 "point": msgspec.structs.asdict(self.series.points[-1]),
                 "column": column_row(column),
-                "rows": rows_row(rows) if rows is not None else None,
+                "rows": msgspec.structs.asdict(rows) if rows is not None else None,
                 "events": events,
             }
         )
@@ -228,19 +229,9 @@ def _cluster_lines(sample: Sample | None) -> list[str]:
     return [f"cluster: {health.state.value}  {health.sentence}", *problem_lines(health)]
 
 
-def rows_row(rows: Rows) -> Json:
-    """A set of heat map rows for JSON."""
-    return {"number": rows.number, "regions": rows.regions, "starts": rows.starts}
-
-
 def column_row(column: Column) -> Json:
     """A column of the heat map for JSON, without the zeros at the end of each metric."""
-    values = {}
-    for metric, found in column.values.items():
-        end = len(found)
-        while end and not found[end - 1]:
-            end -= 1
-        values[metric] = found[:end]
+    values = {metric: trimmed(found) for metric, found in column.values.items()}
     return {"wall_ms": column.wall_ms, "rows": column.rows, "values": values, "ticks": column.ticks}
 
 

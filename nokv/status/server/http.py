@@ -15,7 +15,6 @@ anything.
 """
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
@@ -27,8 +26,6 @@ import h11
 from nokv.runtime.ports import addresses_of
 from nokv.status.server.api import PROBE_PATHS, STREAM_PATH, Response
 from nokv.status.server.tokens import Tokens
-
-log = logging.getLogger("nokv.http")
 
 CONNECTIONS_MAX: Final = 64
 """Maximum number of open connections: enough for some browsers with six connections each, and monitoring systems."""

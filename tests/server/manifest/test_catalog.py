@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nokv.control.state import ControlState
-from nokv.manifest.catalog import Catalog, CatalogCounts, CatalogError, read_entries, read_offline
+from nokv.manifest.catalog import Catalog, CatalogError, read_entries, read_offline
 from nokv.manifest.identity import IDENTITY_FORMAT, StoreIdentity, UnknownFormatError, write_identity
 from nokv.proto.control import AssignedRegion
 from nokv.proto.ids import ClusterId, PeerId, RegionId, StoreId, WorkerId
@@ -56,14 +56,6 @@ def test_a_replica_cannot_be_added_for_a_second_worker() -> None:
 def test_a_region_without_a_peer_on_this_store_is_refused() -> None:
     with pytest.raises(CatalogError, match="no replica"):
         Catalog(MemoryEngine(), S1).place(region(1, stores=(2, 3)), W0)
-
-
-def test_counts_distinguish_regions_with_and_without_a_replica_here() -> None:
-    made = Catalog(MemoryEngine(), S1)
-    made.place(region(1, b"", b"h"), W0)
-    made.place(region(2, b"h", b"p"), W0)
-    assert made.counts([R1, R2, R3]) == CatalogCounts(total=3, here=2, elsewhere=1)
-    assert made.counts([]) == CatalogCounts(total=2, here=2, elsewhere=0)
 
 
 # ---- seeds ----------------------------------------------------------------------------------------------------------
@@ -188,7 +180,6 @@ def test_a_removed_replica_stays_in_the_catalog_as_a_tombstone() -> None:
         assert [r.id for r in known.regions()] == [2, 3]
         assert [seed.region.id for seed in known.regions_for(W0)] == [3]
         assert known.get(R1) is not None
-        assert known.counts([R1, R2, R3]) == CatalogCounts(3, 2, 1)
         with pytest.raises(CatalogError):
             known.confirm(R1)
 

@@ -88,11 +88,9 @@ def test_a_worker_reports_its_own_state(state: str) -> None:
 
 def test_a_new_incarnation_counts_as_a_restart() -> None:
     status = status_board(1)
-    assert status.incarnation(WorkerId(0)) == 0
     for incarnation in (5, 5, 6, 6, 7):
         status.record_worker(heartbeat(0, incarnation=incarnation), START_MS)
     assert status.node(START_MS, VIEW).workers[0].restarts == 2
-    assert status.incarnation(WorkerId(0)) == 7
 
 
 @pytest.mark.parametrize("worker", [-1, 2, 99])

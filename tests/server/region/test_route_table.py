@@ -107,7 +107,6 @@ def test_the_table_gives_the_same_answers_as_a_simple_list(routes: list[RegionRo
         for end in KEYS:
             expected = reference.forward(key, end)
             assert list(table.forward(key, end)) == expected
-            assert list(table.reverse(key, end)) == expected[::-1]
 
 
 @settings(max_examples=200, deadline=None)
@@ -180,7 +179,7 @@ def test_descriptions_in_any_order_lead_to_the_current_regions(seed: int) -> Non
     rng.shuffle(reports)
     table = RouteTable(RegionRoute(r) for r in reports)
     table.check()
-    assert table.is_complete() and [r.region for r in table] == cluster.now
+    assert not table.gaps() and [r.region for r in table] == cluster.now
 
     small = RouteTable()
     for r in [*cluster.now, *reports]:

@@ -181,7 +181,7 @@ async def _dump_part(
         block: list[Change] = []
         block_bytes = 0
         if not end or start < end:
-            old = state_in(parents, start, end) if parents else None
+            old = state_in(parents, start, end) if parents else iter(())
             async for change in _changes(_pairs(snapshot, start, end), old):
                 block.append(change)
                 size = len(change[0]) + len(change[1] or b"")
@@ -208,12 +208,8 @@ async def _pairs(snapshot: "nokv.AsyncSnapshot", start: bytes, end: bytes) -> As
         yield pair.key, pair.value, pair.expire_ms
 
 
-async def _changes(pairs: AsyncIterator[Pair], old: Iterator[Pair] | None) -> AsyncIterator[Change]:
-    """The changes from `old` to `pairs` in key order; all pairs if there is no `old`."""
-    if old is None:
-        async for pair in pairs:
-            yield pair
-        return
+async def _changes(pairs: AsyncIterator[Pair], old: Iterator[Pair]) -> AsyncIterator[Change]:
+    """The changes from `old` to `pairs` in key order."""
     known = next(old, None)
     async for pair in pairs:
         while known is not None and known[0] < pair[0]:

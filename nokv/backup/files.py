@@ -5,6 +5,7 @@ programs that continue the same backup in an object store write equal keys and v
 and the index only gains finished parts.
 """
 
+import heapq
 import os
 import re
 import threading
@@ -12,10 +13,10 @@ import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
-from functools import reduce
 from hashlib import sha256
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 from mmap import ACCESS_READ, ALLOCATIONGRANULARITY, mmap
+from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final
@@ -321,20 +322,13 @@ def state_in(
     indexes: Sequence[tuple[Directory, BackupIndex]], start: bytes, end: bytes
 ) -> Iterator[tuple[bytes, bytes, int]]:
     """Keys, values and expiry times of a chain of backups in a key range, in key order, without deleted keys."""
-    merged = reduce(overlay, (changes_in(directory, index, start, end) for directory, index in indexes))
+    merged = overlay(*(changes_in(directory, index, start, end) for directory, index in indexes))
     return ((key, value, expire_ms) for key, value, expire_ms in merged if value is not None)
 
 
-def overlay(below: Iterator[Change], above: Iterator[Change]) -> Iterator[Change]:
-    """Merge two sorted sequences. If both have a key, the change in `above` wins."""
-    low, high = next(below, None), next(above, None)
-    while low is not None or high is not None:
-        if high is None or (low is not None and low[0] < high[0]):
-            assert low is not None
-            yield low
-            low = next(below, None)
-        else:
-            if low is not None and low[0] == high[0]:
-                low = next(below, None)
-            yield high
-            high = next(above, None)
+def overlay(*levels: Iterable[Change]) -> Iterator[Change]:
+    """Merge sorted sequences. If several have a key, the change in the last of them wins."""
+    if len(levels) == 1:
+        return iter(levels[0])
+    by_key = groupby(heapq.merge(*reversed(levels), key=itemgetter(0)), key=itemgetter(0))
+    return (next(changes) for _key, changes in by_key)

@@ -40,8 +40,8 @@ def parse_moment(text: str, now_ms: int) -> Ts:
             cause = "has no unit" if len(text) <= 4 else "is not a timestamp of NoKV, but may be a Unix time or a date"
             raise ValueError(f"{text:.80} {cause}: {_FORMS}")
         return Ts(int(text))
-    if _DATE.match(text):
-        moment_ms = (_parse_time(text) - _EPOCH) // timedelta(milliseconds=1)
+    if date := _DATE.match(text):
+        moment_ms = (_parse_time(date[0], text[date.end() :]) - _EPOCH) // timedelta(milliseconds=1)
     elif re.fullmatch(r"[0-9][0-9.,A-Za-z ]*", text):
         try:
             moment_ms = max(0, now_ms - round(parse_duration(text, "ms", needs_unit=True)))
@@ -54,15 +54,13 @@ def parse_moment(text: str, now_ms: int) -> Ts:
     return Ts(ts_of(moment_ms + 1) - TS_STEP)
 
 
-def _parse_time(text: str) -> datetime:
+def _parse_time(date: str, rest: str) -> datetime:
     """An ISO 8601 time with its zone, which is the local one unless the text has a zone. A date means its midnight.
 
     Raises:
         ValueError: the text is no time, or is ambiguous. The message has the likely spelling.
     """
-    if (found := _DATE.match(text)) is None:
-        raise ValueError(f"{text!r:.80} is not a time: give a time such as 2027-01-15T08:30:00Z")
-    date, rest = found[0], text[found.end() :]
+    text = date + rest
     if (time := _AFTER_DATE.fullmatch(rest or "T00")) is None:
         raise ValueError(f"{text!r:.80} {_fault_after(date, rest)}")
     try:

@@ -4,10 +4,9 @@ The log is in commit order, and a restore needs the last change of each key in k
 runs that fit into memory, and the runs are merged into a temporary incremental backup on top of the base.
 """
 
-import heapq
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import count, groupby
+from itertools import count
 from operator import itemgetter
 from pathlib import Path
 from typing import Final
@@ -19,7 +18,7 @@ from nokv.backup.blocks import Change
 from nokv.backup.continuous.archive import Archive, Span, covered
 from nokv.backup.continuous.moments import time_of
 from nokv.backup.errors import BackupRefusedError
-from nokv.backup.files import Chain, Directory, verify_chain, write_part
+from nokv.backup.files import Chain, Directory, overlay, verify_chain, write_part
 from nokv.backup.index import Part
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import KeyChange
@@ -125,9 +124,8 @@ def _runs(changes: Iterable[KeyChange]) -> Iterator[list[Change]]:
 
 def _merged(directory: Directory, runs: Sequence[Part], part: Part) -> Part:
     """Replace runs by one part. For each key, the latest run wins."""
-    newest_first = ((change for block in directory.blocks(run) for change in block) for run in reversed(runs))
-    by_key = groupby(heapq.merge(*newest_first, key=_key), key=_key)
-    merged = write_part(directory, part, (next(changes) for _, changes in by_key))
+    levels = ((change for block in directory.blocks(run) for change in block) for run in runs)
+    merged = write_part(directory, part, overlay(*levels))
     for run in runs:
         (directory.path / run.file).remove()
     return merged

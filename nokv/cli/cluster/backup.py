@@ -12,11 +12,10 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple, TypeVar
 
 import click
@@ -241,23 +240,23 @@ def backup(
     if len({path.resolve() for path in data_dirs}) < len(data_dirs):
         raise click.UsageError("a data directory is named twice")
     archive = Archive(location := _opened(folder, key_file, jobs))
-
-    async def run_follower() -> None:
-        async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
-            await continuous_backup.run_follower(
-                db,
-                archive,
-                metrics_addr=metrics_addr or "",
-                metrics_hosts=metrics_hosts,
-                jobs=jobs,
-                with_users=with_users,
-            )
+    connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-backup")
 
     with explained_failures():
         if data_dirs:
             return _back_up_stopped(location, data_dirs, with_users=with_users, as_json=as_json)
         if follow:
-            run_or_refuse(run_follower())
+            run_with_client(
+                connect,
+                lambda db: continuous_backup.run_follower(
+                    db,
+                    archive,
+                    metrics_addr=metrics_addr or "",
+                    metrics_hosts=metrics_hosts,
+                    jobs=jobs,
+                    with_users=with_users,
+                ),
+            )
         elif prune is not None:
             continuous_backup.run_pruner(
                 archive, prune.ts, months=prune.months, dry_run=dry_run, yes=yes, as_json=as_json
@@ -269,9 +268,11 @@ def backup(
             _verify(location, as_json=as_json)
         else:
             parent = None if since is None else open_location(since, location.cipher)
-            _back_up(
-                location, url, parent, selection, with_users=with_users, jobs=jobs, timeout=timeout, as_json=as_json
-            )
+            work = partial(back_up, since=parent, selection=selection, with_users=with_users, jobs=jobs, warn=warn)
+            began = time.monotonic()
+            with Bars("backup") as bars:
+                index = run_with_client(connect, partial(work, path=location, progress=bars))
+            _report(location, index, began, {} if as_json else None)
     return EXIT_FINE
 
 
@@ -283,29 +284,6 @@ def _verify(folder: Location, *, as_json: bool) -> None:
         click.echo(f"{folder}: sound; {len(indexes)} backups, newest at timestamp {indexes[-1][1].ts}")
         for keys in indexes[-1][1].missing:
             click.echo(f"the backup lacks {range_text(keys.start, keys.end)}")
-
-
-def _back_up(
-    folder: Location,
-    url: str | None,
-    since: Location | None,
-    keys: Selection,
-    *,
-    with_users: bool,
-    jobs: int,
-    timeout: float,
-    as_json: bool,
-) -> None:
-    async def work(progress: "Bars") -> Any:
-        async with nokv.AsyncClient(url, timeout=timeout, client_name="nokv-backup") as db:
-            return await back_up(
-                db, folder, since=since, selection=keys, with_users=with_users, jobs=jobs, progress=progress, warn=warn
-            )
-
-    began = time.monotonic()
-    with Bars("backup") as bars:
-        index = run_or_refuse(work(bars))
-    _report(folder, index, began, {} if as_json else None)
 
 
 def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users: bool, as_json: bool) -> int:
@@ -400,26 +378,21 @@ def restore(
         warn("--overwrite has no effect beside --replace, which deletes the keys that the backup lacks")
     connect = partial(nokv.AsyncClient, url, timeout=timeout, client_name="nokv-restore")
 
-    async def check() -> RestorePlan:
-        async with connect() as db:
-            return await plan_restore(
-                db,
-                files,
-                Directory(location),
-                at=at,
-                selection=selection,
-                renaming=renaming,
-                with_users=with_users,
-                with_settings=with_settings,
-                overwrite=overwrite,
-                replace=replace,
-                reset_clock=reset_clock,
-                warn=warn,
-            )
-
-    async def write(plan: RestorePlan) -> Restored:
-        async with connect() as db:
-            return await carry_out(db, plan, jobs=jobs, progress=bars)
+    async def check(db: "nokv.AsyncClient") -> RestorePlan:
+        return await plan_restore(
+            db,
+            files,
+            Directory(location),
+            at=at,
+            selection=selection,
+            renaming=renaming,
+            with_users=with_users,
+            with_settings=with_settings,
+            overwrite=overwrite,
+            replace=replace,
+            reset_clock=reset_clock,
+            warn=warn,
+        )
 
     def tell_unfinished() -> None:
         if bars.has_begun:
@@ -428,7 +401,7 @@ def restore(
 
     began, files, bars = time.monotonic(), ExitStack(), Bars("restore")
     with _unless_finished(tell_unfinished, files.close), files:
-        plan = run_or_refuse(check())
+        plan = run_with_client(connect, check)
         if dry_run:
             if as_json:
                 _emit_restored(location, plan.expected, plan, dry_run=True)
@@ -440,7 +413,7 @@ def restore(
             ask_to_continue(f"{_plan_text(plan)}\nRestore?", yes=yes)
             began += time.monotonic() - asked
         with bars:
-            done = run_or_refuse(write(plan))
+            done = run_with_client(connect, lambda db: carry_out(db, plan, jobs=jobs, progress=bars))
     if as_json:
         _emit_restored(location, done, plan, dry_run=False)
     else:
@@ -551,6 +524,16 @@ def _keys(count: int) -> str:
     return f"{count:,} key{'' if count == 1 else 's'}"
 
 
+def run_with_client(connect: Callable[[], "nokv.AsyncClient"], work: Callable[["nokv.AsyncClient"], Awaitable[T]]) -> T:
+    """Like `run_or_refuse`, for work that needs a new client."""
+
+    async def connected() -> T:
+        async with connect() as db:
+            return await work(db)
+
+    return run_or_refuse(connected())
+
+
 def run_or_refuse(work: Coroutine[Any, Any, T]) -> T:
     """Run a backup or restore, and turn every expected failure into a message and an exit code.
 
@@ -627,9 +610,7 @@ class Bars:
             self._bars.start()
         return self
 
-    def __exit__(
-        self, _kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exc: object) -> None:
         if self._bars is not None:
             self._bars.stop()
 

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 import nokv
 from nokv.cli.common.entry import run
+from nokv.cli.doctor.cluster_checks import check_settings
 from nokv.cli.doctor.finding import Level
-from nokv.cli.doctor.setting_checks import check_settings
 from nokv.cli.node import node
 from nokv.config import NodeConfig
 from nokv.runtime.exit_codes import EXIT_CONFIG

@@ -1,7 +1,7 @@
-"""Checks of a running cluster: identity of the nodes, key ranges, replicas, log indexes, clocks."""
+"""Checks of a running cluster: identity of the nodes, key ranges, replicas, log indexes, clocks, settings."""
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -11,7 +11,9 @@ from nokv.proto.control import RegionStatus, StatusReply, StoreInfo
 from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
 from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region, printable
+from nokv.proto.settings import SettingsReply
 from nokv.proto.stats import COLD_WAIT_PERCENT, ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
+from nokv.settings.dependent_defaults import switch_doubts
 from nokv.status.answers import Unasked, heard_stores
 from nokv.status.data_format import format_state
 from nokv.status.health import CONTROL_LEADER, assess_health, liveness_of
@@ -44,7 +46,7 @@ RECOVER: Final = "nokv-node recover --data-dir DIR   # or, if they are lost for 
 def check_cluster(facts: ClusterFacts) -> list[Finding]:
     """Run all checks of a cluster."""
     found = [*_answering(facts), *_identity(facts), *_addresses(facts)]
-    if not facts.answers or all(isinstance(answer, str) for answer in facts.answers.values()):
+    if not facts.replies:
         return found
     found += [
         *check_ranges([route.region for route in facts.routes], "directory"),
@@ -115,8 +117,8 @@ def _identity(facts: ClusterFacts) -> list[Finding]:
 def _is_down(store: StoreInfo, facts: ClusterFacts) -> bool:
     """Whether a store does not answer and has sent no recent heartbeat to other stores. If its heartbeats arrive, only
     its address is wrong."""
-    nodes = [answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)]
-    return all(node.store_id != store.id for node in nodes) and store.id not in heard_stores(facts.answers.values())
+    answering = {reply.node.store_id for reply in facts.replies}
+    return store.id not in answering and store.id not in heard_stores(facts.answers.values())
 
 
 def _addresses(facts: ClusterFacts) -> list[Finding]:
@@ -167,7 +169,7 @@ def _quorum(facts: ClusterFacts) -> list[Finding]:
         found = [fail("quorum", one.cause, one.remedy) for one in problems if one.kind == CONTROL_LEADER]
         return found or [unknown("quorum", "no node has sent the directory")]
     liveness = liveness_of(facts.stores, facts.answers)
-    alive = liveness.alive | {one.node.store_id for one in facts.answers.values() if isinstance(one, StatusReply)}
+    alive = liveness.alive | {one.node.store_id for one in facts.replies}
     found = []
     for route in facts.routes:
         voters = [peer.store_id for peer in route.region.peers if peer.role is PeerRole.VOTER]
@@ -186,10 +188,7 @@ def _quorum(facts: ClusterFacts) -> list[Finding]:
 
 
 def _statuses(facts: ClusterFacts) -> Iterator[tuple[int, RegionStatus]]:
-    for _address, answer in sorted(facts.answers.items()):
-        if isinstance(answer, StatusReply):
-            for status in answer.regions:
-                yield answer.node.store_id, status
+    return ((reply.node.store_id, status) for reply in facts.replies for status in reply.regions)
 
 
 def _indexes(facts: ClusterFacts) -> list[Finding]:
@@ -239,9 +238,7 @@ def _data_format(facts: ClusterFacts) -> list[Finding]:
 
 def _workers(facts: ClusterFacts) -> list[Finding]:
     found = []
-    for _address, answer in sorted(facts.answers.items()):
-        if not isinstance(answer, StatusReply):
-            continue
+    for answer in facts.replies:
         for key in answer.summary.hot if answer.summary else ():
             if key.old_bytes >= RECLAIMABLE_BYTES_NOTED:
                 text = f"each change stores the key {key.key} again: its old versions take {key.old_bytes >> 20:,} MiB"
@@ -283,7 +280,7 @@ def _workers(facts: ClusterFacts) -> list[Finding]:
 def _watches(facts: ClusterFacts) -> list[Finding]:
     """Watches that are so far behind that garbage collection may remove their changes. One watch can read from all
     workers, so only the highest lag is reported."""
-    nodes = [answer.node for _address, answer in sorted(facts.answers.items()) if isinstance(answer, StatusReply)]
+    nodes = [answer.node for answer in facts.replies]
     workers = [(node, worker) for node in nodes for worker in node.workers if worker.state in SERVING]
     if not any(worker.stats.watchers or worker.stats.watch_lag_ms for _node, worker in workers):
         return [ok("watches", "no client has read changes lately")]
@@ -318,16 +315,9 @@ def _clock(facts: ClusterFacts) -> list[Finding]:
             unknown("clock-offset", f"the oracle gave no timestamp: {facts.oracle_error or 'no leader of group 0'}")
         ]
     # The oracle never goes back. So after a clock was corrected, it stays ahead of all clocks until they reach it.
-    oracle_ahead_ms = max(
-        (
-            answer.node.oracle.ahead_ms
-            for answer in facts.answers.values()
-            if isinstance(answer, StatusReply) and answer.node.oracle.leading
-        ),
-        default=0,
-    )
+    nodes = [answer.node for answer in facts.replies]
+    oracle_ahead_ms = max((node.oracle.ahead_ms for node in nodes if node.oracle.leading), default=0)
     found = []
-    nodes = [answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)]
     is_reported = any(problem.kind == ORACLE_CLOCK for node in nodes for problem in node.problems)  # see _reported
     if oracle_ahead_ms > facts.tso_window_ms + CLOCK_SLACK_MS and not is_reported:
         text = (
@@ -347,8 +337,8 @@ def _node_clocks(facts: ClusterFacts) -> list[Finding]:
     """The oracle follows the clocks of most nodes. So a wrong clock must be found before a majority of the clocks is
     wrong."""
     found = []
-    for _address, answer in sorted(facts.answers.items()):
-        if isinstance(answer, StatusReply) and (fault := wall_fault(answer.node.oracle.wall_off_ms)):
+    for answer in facts.replies:
+        if fault := wall_fault(answer.node.oracle.wall_off_ms):
             text = f"store {answer.node.store_id}'s clock is {fault}"
             found.append(warn("node-clocks", text, "chronyc makestep   # on that node; or: timedatectl set-ntp true"))
     return found or [ok("node-clocks", "the nodes' clocks agree")]
@@ -384,3 +374,23 @@ def _diverged(region_id: int, replicas: list[ReplicaFacts]) -> Finding:
     stores = ", ".join(map(str, odd))
     fix = f"keep store {stores}'s data directory, and {REJOIN_REMEDY}"
     return fail("replicas", text, fix, f"nokv-node debug dump {region_id} --data-dir DIR   # on each store; compare")
+
+
+def check_settings(own_warnings: Sequence[str], nodes: Mapping[str, SettingsReply | str]) -> list[Finding]:
+    """Check the settings of this machine and of the running nodes for values that are valid, but probably not meant.
+    A node warns of them only once, when it starts.
+
+    Args:
+        own_warnings: what a node that is started here would warn of.
+        nodes: by client address, the settings of a running node, or why it has not sent them.
+    """
+    found = [warn("settings", text, "nokv-node config show --origin") for text in own_warnings]
+    for address, answer in sorted(nodes.items()):
+        if isinstance(answer, str):
+            found.append(unknown("settings", f"the node at {address} has not sent its settings: {answer}"))
+            continue
+        found += [
+            warn("settings", f"the node at {address}: {text}", "nokv-node config show --cluster")
+            for text in switch_doubts(answer.values, answer.origins)
+        ]
+    return found or [ok("settings", "no setting causes a warning")]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from nokv.cli.common.reach import answers_of, with_current_heartbeats
+from nokv.cli.common.reach import address_of, answers_of, with_current_heartbeats
 from nokv.cli.doctor.cluster_checks import check_ranges
 from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Level, worst
@@ -52,7 +52,7 @@ def cluster_facts(
     Raises:
         CommandError: the key lacks the right to monitor.
     """
-    seen = [_address(store) for store in (*seeds, *known)]
+    seen = [address_of(store) for store in (*seeds, *known)]
     directory = stable_directory(lambda: _directory(admin, seen, timeout_ms))
     stores = with_listed_addresses(directory.stores, known) if directory is not None else tuple(known)
     asked = {store.client_addr: store for store in stores}
@@ -61,16 +61,15 @@ def cluster_facts(
             asked.setdefault(seed.client_addr, seed)
 
     def ask(some: Sequence[StoreInfo]) -> dict[str, StatusReply | str]:
-        requests = {store.client_addr: status_request(_address(store), regions=True, summary=True) for store in some}
+        requests = {store.client_addr: status_request(address_of(store), regions=True, summary=True) for store in some}
         return answers_of(admin.request_all(requests, StatusReply, timeout_ms=timeout_ms))
 
     answers = with_current_heartbeats(list(asked.values()), ask)
-    offset_ms, oracle_error = _clock_offset(admin, map(_address, asked.values()), timeout_ms)
+    offset_ms, oracle_error = _clock_offset(admin, map(address_of, asked.values()), timeout_ms)
     routes = directory.regions if directory is not None else ()
-    answering = {store.id: _address(store) for store in stores if isinstance(answers[store.client_addr], StatusReply)}
+    answering = {store.id: address_of(store) for store in stores if isinstance(answers[store.client_addr], StatusReply)}
     advertised = [address for store in stores for address in (store.client_addr, store.peer_addr)]
     return ClusterFacts(
-        seeds=tuple(seed.client_addr for seed in seeds),
         stores=stores,
         routes=routes,
         answers=answers,
@@ -86,13 +85,9 @@ def cluster_facts(
 
 def _settings(admin: AdminClient, stores: Sequence[StoreInfo], timeout_ms: int) -> dict[str, SettingsReply | str]:
     body = encode_body(SettingsRequest())
-    requests = {store.client_addr: AdminRequest(_address(store), Kind.SETTINGS, body) for store in stores}
+    requests = {store.client_addr: AdminRequest(address_of(store), Kind.SETTINGS, body) for store in stores}
     answers = admin.request_all(requests, SettingsReply, timeout_ms=timeout_ms)
     return {address: answer.reason if isinstance(answer, AdminError) else answer for address, answer in answers.items()}
-
-
-def _address(store: StoreInfo) -> Address:
-    return Address(store.client_addr, store.server_key)
 
 
 def stable_directory(

@@ -15,7 +15,7 @@ import psutil
 
 from nokv.cli.doctor.facts import CatalogFacts, DataFacts, GroupFacts, LockFacts, PartFacts, ReadFailure, SlotFacts
 from nokv.cli.doctor.record_checks import bad_records
-from nokv.manifest.catalog import OfflineCatalog, read_offline
+from nokv.manifest.catalog import read_offline
 from nokv.manifest.identity import UnknownFormatError
 from nokv.mvcc.records import decode_lock
 from nokv.proto.ids import WorkerId, physical_ms
@@ -129,8 +129,10 @@ def _stopped(path: Path, now_ms: int, *, deep: bool) -> DataFacts:
     regions = tuple(
         CatalogFacts(entry.region, entry.worker_id, entry.confirmed) for entry in catalog.entries
     )  # includes tombstones, because they explain missing replicas
-    parts = [_manifest(path)]
-    parts += [_worker(path, WorkerId(at), catalog, deep=deep) for at in range(catalog.identity.workers)]
+    parts = [_part(path / "manifest", -1, [], deep=False)]
+    for worker_id in map(WorkerId, range(catalog.identity.workers)):
+        own = [entry.region for entry in catalog.entries if entry.worker_id == worker_id]
+        parts.append(_part(path / worker_directory(worker_id), worker_id, own, deep=deep))
     return DataFacts(
         str(path),
         now_ms,
@@ -143,42 +145,16 @@ def _stopped(path: Path, now_ms: int, *, deep: bool) -> DataFacts:
     )
 
 
-def _manifest(path: Path) -> PartFacts:
-    place = path / "manifest"
+def _part(place: Path, worker_id: int, regions: list[Region], *, deep: bool) -> PartFacts:
+    """The directory of a worker with its regions, or that of the manifest if `worker_id` is -1."""
+    name, is_worker = place.name, worker_id >= 0
     try:
-        stamp = inspect(place, DirectoryKind.MANIFEST)
-        if stamp is None:
-            return PartFacts("manifest", exists=False)
-        wal, stale = open_log(place / "wal")
-        with LmdbReader(place / "lmdb") as reader:
-            use, groups = reader.map_use(), _groups(reader, wal)
-        return PartFacts(
-            "manifest",
-            exists=True,
-            cluster_id=stamp.cluster_id,
-            store_id=stamp.store_id,
-            map_bytes=use.map_bytes,
-            map_used_bytes=use.used_bytes,
-            groups=groups,
-            segments=tuple(sorted(wal.table.uses)),
-            log_position=wal.position,
-            stale_segments=stale,
-        )
-    except _READ_ERRORS as error:
-        return PartFacts("manifest", exists=True, error=str(error), read_failure=_failure_of(error))
-
-
-def _worker(path: Path, worker_id: WorkerId, catalog: OfflineCatalog, *, deep: bool) -> PartFacts:
-    name = worker_directory(worker_id)
-    place = path / name
-    try:
-        stamp = inspect(place, DirectoryKind.WORKER)
+        stamp = inspect(place, DirectoryKind.WORKER if is_worker else DirectoryKind.MANIFEST)
         if stamp is None:
             return PartFacts(name, exists=False, worker_id=worker_id)
         wal, stale = open_log(place / "wal")
         with LmdbReader(place / "lmdb") as reader:
-            own = [entry.region for entry in catalog.entries if entry.worker_id == worker_id]
-            locks, more = _locks(reader, own)
+            locks, more = _locks(reader, regions) if is_worker else ((), 0)
             records, bad = bad_records(reader) if deep else (0, ())
             use = reader.map_use()
             return PartFacts(
@@ -226,15 +202,8 @@ def _groups(reader: Reader, wal: Wal) -> tuple[GroupFacts, ...]:
     applied = {}
     for key, value in reader.scan(ColumnFamily.META, *keys.prefix_bounds(keys.APPLY_STATE_PREFIX)):
         applied[int(keys.decode_region_id(key))] = _APPLY_STATE.unpack(value)[0]
-    found = []
-    for region_id in sorted({*applied, *(int(region_id) for region_id in wal.groups)}):
-        group = next((group for known, group in wal.groups.items() if known == region_id), None)
-        at = applied.get(region_id, -1)
-        if group is None:
-            found.append(GroupFacts(region_id, at, -1, -1, -1))
-        else:
-            found.append(GroupFacts(region_id, at, group.hard_state.commit, group.base_index + 1, group.last_index))
-    return tuple(found)
+    logs = {int(region_id): (group.hard_state.commit, group.last_index) for region_id, group in wal.groups.items()}
+    return tuple(GroupFacts(one, applied.get(one, -1), *logs.get(one, (-1, -1))) for one in sorted({*applied, *logs}))
 
 
 def _locks(reader: Reader, regions: list[Region]) -> tuple[tuple[LockFacts, ...], int]:
@@ -245,17 +214,8 @@ def _locks(reader: Reader, regions: list[Region]) -> tuple[tuple[LockFacts, ...]
             more += 1
             continue
         key, lock = keys.decode_key(stored), decode_lock(value)
-        home = next((region for region in regions if region.covers(key)), None)
-        found.append(
-            LockFacts(
-                region_id=home.id if home is not None else 0,
-                key=key,
-                primary=lock.primary,
-                start_ms=physical_ms(lock.start_ts),
-                ttl_ms=lock.ttl_ms,
-                primary_locked=_primary_locked(reader, regions, lock.primary, lock.start_ts),
-            )
-        )
+        primary_locked = _primary_locked(reader, regions, lock.primary, lock.start_ts)
+        found.append(LockFacts(key, lock.primary, physical_ms(lock.start_ts), lock.ttl_ms, primary_locked))
     return tuple(found), more
 
 

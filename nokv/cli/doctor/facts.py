@@ -21,7 +21,6 @@ class ProcessFacts(Struct, frozen=True):
     cpus: tuple[int, ...]
     open_files_max: int
     wanted_cpu: int | None = None
-    pin_known: bool = False
 
     @property
     def name(self) -> str:
@@ -83,7 +82,6 @@ class ReplicaFacts(Struct, frozen=True):
 class ClusterFacts(Struct, frozen=True):
     """The replies of the nodes by client address. `connects`: for each address why a TCP connection failed, or ""."""
 
-    seeds: tuple[str, ...]
     stores: tuple[StoreInfo, ...]
     routes: tuple[RegionRoute, ...]
     answers: dict[str, StatusReply | str]
@@ -96,6 +94,11 @@ class ClusterFacts(Struct, frozen=True):
     replicas_compared: bool = False
     settings: dict[str, SettingsReply | str] = field(default_factory=dict)
     """The settings of each node that has sent its status, or why they are missing."""
+
+    @property
+    def replies(self) -> list[StatusReply]:
+        """The answers of the nodes that have sent their status, ordered by address."""
+        return [answer for _address, answer in sorted(self.answers.items()) if isinstance(answer, StatusReply)]
 
 
 # ---- data -----------------------------------------------------------------------------------------------------------
@@ -115,14 +118,12 @@ class GroupFacts(Struct, frozen=True):
     region_id: int
     applied: int
     commit: int
-    first: int
     last: int
 
 
 class LockFacts(Struct, frozen=True):
     """A lock of a transaction. `primary_locked` None: the primary key is not on this store."""
 
-    region_id: int
     key: bytes
     primary: bytes
     start_ms: int

@@ -72,14 +72,14 @@ def _affinity(facts: HostFacts) -> list[Finding]:
 
 
 def _is_misplaced(process: ProcessFacts) -> bool:
-    return process.pin_known and process.wanted_cpu is not None and process.cpus != (process.wanted_cpu,)
+    return process.wanted_cpu is not None and process.cpus != (process.wanted_cpu,)
 
 
 def _sharing(workers: list[ProcessFacts]) -> list[ProcessFacts]:
     """The first group of workers that are pinned to the same CPU although no setting says so."""
     by_cpu: dict[int, list[ProcessFacts]] = {}
     for process in workers:
-        if len(process.cpus) == 1 and not (process.pin_known and process.wanted_cpu == process.cpus[0]):
+        if len(process.cpus) == 1 and process.wanted_cpu != process.cpus[0]:
             by_cpu.setdefault(process.cpus[0], []).append(process)
     return next((group for _cpu, group in sorted(by_cpu.items()) if len(group) > 1), [])
 

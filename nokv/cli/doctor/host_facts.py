@@ -106,42 +106,27 @@ def _local(answer: StatusReply) -> list[ProcessFacts]:
         except psutil.Error:
             continue
         cpu = plan.cpu_of[index] if plan is not None and kind == "worker" else None
-        facts = ProcessFacts(node.store_id, kind, index, pid, cpus, files if files >= 0 else 1 << 30, cpu)
-        found.append(facts if plan is None else _with_pin(facts))
+        found.append(ProcessFacts(node.store_id, kind, index, pid, cpus, files if files >= 0 else 1 << 30, cpu))
     return found
 
 
-def _with_pin(facts: ProcessFacts) -> ProcessFacts:
-    return ProcessFacts(
-        facts.store_id, facts.kind, facts.index, facts.pid, facts.cpus, facts.open_files_max, facts.wanted_cpu, True
-    )
-
-
-def plan_of(router_pid: int, workers: int) -> pinning.PinPlan | None:
-    """The pinning according to the node's settings; None if they cannot be read."""
+def plan_of(router_pid: int, workers: int = 0) -> pinning.PinPlan | None:
+    """The pinning according to the node's settings; None if they cannot be read. `workers` 0: as in the settings."""
     router = node_process("router", router_pid)
-    if router is None or not workers:
+    run_dir = None if router is None else run_dir_of(router)
+    if router is None or run_dir is None:
         return None
     try:
-        config = effective_config(router)
+        config = from_json((run_dir / EFFECTIVE_NAME).read_bytes())
         supervisor = router.parent()
-        if config is None or supervisor is None:
+        if supervisor is None:
             return None
         if config.node.pin in ("auto", "none"):
             cpus = pinning.read_cpus(supervisor.pid)
         else:  # use the configured list, even if the node is no longer allowed to use these CPUs
             cpus = pinning.Cpus(parse_cpu_list("node.pin", config.node.pin), {})
-        return pinning.plan(config.node.pin, workers, cpus)
+        return pinning.plan(config.node.pin, workers or config.node.workers, cpus)
     except (psutil.Error, OSError, ConfigError):
-        return None
-
-
-def effective_config(router: psutil.Process) -> NodeConfig | None:
-    """The settings of a running node, from the effective configuration in its run directory."""
-    run_dir = run_dir_of(router)
-    try:
-        return None if run_dir is None else from_json((run_dir / EFFECTIVE_NAME).read_bytes())
-    except (OSError, ConfigError):
         return None
 
 
@@ -203,13 +188,8 @@ def _disk(path: Path, config: NodeConfig, *, probe: bool) -> DiskFacts:
 
 def filesystem_of(path: Path) -> str:
     """The type of the file system that contains a path; "" if it is unknown."""
-    best, kind = "", ""
-    for partition in psutil.disk_partitions(all=True):
-        point = partition.mountpoint
-        inside = str(path) == point or str(path).startswith(point.rstrip("/") + "/")
-        if inside and len(point) >= len(best):
-            best, kind = point, partition.fstype
-    return kind
+    kinds = {Path(partition.mountpoint): partition.fstype for partition in psutil.disk_partitions(all=True)}
+    return next((kinds[directory] for directory in (path, *path.parents) if directory in kinds), "")
 
 
 def _probe(place: Path) -> tuple[int, ...]:

@@ -154,16 +154,15 @@ def _at_one_index(nodes: _Nodes, region: Region) -> list[ReplicaFacts]:
 
 
 def _hash_all(nodes: _Nodes, store_id: StoreId, region: Region) -> ReplicaFacts:
-    region_id = region.id
     whole, cursor, applied = sha256(), b"", -1
     while True:
-        page = nodes.request(region, hash_request(nodes.addresses[store_id], region_id, cursor), ReplicaHashReply)
+        page = nodes.request(region, hash_request(nodes.addresses[store_id], region.id, cursor), ReplicaHashReply)
         if applied not in (-1, page.applied):
-            return ReplicaFacts(region_id, store_id, error="the region changed while the replica was read")
+            return ReplicaFacts(region.id, store_id, error="the region changed while the replica was read")
         applied, cursor = page.applied, page.cursor
         whole.update(page.digest)
         if not cursor:
-            return ReplicaFacts(region_id, store_id, applied, whole.digest())
+            return ReplicaFacts(region.id, store_id, applied, whole.digest())
 
 
 # ---- at one timestamp -----------------------------------------------------------------------------------------------

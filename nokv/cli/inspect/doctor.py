@@ -16,7 +16,7 @@ from nokv.cli.common.hints import complete, given_place
 from nokv.cli.common.options import NODES, config_options, json_option, timeout_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.reach import Reach
-from nokv.cli.doctor.cluster_checks import check_cluster
+from nokv.cli.doctor.cluster_checks import check_cluster, check_settings
 from nokv.cli.doctor.cluster_facts import cluster_facts
 from nokv.cli.doctor.data_checks import check_data
 from nokv.cli.doctor.data_facts import data_facts
@@ -24,7 +24,6 @@ from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Finding, Level, worst
 from nokv.cli.doctor.host_checks import check_host
 from nokv.cli.doctor.host_facts import host_facts
-from nokv.cli.doctor.setting_checks import check_settings
 from nokv.config import ConfigError, NodeConfig
 from nokv.node.settings import load
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE

@@ -18,9 +18,9 @@ from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
-from nokv.cli.doctor.host_facts import effective_config
+from nokv.cli.doctor.host_facts import plan_of
 from nokv.cli.inspect.debug import locals_of
-from nokv.config import ConfigError, parse_cpu_list
+from nokv.config import ConfigError
 from nokv.node import pinning
 from nokv.node.local_nodes import LocalNodeProcess
 from nokv.node.pinning import CpuInfo, choose_on_one_numa_node, read_cpu_infos
@@ -74,11 +74,8 @@ def plan(workers: int | None, wish: str, script: bool, as_json: bool) -> None:
     """Show the CPUs that a node started here would use."""
     cpus = pinning.read_cpus()
     count = workers or cpus.usable
-    try:
-        with pinning.PinnedCpus() as pinned:
-            made = pinned.settle(wish, pinning.plan(wish, count, cpus))
-    except ConfigError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
+    with exit_on(ConfigError, code=EXIT_CONFIG), pinning.PinnedCpus() as pinned:
+        made = pinned.settle(wish, pinning.plan(wish, count, cpus))
     places = read_cpu_infos(cpus.numbers)
     advised = choose_on_one_numa_node(places, min(count, len(places)))
     if script:
@@ -178,7 +175,8 @@ def _pinned(url: str, topology: str, timeout: float) -> list[Pinned]:
 
 def placement_of(node: LocalNodeProcess) -> list[Pinned]:
     """The actual and the intended CPUs of the processes of a node."""
-    cpu_of = _cpu_of(node)
+    planned = None if node.router is None else plan_of(node.router.pid)
+    cpu_of = [() if cpu is None else (cpu,) for cpu in planned.cpu_of] if planned else []
     everywhere = pinning.read_affinity(node.supervisor.pid).get(node.supervisor.pid, ()) if any(cpu_of) else ()
     found = []
     for index, process in sorted(node.workers.items()):
@@ -197,21 +195,6 @@ def _placed(store_id: int, name: str, pid: int, allowed: tuple[int, ...], *, wor
     wanted = allowed[0] if worker_id >= 0 and allowed else -1
     elsewhere = sum(has != allowed for has in threads.values()) if allowed else 0
     return Pinned(store_id, worker_id, pid, cpus, wanted, name, allowed, elsewhere)
-
-
-def _cpu_of(node: LocalNodeProcess) -> list[tuple[int, ...]]:
-    """The CPU that the settings of a running node give to each worker; () for a worker that is not pinned."""
-    config = effective_config(node.router) if node.router is not None else None
-    if config is None:
-        return []
-    try:
-        cpus = pinning.read_cpus(node.supervisor.pid)
-    except OSError:
-        return []  # the node has ended
-    if config.node.pin not in ("auto", "none"):  # use the configured list, even if its CPUs are no longer allowed
-        cpus = pinning.Cpus(parse_cpu_list("node.pin", config.node.pin), {})
-    made = pinning.plan(config.node.pin, config.node.workers, cpus)
-    return [() if cpu is None else (cpu,) for cpu in made.cpu_of]
 
 
 def _print(found: list[Pinned], *, as_json: bool) -> int:

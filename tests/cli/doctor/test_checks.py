@@ -51,7 +51,7 @@ HOST = HostFacts(
 
 
 def process(index: int, *cpus: int, files: int = 65_536, wanted: int | None = None) -> ProcessFacts:
-    return ProcessFacts(1, "worker", index, 1000 + index, cpus, files, wanted, pin_known=wanted is not None)
+    return ProcessFacts(1, "worker", index, 1000 + index, cpus, files, wanted)
 
 
 def found(findings: list[Finding], check: str) -> Finding:
@@ -124,7 +124,6 @@ def test_each_fault_of_a_disk_has_a_finding(change: dict[str, object], check: st
 def cluster(*answers: StatusReply | str, **more: object) -> ClusterFacts:
     stores = STORES[: len(answers)]
     base = ClusterFacts(
-        seeds=(),
         stores=stores,
         routes=tuple(RegionRoute(region, StoreId(1)) for region in REGIONS),
         answers={store.client_addr: answer for store, answer in zip(stores, answers, strict=True)},
@@ -304,7 +303,7 @@ def test_only_a_gap_that_lasts_is_reported_not_a_split_in_progress(gone_after: i
 
 # ---- data -----------------------------------------------------------------------------------------------------------
 
-GROUP = GroupFacts(1, applied=90, commit=80, first=50, last=100)
+GROUP = GroupFacts(1, applied=90, commit=80, last=100)
 PART = PartFacts("worker-00", exists=True, worker_id=0, map_bytes=1000, groups=(GROUP,), segments=(3, 4))
 DATA = DataFacts(
     "/data",
@@ -322,7 +321,7 @@ def data_with(**change: object) -> list[Finding]:
 
 
 def lock(*, start_ms: int, primary_locked: bool | None = True) -> LockFacts:
-    return LockFacts(1, b"k", b"p", start_ms, 3000, primary_locked)
+    return LockFacts(b"k", b"p", start_ms, 3000, primary_locked)
 
 
 def test_healthy_data_have_no_findings() -> None:
@@ -336,8 +335,8 @@ def test_healthy_data_have_no_findings() -> None:
         ({"exists": False}, "worker-dir", Level.FAIL, "4 replicas"),
         ({"error": "damage"}, "part", Level.FAIL, "damage"),
         ({"cluster_id": 1, "store_id": 2}, "part", Level.FAIL, "belongs to store 2"),
-        ({"groups": (GroupFacts(1, 101, 80, 50, 100),)}, "indexes", Level.FAIL, "applied 101 > last log entry 100"),
-        ({"groups": (GroupFacts(1, 9, -1, -1, -1),)}, "indexes", Level.FAIL, "has data and no log"),
+        ({"groups": (GroupFacts(1, 101, 80, 100),)}, "indexes", Level.FAIL, "applied 101 > last log entry 100"),
+        ({"groups": (GroupFacts(1, 9, -1, -1),)}, "indexes", Level.FAIL, "has data and no log"),
         ({"locks": (lock(start_ms=900_000),)}, "locks", Level.WARN, '"k" is locked for 100 s'),
         ({"locks": (lock(start_ms=999_000),)}, "locks", Level.OK, "none abandoned"),
         ({"map_used_bytes": 950}, "map", Level.WARN, "95% full"),

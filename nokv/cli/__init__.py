@@ -16,7 +16,7 @@ Commands of `nokv`, besides those in data.py:
 
     transfer                       `nokv import` and `nokv export`
     tables/                        reads CSV and JSON files for the import; unrelated to nokv.tables
-    table_reports, table_lookups   `nokv table`
+    table_reports                  `nokv table`
     queue_reports                  `nokv queue`
 
 `common/` has what all commands use: options, output and exit codes. nokv.backup does the work of backups.

@@ -82,7 +82,7 @@ def get(
         value = db.get(wanted, read_mode=read_mode)
     if as_json:
         shown = None if value is None else in_json(value, as_hex=as_hex)
-        _emit("nokv.get.v1", key=in_json(wanted, as_hex=as_hex), found=value is not None, value=shown)
+        emit_json("nokv.get.v1", {"key": in_json(wanted, as_hex=as_hex), "found": value is not None, "value": shown})
     elif value is not None:
         write_value(value, as_hex=as_hex)
     if value is None:
@@ -111,7 +111,7 @@ def put(
     with _client(url, timeout) as db:
         db.put(wanted, content, ttl=ttl)
     if as_json:
-        _emit("nokv.put.v1", key=in_json(wanted, as_hex=as_hex), value_bytes=len(content))
+        emit_json("nokv.put.v1", {"key": in_json(wanted, as_hex=as_hex), "value_bytes": len(content)})
 
 
 @data.command("del")
@@ -126,7 +126,7 @@ def delete(keys: tuple[str, ...], url: str | None, timeout: float | None, as_jso
         for key in wanted:
             db.delete(key)
             if as_json:
-                _emit("nokv.del.v1", key=in_json(key, as_hex=as_hex))
+                emit_json("nokv.del.v1", {"key": in_json(key, as_hex=as_hex)})
 
 
 @data.command()
@@ -171,7 +171,7 @@ def scan(
                 break
             if as_json:
                 shown = None if keys_only else in_json(value, as_hex=as_hex)
-                _emit("nokv.pair.v1", key=in_json(key, as_hex=as_hex), value=shown)
+                emit_json("nokv.pair.v1", {"key": in_json(key, as_hex=as_hex), "value": shown})
             else:
                 write_line((key,) if keys_only else (key, value), as_hex=as_hex)
 
@@ -213,7 +213,7 @@ def watch(
             if as_json:
                 value = None if change.value is None else in_json(change.value, as_hex=as_hex)
                 shown = {"kind": change.kind, "key": in_json(change.key, as_hex=as_hex), "value": value}
-                _emit("nokv.change.v1", **shown, commit_ts=change.commit_ts)
+                emit_json("nokv.change.v1", {**shown, "commit_ts": change.commit_ts})
             else:
                 click.echo(f"{change.kind}\t", nl=False)
                 write_line((change.key,) if change.value is None else (change.key, change.value), as_hex=as_hex)
@@ -239,7 +239,7 @@ def export_file(
     url: str | None,
     timeout: float | None,
     as_json: bool,
-) -> int:
+) -> None:
     """Write all keys and values of one snapshot to FILE or the standard output.
 
     Bytes that are not text are written as hex:... or b64:... In a table, text that a spreadsheet would take for a
@@ -257,7 +257,7 @@ def export_file(
             count = transfer.export_pairs(
                 db, selection, form, target, separator=transfer.separator_of(file), records=records
             )
-    return _told("nokv.export.v1", count, file, as_json=as_json and file is not None)
+    _told("nokv.export.v1", count, file, as_json=as_json and file is not None)
 
 
 def _encoding(_ctx: click.Context, _param: click.Parameter, name: str | None) -> str | None:
@@ -290,7 +290,7 @@ def import_file(
     url: str | None,
     timeout: float | None,
     as_json: bool,
-) -> int:
+) -> None:
     """Write the keys and values of FILE or the standard input into the cluster.
 
     FILE is NDJSON or a table with the columns key and value (CSV), as programs save it: with any usual separator,
@@ -314,17 +314,19 @@ def import_file(
             count = transfer.import_pairs(db, entries, ttl=ttl, skip=skip, total=total)
     except transfer.ImportStopped as stopped:
         if as_json:
-            _emit("nokv.import.v1", pairs=stopped.written, file=str(file) if file else None, error=stopped.message)
+            emit_json(
+                "nokv.import.v1",
+                {"pairs": stopped.written, "file": str(file) if file else None, "error": stopped.message},
+            )
         raise
-    return _told("nokv.import.v1", count, file, as_json=as_json)
+    _told("nokv.import.v1", count, file, as_json=as_json)
 
 
-def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> int:
+def _told(schema: str, count: int, file: Path | None, *, as_json: bool) -> None:
     if as_json:
-        _emit(schema, pairs=count, file=str(file) if file is not None else None)
+        emit_json(schema, {"pairs": count, "file": str(file) if file is not None else None})
     else:
         click.echo(f"{count:,} pairs", err=True)
-    return EXIT_FINE
 
 
 @data.group()
@@ -334,38 +336,35 @@ def table() -> None:
 
 @table.command("list")
 @_reaching
-def list_tables(url: str | None, timeout: float | None, as_json: bool) -> int:
+def list_tables(url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print all tables with their primary keys and indexes."""
     from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         table_reports.print_list(db, snapshot, as_json=as_json)
-    return EXIT_FINE
 
 
 @table.command("show")
 @click.argument("name")
 @_reaching
-def show_table(name: str, url: str | None, timeout: float | None, as_json: bool) -> int:
+def show_table(name: str, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the definition of the table NAME, its number of records, and how far its indexes are built."""
     from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         table_reports.print_table(snapshot, name, as_json=as_json)
-    return EXIT_FINE
 
 
 @table.command("get")
 @click.argument("name")
 @click.argument("key", nargs=-1, required=True)
 @_reaching
-def get_record(name: str, key: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool) -> int:
+def get_record(name: str, key: tuple[str, ...], url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the record with this primary key, one KEY for each field; exit code 3 if there is none."""
-    from nokv.cli import table_lookups
+    from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_lookups.print_records(snapshot, name, None, key, None, as_json=as_json)
-    return EXIT_FINE
+        table_reports.print_records(snapshot, name, None, key, None, as_json=as_json)
 
 
 @table.command("find")
@@ -382,13 +381,12 @@ def find_records(
     url: str | None,
     timeout: float | None,
     as_json: bool,
-) -> int:
+) -> None:
     """Print the records with these values in the first fields of INDEX, or all; exit code 3 if there are none."""
-    from nokv.cli import table_lookups
+    from nokv.cli import table_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
-        table_lookups.print_records(snapshot, name, index, value, limit, as_json=as_json)
-    return EXIT_FINE
+        table_reports.print_records(snapshot, name, index, value, limit, as_json=as_json)
 
 
 @table.command("check")
@@ -411,7 +409,7 @@ def check_tables(names: tuple[str, ...], url: str | None, timeout: float | None,
 @click.option("--index", metavar="INDEX", help="Drop only this index.")
 @yes_option
 @_reaching
-def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout: float | None, as_json: bool) -> int:
+def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Remove the table NAME with all its records, or one of its indexes. This also works on a full disk.
 
     After an interruption, run the command again. Exit code 3 if the table or index does not exist.
@@ -420,7 +418,6 @@ def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout
 
     with _client(url, timeout) as db:
         table_reports.print_drop(db, name, index, yes=yes, as_json=as_json)
-    return EXIT_FINE
 
 
 @data.group()
@@ -431,26 +428,24 @@ def queue() -> None:
 @queue.command("show")
 @click.argument("prefix")
 @_reaching
-def show_queue(prefix: str, url: str | None, timeout: float | None, as_json: bool) -> int:
+def show_queue(prefix: str, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the numbers of ready, running, delayed and dead jobs, and the oldest job that is due."""
     from nokv.cli import queue_reports
 
     with _client(url, timeout) as db, db.snapshot() as snapshot:
         queue_reports.print_queue(snapshot, key_from_argument(prefix, as_hex=False), as_json=as_json)
-    return EXIT_FINE
 
 
 @queue.command()
 @click.argument("prefix")
 @click.option("--limit", type=click.IntRange(min=1), help="Largest number of jobs.")
 @_reaching
-def dead(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> int:
+def dead(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> None:
     """Print the dead jobs with their errors, oldest first."""
     from nokv.cli import queue_reports
 
     with _client(url, timeout) as db:
         queue_reports.print_dead(db, key_from_argument(prefix, as_hex=False), limit, as_json=as_json)
-    return EXIT_FINE
 
 
 @queue.command()
@@ -479,10 +474,6 @@ def _client(url: str | None, timeout: float | None) -> "Iterator[Client]":
             yield db
     except nokv.NokvError as error:
         raise client_failure(error) from error
-
-
-def _emit(schema: str, **fields: object) -> None:
-    emit_json(schema, fields)
 
 
 def main() -> None:

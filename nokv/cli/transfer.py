@@ -21,14 +21,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
+from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 import click
 import msgspec
 
 import nokv
 from nokv.backup.selection import Selection, SelectionError
-from nokv.cli.common.entry import CommandError, client_failure, standard_input, standard_output, unread
+from nokv.cli.common.entry import CommandError, client_failure, exit_on, standard_input, standard_output, unread
 from nokv.cli.common.output import one_line
 from nokv.cli.common.questions import warn
 from nokv.cli.tables.cells import line_of, unmarked
@@ -111,11 +111,9 @@ def check_export(db: "Client", selection: Selection, path: Path | None, form: st
     ending = _ending(path)
     if ending in (_OTHER_FORMATS | (_JSON if form == "csv" else _TABLES.keys())):
         warn(f"the name ends in {ending}, but the file gets the format {form}")
-    try:
-        with suppress(StopIteration):  # `first_key` never suspends, so the check needs no event loop
-            selection.check("the cluster", first_key, warn).send(None)
-    except SelectionError as error:
-        raise CommandError(str(error), EXIT_DEGRADED) from error
+    # `first_key` never suspends, so the check needs no event loop
+    with exit_on(SelectionError, code=EXIT_DEGRADED), suppress(StopIteration):
+        selection.check("the cluster", first_key, warn).send(None)
 
 
 def export_pairs(
@@ -197,8 +195,9 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
             return
         whole = path.resolve()
         part = whole.with_name(f"{whole.name}.part")
+        open_file = gzip.open if path.name.lower().endswith(".gz") else open
         try:
-            with _new_file(part, packed=path.name.lower().endswith(".gz")) as file:
+            with open_file(part, "wt", encoding="utf-8", newline="") as file:
                 if whole.exists():
                     copy_owner(whole.stat(), file.fileno())
                 yield file
@@ -209,12 +208,6 @@ def opened(path: Path | None) -> Iterator[IO[str]]:
         raise
     except OSError as error:
         raise CommandError(f"{path or '-'}: {error.strerror}", EXIT_UNEXPECTED) from error
-
-
-def _new_file(path: Path, *, packed: bool) -> IO[str]:
-    if packed:
-        return cast(IO[str], gzip.open(path, "wt", encoding="utf-8", newline=""))
-    return open(path, "w", encoding="utf-8", newline="")
 
 
 # ---- reading files --------------------------------------------------------------------------------------------------

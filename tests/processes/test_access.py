@@ -19,7 +19,7 @@ from nokv.backup.selection import Selection
 from nokv.backup.setup import SETUP_NAME
 from nokv.cli import data
 from nokv.cli import node as node_cli
-from nokv.cli.cluster.holds import holds
+from nokv.cli.cluster.ctl import holds
 from nokv.cli.common import entry
 from nokv.cli.common.reach import Reach
 from nokv.cli.top.poll import take_sample

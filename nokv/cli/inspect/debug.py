@@ -10,6 +10,8 @@ import platform
 import signal
 import tarfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -18,7 +20,7 @@ import msgspec
 import psutil
 
 from nokv import __version__
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option, reach_options, stopped_node_option, timeout_option
 from nokv.cli.common.output import emit_json, key_from_argument, table
 from nokv.cli.common.paths import LocalPath
@@ -104,10 +106,8 @@ def log_of(node: LocalNodeProcess) -> Path | None:
 @json_option
 def dump(region_id: int, data_dir: Path, as_json: bool) -> None:
     """Print what a stopped node has of a region: description, indexes, members, number of records."""
-    try:
+    with _reading():
         found = region_dump(data_dir, region_id)
-    except DUMP_ERRORS as error:
-        raise refused(error) from error
     if as_json:
         emit_json("nokv.debug-region.v1", {"region": msgspec.to_builtins(found)})
         return
@@ -123,10 +123,8 @@ def dump(region_id: int, data_dir: Path, as_json: bool) -> None:
 @json_option
 def log(region_id: int, data_dir: Path, first: int | None, count: int, as_json: bool) -> None:
     """Print entries of a region's log with the commands in them."""
-    try:
+    with _reading():
         entries = log_dump(data_dir, region_id, first=first or 0, count=count)
-    except DUMP_ERRORS as error:
-        raise refused(error) from error
     if as_json:
         emit_json("nokv.debug-log.v1", {"region": region_id, "entries": msgspec.to_builtins(entries)})
         return
@@ -146,10 +144,8 @@ def key_versions(key: str, data_dir: Path, as_json: bool) -> int:
     The family "log" has commands that a killed node has not applied yet.
     """
     raw = key_from_argument(key, as_hex=False)
-    try:
+    with _reading():
         region, versions = key_dump(data_dir, raw)
-    except DUMP_ERRORS as error:
-        raise refused(error) from error
     if as_json:
         fields = {"key": printable(raw), "region": region.id, "versions": msgspec.to_builtins(versions)}
         emit_json("nokv.debug-key.v1", fields)
@@ -160,16 +156,18 @@ def key_versions(key: str, data_dir: Path, as_json: bool) -> int:
     return EXIT_FINE if versions else EXIT_DEGRADED
 
 
+@contextmanager
+def _reading() -> Iterator[None]:
+    """Exit code 6 for data that cannot be read, 3 for data that does not contain the requested item."""
+    with exit_on(*DUMP_ERRORS, code=EXIT_DATA_DIR), exit_on(DumpError, code=EXIT_DEGRADED):
+        yield
+
+
 def clock(time_ms: int) -> str:
     """The physical part of a timestamp in UTC, or the number if it is not a valid time."""
     if not 0 < time_ms < 1 << 43:
         return str(time_ms)
     return f"{datetime.fromtimestamp(time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
-
-
-def refused(error: Exception) -> CommandError:
-    """Exit code 6 for data that cannot be read, 3 for data that does not contain the requested item."""
-    return CommandError(str(error), EXIT_DEGRADED if isinstance(error, DumpError) else EXIT_DATA_DIR)
 
 
 # ---- everything in one file -----------------------------------------------------------------------------------------

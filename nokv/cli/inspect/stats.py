@@ -7,6 +7,7 @@ data of a stopped node. The names are those of the Structs in nokv.proto.stats a
 
 import http.client
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -163,13 +164,8 @@ def file_figures(run_dir: Path) -> dict[str, object]:
 
 def region_figures(answer: StatusReply, total: int) -> dict[str, object]:
     """Number of regions in the cluster, and of this node's replicas by state and by role."""
-    metrics: dict[str, object] = {"region.total": total, "region.here": len(answer.regions)}
-    for status in answer.regions:
-        for key in (f"region.{status.region.state.name.lower()}", f"region.{status.role}"):
-            known = metrics.get(key, 0)
-            assert isinstance(known, int)
-            metrics[key] = known + 1
-    return metrics
+    kinds = Counter(f"region.{kind}" for one in answer.regions for kind in (one.region.state.name.lower(), one.role))
+    return {"region.total": total, "region.here": len(answer.regions), **kinds}
 
 
 def flat(value: msgspec.Struct, prefix: str = "") -> dict[str, object]:

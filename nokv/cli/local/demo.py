@@ -9,9 +9,8 @@ import shlex
 import shutil
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 import uvloop
@@ -121,7 +120,7 @@ def demo(
             say(f"demo        {nodes} nodes x {workers} workers on {addresses}     ready in {report.ready_s:.1f} s")
             say(f"page        http://{cluster.nodes[0].http_addr}/")
             run = Run(cluster, report, say, chaos=chaos and nodes > 2, seconds=seconds)
-            asyncio_run(run.go(with_load=load == "put"))
+            uvloop.run(run.go(with_load=load == "put"))
             if keep:
                 wait_for_interrupt(cluster, say)
         if not keep:
@@ -144,12 +143,6 @@ def choose_ports(nodes: int, how: str) -> list[tuple[int, int]] | None:
     if taken:
         raise CommandError(f"port {', '.join(map(str, taken))} is in use: give --ports auto", EXIT_PORT)
     return pairs
-
-
-def asyncio_run(main: Coroutine[Any, Any, None]) -> None:
-    """Run on uvloop."""
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(main)
 
 
 def program(name: str) -> str:
@@ -262,7 +255,7 @@ class Run:
         rejoined = time.monotonic()
         self._report.rejoined_at_s = rejoined - self._began
         goals = await asyncio.to_thread(self._committed)
-        await self._until_thread(lambda: self._has_applied(victim, goals), f"node {victim.store_id} to catch up")
+        await self._until(lambda: self._has_applied(victim, goals), f"node {victim.store_id} to catch up")
         self._report.caught_up_s = time.monotonic() - rejoined
 
     def _written(self, regions: list[Region]) -> set[int]:
@@ -293,13 +286,7 @@ class Run:
                 self._awaited[region.id] = ended
 
     async def _until(self, holds: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + RECOVER_S
-        while not holds():
-            if time.monotonic() >= deadline:
-                raise ClusterError(f"waited {RECOVER_S:g} s for {what}\n{self._cluster.log_tails()}")
-            await asyncio.sleep(POLL_S)
-
-    async def _until_thread(self, holds: Callable[[], bool], what: str) -> None:
+        """Wait for a condition. It is tested in a thread, because it may ask a node."""
         deadline = time.monotonic() + RECOVER_S
         while not await asyncio.to_thread(holds):
             if time.monotonic() >= deadline:

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 import click
 import msgspec
 
-from nokv.cli.common.entry import CommandError
+from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option
 from nokv.cli.common.output import emit_json
 from nokv.cli.common.paths import LocalPath
@@ -185,10 +185,8 @@ def _load(file: Path, kind: type[Document]) -> Document:
 
 def _refuse_running(plan: Plan, curve_dir: str) -> None:
     """Refuse to give up a node that answers at its address, or that proves its key by refusing ours."""
-    try:
+    with exit_on(KeyFileError, code=EXIT_CONFIG):
         keys = node_keys(curve_dir)
-    except KeyFileError as error:
-        raise CommandError(str(error), EXIT_CONFIG) from error
     if keys is None and any(store.server_key for store in plan.lost):
         click.echo("warning: without --curve-dir it cannot be checked that the lost nodes are stopped", err=True)
         return

@@ -6,7 +6,9 @@ The first cause in RULES that holds is shown; the rules are ordered by severity.
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from nokv.cli.top.rows import OLD_VERSIONS, RegionRow, WorkerRow
+from msgspec.structs import replace
+
+from nokv.cli.top.rows import OLD_VERSIONS, Board, RegionRow, WorkerRow
 from nokv.config import ScheduleSection
 from nokv.proto.stats import COLD_WAIT_PERCENT
 
@@ -28,14 +30,10 @@ BUSY_CPU_SHARE: Final = ScheduleSection().worker_busy_min
 """From this share of a CPU on, the schedulers spread the load of a worker if they can."""
 
 
-def causes(workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> dict[tuple[int, int], str]:
-    """A sentence for each slow worker, by (store, worker)."""
-    found = {}
-    for row in workers:
-        text = cause_of(row, workers, regions)
-        if text:
-            found[row.store_id, row.worker_id] = text
-    return found
+def with_causes(board: Board) -> Board:
+    """The board with a sentence in the row of each slow worker."""
+    workers = tuple(replace(row, cause=cause_of(row, board.workers, board.regions)) for row in board.workers)
+    return replace(board, workers=workers)
 
 
 def cause_of(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Sequence
 
 import click
-import msgspec
 
 from nokv.cli.common.entry import exit_on, unread
 from nokv.cli.common.hints import complete
@@ -18,11 +17,11 @@ from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.quantities import timeout_type
 from nokv.cli.common.reach import Reach, why_unasked
-from nokv.cli.top.causes import causes
-from nokv.cli.top.events import Event, events
+from nokv.cli.top.causes import with_causes
+from nokv.cli.top.events import events
 from nokv.cli.top.poll import take_sample
-from nokv.cli.top.rows import Board, ClusterSample, compare, with_causes
-from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, as_objects, parse_filter
+from nokv.cli.top.rows import Board, ClusterSample, compare
+from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, parse_filter
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.health import ClusterHealth, HealthState, problem_lines
 
@@ -128,24 +127,19 @@ class Output:
 
     def show(self, before: ClusterSample, after: ClusterSample) -> None:
         """Print an update as a JSON object, as CSV rows, or as a table."""
-        board = compare(before, after, self._last)
-        self._last = board = with_causes(board, causes(board.workers, board.regions))
-        changed = events(before, after)
-        rows = arrange(self._view, self._rows(board, changed), sort=self._sort, wanted=self._wanted)
+        self._last = board = with_causes(compare(before, after, self._last))
+        found: Sequence[Row] = events(before, after) if self._view.name == "events" else self._view.rows(board)
+        rows = arrange(self._view, found, sort=self._sort, wanted=self._wanted)
         health = after.health()
         if self._as_json:
-            fields = {"seconds": round(board.seconds, 3), self._view.name: as_objects(rows)}
-            problems = msgspec.to_builtins(health.problems)
-            emit_json("nokv.top.v1", {**fields, "state": health.state.value, "problems": problems})
+            fields = {"seconds": round(board.seconds, 3), self._view.name: rows}
+            emit_json("nokv.top.v1", {**fields, "state": health.state.value, "problems": health.problems})
         elif self._as_csv:
             ts = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(after.wall_s))
             click.echo(as_csv(self._columns, rows, header=not self._headed, ts=ts), nl=False)
             self._headed = True
         else:
             self._table(board, rows, health)
-
-    def _rows(self, board: Board, changed: list[Event]) -> Sequence[Row]:
-        return changed if self._view.name == "events" else self._view.rows(board)
 
     def _table(self, board: Board, rows: Sequence[Row], health: ClusterHealth) -> None:
         ops = sum(row.ops_per_s for row in board.workers)

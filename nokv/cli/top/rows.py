@@ -589,11 +589,3 @@ def _with_gateway(row: NodeRow, gateway: GatewaySummary | None) -> NodeRow:
 def _silent_row(store: StoreInfo, why: str) -> NodeRow:
     state = UNKNOWN if isinstance(why, Unasked) else DOWN
     return NodeRow(store.id, store.client_addr, state, 0, 0, 0, 0, 0, 0.0, 0.0, 0, 0, 0.0, 0.0, "", 0, str(why))
-
-
-def with_causes(board: Board, causes: Mapping[tuple[int, int], str]) -> Board:
-    """The board with the causes in the rows of the workers."""
-    workers = tuple(
-        msgspec.structs.replace(row, cause=causes.get((row.store_id, row.worker_id), "")) for row in board.workers
-    )
-    return msgspec.structs.replace(board, workers=workers)

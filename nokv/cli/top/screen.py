@@ -19,11 +19,11 @@ from textual.widgets import DataTable, Footer, Input, Sparkline, Static, Tab, Ta
 
 from nokv.cli.common.hints import complete
 from nokv.cli.common.reach import why_unasked
-from nokv.cli.top.causes import causes
+from nokv.cli.top.causes import with_causes
 from nokv.cli.top.detail import describe
 from nokv.cli.top.events import Event, events
 from nokv.cli.top.history import History
-from nokv.cli.top.rows import Board, ClusterSample, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow, compare, with_causes
+from nokv.cli.top.rows import Board, ClusterSample, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow, compare
 from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, brief
 from nokv.status.health import ClusterHealth, HealthState, problem_lines
 
@@ -193,8 +193,7 @@ class Top(App[None]):
         self._schedule(self.delay_s - took_s)
 
     def _note(self, before: ClusterSample, sample: ClusterSample) -> None:
-        board = compare(before, sample, self.board)
-        self.board = with_causes(board, causes(board.workers, board.regions))
+        self.board = board = with_causes(compare(before, sample, self.board))
         self.events[:0] = events(before, sample)
         del self.events[EVENTS_MAX:]
         for row in board.workers:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any, Final, TypeVar
 
-import msgspec
 from msgspec import Struct
 
 from nokv.cli.common.output import duration
@@ -304,9 +303,3 @@ def as_csv(columns: Sequence[Column], rows: Sequence[Row], *, header: bool = Tru
 
 def _plain(value: Value) -> str:
     return value if isinstance(value, str) else f"{value:g}" if abs(value) < 1e6 else f"{value:.0f}"
-
-
-def as_objects(rows: Sequence[Row]) -> list[dict[str, object]]:
-    """The rows as values for JSON."""
-    found: list[dict[str, object]] = msgspec.to_builtins(list(rows))
-    return found

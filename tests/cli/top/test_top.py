@@ -11,10 +11,11 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 import nokv
 from nokv.cli.common.reach import Reach
-from nokv.cli.top.causes import LAG_US, SYNC_SLOW_US, causes
+from nokv.cli.top.causes import LAG_US, SYNC_SLOW_US, with_causes
 from nokv.cli.top.detail import describe
 from nokv.cli.top.events import events
 from nokv.cli.top.history import History, spark
@@ -34,6 +35,11 @@ from tests.cli.top.sample_maker import REGIONS, node, replica, sample, worker
 from tests.processes.waiting import wait_until
 
 # ---- rates ----------------------------------------------------------------------------------------------------------
+
+
+def causes(board: Board) -> dict[tuple[int, int], str]:
+    """The sentence of each slow worker, by (store, worker)."""
+    return {(row.store_id, row.worker_id): row.cause for row in with_causes(board).workers if row.cause}
 
 
 def test_rates_are_computed_over_the_time_between_two_reports_of_a_worker() -> None:
@@ -132,7 +138,7 @@ def test_the_summary_of_a_node_adds_latencies_outcomes_and_stopped_processes() -
     board = compare(sample(0.0, node(1, worker(), summary=old)), sample(2.0, node(1, worker(), summary=new)))
     (row,), (txns,) = board.workers, board.txns
     assert (row.state, row.p99_us, row.locks) == ("stalled", 9_700.0, 3)
-    assert causes(board.workers, ()) == {
+    assert causes(replace(board, regions=())) == {
         (1, 0): "is stalled: stopped by a signal for 2.1 s (nokv-node debug stacks, or kill -CONT 100)"
     }
     assert (txns.commits_per_s, txns.conflicts_per_s, txns.locks, txns.queue_us) == (100.0, 2.0, 3, 200.0)
@@ -182,7 +188,7 @@ def test_a_region_is_shown_with_the_key_that_has_the_most_old_versions() -> None
     board = compare(sample(0.0, node(1)), sample(1.0, node(1, summary=told(1, hot=keys))))
     assert board.regions[0].hot == '"bits" 200 MiB of old versions, "a" 7/s'
     led = msgspec.structs.replace(board.regions[0], leader_store=1, worker_id=0)
-    assert '"bits" 200 MiB' in causes(board.workers, [led])[1, 0]
+    assert '"bits" 200 MiB' in causes(replace(board, regions=(led,)))[1, 0]
 
 
 # ---- causes ---------------------------------------------------------------------------------------------------------
@@ -209,7 +215,7 @@ def test_the_cause_of_a_slow_worker_is_named(state: str, age_ms: int, figures: d
     after = sample(1.0, node(1, worker(state=state, age_ms=age_ms, **figures)))
     before = sample(0.0, node(1, worker(age_ms=age_ms)))
     board = compare(before, after)
-    (text,) = causes(board.workers, board.regions).values()
+    (text,) = causes(board).values()
     assert words in text
 
 
@@ -222,7 +228,7 @@ def test_a_worker_that_gets_all_requests_is_named_with_its_busiest_region() -> N
         return sample(at_s, reply)
 
     board = compare(at(0.0, requests=0, commit=0), at(1.0, requests=3000, commit=500))
-    assert causes(board.workers, board.regions) == {(1, 0): "takes 100% of all requests, most of it in region 1"}
+    assert causes(board) == {(1, 0): "takes 100% of all requests, most of it in region 1"}
 
 
 @pytest.mark.parametrize("cpu_us", [300_000, 990_000])
@@ -236,13 +242,13 @@ def test_a_busy_worker_says_why_its_region_is_not_split(skew: Skew, words: str, 
         return sample(second, node(1, busy, worker(1, pid=101), regions=regions, summary=summary))
 
     board = compare(at(0), at(1))
-    (text,) = causes(board.workers, board.regions).values()
+    (text,) = causes(board).values()
     assert "region 1 cannot be split" in text and words in text
 
 
 def test_an_idle_worker_is_not_called_slow() -> None:
     board = compare(sample(0.0, node(1)), sample(1.0, node(1)))
-    assert causes(board.workers, board.regions) == {}
+    assert causes(board) == {}
 
 
 # ---- events ---------------------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from nokv import PermissionDeniedError
-from nokv.cli.cluster.holds import holds
+from nokv.cli.cluster.ctl import holds
 from nokv.cli.common import entry
 from nokv.node.admin import AdminRequest
 from nokv.proto.control import HoldSafePointReply, HoldSafePointRequest

@@ -87,7 +87,10 @@ async def write_together(site: Site, asked: WriteTogether) -> WriteTogether:
     """Commit the transaction."""
     async with site.db.begin() as tx:
         for name in asked.puts:
-            await tx.put(key_of(name), to_value(asked.number), ttl=asked.ttl_ms / 1000 or None)
+            if asked.ttl_ms:
+                await tx.put(key_of(name), to_value(asked.number), ttl=asked.ttl_ms / 1000)
+            else:
+                await tx.put(key_of(name), to_value(asked.number))
         for name in asked.deletes:
             await tx.delete(key_of(name))
     return asked

@@ -41,7 +41,7 @@ class TableMerge:
         self._records_fit = _records_fit(now, then, dropped=now.indexes)  # until the annex is known
         self._global: Final = tuple(layout.entries(name) for name, one in then.indexes.items() if not one.local)
         self._local: Final = {name for name, one in then.indexes.items() if one.local}
-        self._derived: Final = layout.definition + b"i/", layout.build_position(""), layout.migration
+        self._derived: Final = layout.definition + b"i/", layout.build_position(""), layout.migration, layout.jobs
         self._newer_entries: Final[dict[bytes, list[bytes]]] = {}
         self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
 

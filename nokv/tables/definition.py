@@ -292,6 +292,7 @@ class Layout:
         self.history: Final = self.definition + b"H"
         self.migration: Final = self.definition + b"m"
         """The key of the BuildPosition of `migrate`."""
+        self.jobs: Final = self.definition + b"j/"
 
     def entries(self, index: str) -> bytes:
         """The prefix of the entries of a global index."""
@@ -313,7 +314,7 @@ class Layout:
 
     def job_position(self, job: str) -> bytes:
         """The key of the BuildPosition of an `update` or `delete` of a selection."""
-        return b"%sj/%s" % (self.definition, checked_name("a job", job).encode())
+        return self.jobs + checked_name("a job", job).encode()
 
     def decoded(self, raw: bytes) -> Definition:
         """The definition in stored bytes. Raises TableError."""

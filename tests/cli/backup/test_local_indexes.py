@@ -53,6 +53,13 @@ async def test_overwrite_keeps_newer_records_and_removes_stale_entries(db: Async
     await assert_has(orders(db), [SAVED[0], NEWER, SAVED[1]])
 
 
+async def test_a_job_that_overwrite_has_undone_begins_again(db: AsyncMemoryClient, tmp_path: Path) -> None:
+    await orders(db).scan().update(lambda order: order | {"state": "wrong"}, job="fix")
+    await restore(db, Directory(tmp_path / "saved"), overwrite=True)
+    await orders(db).scan().update(lambda order: order | {"state": "right"}, job="fix")
+    assert [order["state"] for order in await orders(db).scan().all()] == ["right"] * 3
+
+
 @pytest.mark.parametrize("option", ["overwrite", "replace"])
 async def test_a_newer_local_index_leaves_no_entries(db: AsyncMemoryClient, tmp_path: Path, option: str) -> None:
     await orders(db, later=nokv.Index("shop", "payment", local=True)).create()

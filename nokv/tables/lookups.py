@@ -2,6 +2,7 @@
 
 import base64
 import hashlib
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, Generic, NoReturn, TypeVar
@@ -52,7 +53,10 @@ class SelectionBase(Generic[T, R]):
                 self._on_error(error)
         if (function := change.function) is None:
             return {}, list(records)
-        return {primary: changed(schema, function, primary, record) for primary, record in records.items()}, []
+        began_s = time.monotonic()
+        puts = {primary: changed(schema, function, primary, record) for primary, record in records.items()}
+        change.record_s = (time.monotonic() - began_s) / len(puts) if puts else change.record_s
+        return puts, []
 
     def _records(
         self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Iteration | PageSeries | None = None

@@ -18,7 +18,7 @@ from nokv.client.transactions.write_buffer import value_of
 from nokv.tables.bounds import Selected
 from nokv.tables.definition import Annex, BuildPosition
 from nokv.tables.indexes import NewRecord, Record
-from nokv.tables.results import BuildProgress, Reached
+from nokv.tables.results import BuildProgress, OnProgress, Reached
 from nokv.tables.schema import Schema
 from nokv.tables.values import shown
 
@@ -32,6 +32,8 @@ END: Final = b"\xff"
 WINDOW_BYTES_MAX: Final = 24 << 20
 """Memory for the primary keys of a change on a client: about 400,000 integers. More keys take further passes."""
 KEY_OVERHEAD_BYTES: Final = 56
+FUNCTION_S_MAX: Final = 0.5
+"""A slow function gets smaller batches, because other writers of their records wait for a repeated batch."""
 
 PAGE_SERIES: Final[WeakKeyDictionary[TxnContent, dict[str, dict[bytes | None, "PageSeries"]]]] = WeakKeyDictionary()
 """For each transaction and selection, the series that further pages continue, by the last key of the previous page."""
@@ -76,7 +78,8 @@ class SelectionChange(Generic[R]):
         self.last = END
         """The position after these keys."""
         self.record_bytes = 16 << 10
-        """The mean size of the records in the last batch."""
+        self.record_s = 0.0
+        """The mean size of the records in the last batch, and the mean duration of the function."""
 
     def add(self, primary: bytes) -> None:
         """Add the encoded primary key of an entry."""
@@ -92,6 +95,8 @@ class SelectionChange(Generic[R]):
     def batch_after(self, position: bytes, size: int, bytes_max: int) -> tuple[list[bytes], bytes]:
         """The next keys, and the position after them. Another program may have passed all keys."""
         keys = self.primaries
+        if size * self.record_s > FUNCTION_S_MAX:
+            size = int(FUNCTION_S_MAX / self.record_s)
         end = (at := keys.bisect_right(position)) + max(1, min(size, bytes_max // self.record_bytes))
         return keys[at:end], keys[end - 1] if end < len(keys) else max(position, self.last)
 
@@ -106,6 +111,13 @@ def checked_function(function: Update[R]) -> Update[R]:
     if not callable(function) or inspect.iscoroutinefunction(function):
         raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
     return function
+
+
+def checked_callback(on_progress: OnProgress) -> Callable[[BuildProgress], object]:
+    """Check the `on_progress` of a change. Raises TypeError."""
+    if on_progress is not None and (not callable(on_progress) or inspect.iscoroutinefunction(on_progress)):
+        raise TypeError(f"on_progress must be a plain function, not {on_progress!r:.80}")
+    return on_progress or (lambda _progress: None)
 
 
 def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record: R) -> NewRecord[R]:

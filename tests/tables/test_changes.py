@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -106,9 +107,19 @@ def test_a_complete_job_warns_that_it_changes_nothing(users: Users, caplog: pyte
 
 
 def test_a_wrong_on_progress_is_refused_before_the_first_batch(users: Users) -> None:
-    with pytest.raises(TypeError, match="on_progress must be a function, not bool"):
+    with pytest.raises(TypeError, match="on_progress must be a plain function, not True"):
         users.scan().update(older, on_progress=True)
     assert not any(changes(users))
+
+
+def test_a_slow_function_gets_small_batches(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, progress = ManualClock(), []
+    monkeypatch.setattr("nokv.tables.lookups.time", Mock(monotonic=clock))
+
+    users.scan().update(lambda user: clock.advance(0.2) or older(user), on_progress=progress.append)
+
+    assert [one.done for one in progress[:3]] == [4, 6, 8]
+    assert changes(users) == [1] * COUNT
 
 
 def test_two_programs_share_a_job(users: Users) -> None:

@@ -33,7 +33,16 @@ from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
 from nokv.tables.schema import UNSEEN, Schema, log
 from nokv.tables.search import Search
-from nokv.tables.visits import END, PAGE_SERIES, Iteration, PageSeries, SelectionChange, Update, checked_function
+from nokv.tables.visits import (
+    END,
+    PAGE_SERIES,
+    Iteration,
+    PageSeries,
+    SelectionChange,
+    Update,
+    checked_callback,
+    checked_function,
+)
 
 R = TypeVar("R")
 
@@ -153,9 +162,7 @@ class AsyncSelection(SelectionBase[Target, R]):
             return await self._change(None, job, on_progress)
 
     async def _change(self, function: Update[R] | None, job: str | None, on_progress: OnProgress) -> int:
-        if not callable(report := on_progress or (lambda _progress: None)):
-            raise TypeError(f"on_progress must be a function, not {type(on_progress).__name__}")
-        db = self._target
+        db, report = self._target, checked_callback(on_progress)
         if isinstance(db, AsyncTxn) and job is None:
             await self._visit_keys((change := SelectionChange(function, None)).add)
             done = await write_in_parts(db, self._schema, change.primaries, partial(self._write_part, db, change))
@@ -177,11 +184,14 @@ class AsyncSelection(SelectionBase[Target, R]):
                     async for reached in commit_batches(db, partial(self._write_batch, change, key)):
                         done, failures = reached.records or 0, 0
                         report(change.progress(self._index, reached))
-                except (TimeoutError, UnavailableError):
-                    if (failures := failures + 1) > FAILED_READS_MAX:
+                except (TimeoutError, UnavailableError) as error:
+                    failures += 1
+                    if failures > FAILED_READS_MAX or getattr(error.__cause__, "code", "") == "disk_full":
                         raise
         except Exception as error:
-            error.add_note(f"Earlier batches have changed {done} records. Only a call with a job can continue them.")
+            remedy = "The same job continues after them." if job else "Without a job, a new call changes them again."
+            if done:
+                error.add_note(f"Earlier batches have changed {done} records. {remedy}")
             raise
         finally:
             if job is None:

@@ -12,7 +12,7 @@ Modules
 -------
 _async/           the recipes themselves, and their parts: leases, lines of waiters, claims of jobs, retries
 _sync/            the same for threads, generated from _async by `ops/unasync.py`
-arguments         the check that a client or transaction is of the right kind
+arguments         the checks of clients, transactions and delays
 async_helper      a background task
 blocking_helper   the twin for threads
 local_copy        a dict that only its owner changes

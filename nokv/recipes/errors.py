@@ -1,5 +1,7 @@
 """The errors of recipes, and how recipes treat the errors of the client."""
 
+from contextlib import suppress
+
 from nokv.client.errors import (
     CommitUnknownError,
     LimitError,
@@ -32,3 +34,10 @@ def as_timeout(error: CommitUnknownError) -> TimeoutError:
     timeout = TimeoutError(str(error), outcome="unknown")
     timeout.primary, timeout.start_ts = error.primary, error.start_ts
     return timeout
+
+
+def error_text(error: BaseException) -> str:
+    """The class and the message of an error."""
+    with suppress(Exception):  # `__str__` is code of the program
+        return f"{type(error).__name__}: {error}".removesuffix(": ")
+    return type(error).__name__

@@ -13,7 +13,12 @@ from nokv.proto.kv import Mutation, MutationOp
 
 TTL_S: Final = 15.0
 """Default duration of a lease."""
+RENEWALS: Final = 3
+"""Renewals per TTL."""
 SAFE_PART: Final = 0.8
+OVERDUE_PART: Final = 0.45
+"""The part of its TTL after which an entry is taken over. Its writer renews it after a third. The others read it that
+often, too, so they take over before SAFE_PART has passed."""
 ROUNDING_S: Final = 0.002
 """The oracle rounds its clock and its windows to milliseconds."""
 

@@ -9,7 +9,6 @@ the local time of the request. As soon as the watch has passed this timestamp, t
 committed before the request.
 """
 
-import logging
 import math
 from contextlib import suppress
 from types import TracebackType
@@ -32,6 +31,7 @@ from nokv.client.errors import (
 from nokv.client.results import Change
 from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.watching.async_watch import AsyncWatch
+from nokv.recipes._async.retries import log
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.local_copy import LocalCopy
 
@@ -44,8 +44,6 @@ DENIED_RETRY_S: Final = 2.0
 """Pause after a refusal for lack of rights. A `refresh` ends the pause."""
 MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
-
-_log: Final = logging.getLogger("nokv.recipes")
 
 
 class AsyncCachedSpace(LocalCopy[K, V]):
@@ -211,13 +209,13 @@ class AsyncCachedSpace(LocalCopy[K, V]):
                 break
             except ACCESS_ERRORS as error:
                 if denied_at != self._position:
-                    _log.error("%r is not updated until its user may read it again: %s", self, error)
+                    log.error("%r is not updated until its user may read it again: %s", self, error)
                 denied_at, self._is_awaited, self._denial = self._position, False, error
                 helper.notify()
                 await helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
                 if not error.retryable:
-                    _log.error("%r is not updated any more: %s", self, error)
+                    log.error("%r is not updated any more: %s", self, error)
                     self._failure = error
                     break
                 await helper.wait_for(lambda: False, RETRY_S)
@@ -263,7 +261,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
 
     def _leave_out(self, error: CodecError) -> None:
         """Log an undecodable pair and remove its key, because the previous value is outdated."""
-        _log.warning("%r skips a pair that cannot be decoded: %s", self, error)
+        log.warning("%r skips a pair that cannot be decoded: %s", self, error)
         try:
             key = self._space.decoded_key(error.key)
         except CodecError:

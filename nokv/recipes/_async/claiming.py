@@ -28,12 +28,12 @@ from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.ids import Ts
 from nokv.proto.kv import LISTED_ITEMS_MAX, Claim, Mark, MutationOp, SequenceReply
 from nokv.proto.updates import Add, encode_steps
-from nokv.recipes._async.job import add_job, decode_job, fail_job, give_back_job, make_dead, remove_job
+from nokv.recipes._async.job import add_job, fail_job, give_back_job, make_dead, remove_job
 from nokv.recipes._async.lease import remove_lease, run_timed
 from nokv.recipes._async.line import Blocked
 from nokv.recipes._async.retries import add_to, transact
 from nokv.recipes.lease_terms import Predecessors, Terms, Written, new_token, seconds_until
-from nokv.recipes.queue_layout import ATTEMPT, DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, due_ms, job_id_at
+from nokv.recipes.queue_layout import ATTEMPT, DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, decode_job, due_ms, job_id_at
 
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""

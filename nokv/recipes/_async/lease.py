@@ -24,16 +24,14 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import deadline
 from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, NokvError, WrongThreadError
 from nokv.client.transactions.write import Write
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
-from nokv.recipes._async.renewer import Renewer
 from nokv.recipes._async.retries import add_to, clean_up, commit_if, log, transact
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.errors import LeaseLostError, as_timeout
-from nokv.recipes.lease_terms import ROUNDING_S, SAFE_PART, Terms, Written
+from nokv.recipes.lease_terms import OVERDUE_PART, RENEWALS, ROUNDING_S, SAFE_PART, Terms, Written
 
-RENEWALS: Final = 3
-"""Renewals per TTL."""
 RENEWED_TOGETHER_MAX: Final = 32
 """Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
 COMMIT_POLL_S: Final = 0.002
@@ -82,7 +80,7 @@ class AsyncLease:
 
         Args:
             keeper: renews it in the background once it is started.
-            restores: write the value again if it has expired. Other owners may use the same value, see `renewer`.
+            restores: write the value again if it has expired. Other owners may use the same value, see `Renewer`.
         """
         # Constant
         self._db = db
@@ -296,3 +294,45 @@ class Keeper:
             elif self.leases.pop(key, None) is not None:
                 log.warning("the lease of %s expires, because the program dropped the object", printable(key))
         return await AsyncLease.maintain(leases) if leases else math.inf
+
+
+class Renewer:
+    """Decides which of several registrations with the same key and value renews and removes the entry. The value
+    belongs to the program and cannot name an owner, so the commit timestamp of the entry identifies its last writer.
+
+    The last writer renews and removes the entry. The others only read it, and take over when a renewal is overdue.
+    """
+
+    def __init__(self, key: bytes, written_ts: float) -> None:
+        """The registration has written the entry at `written_ts`."""
+        self._key = key
+        self._own_ts = written_ts
+        self._last: AsyncTxn | None = None
+        """The last renewal. It may not have committed."""
+
+    async def is_foreign(self, tx: AsyncTxn) -> bool:
+        """Whether the entry exists and another registration has written it last."""
+        ts = await tx.written_at(self._key)
+        if not ts or ts == self._own_ts:
+            return False
+        last = self._last
+        if last is None:
+            return True
+        may_commit = last.outcome in ("open", "unknown") and ts > last.start_ts
+        if may_commit or ts == last.commit_ts:
+            self._own_ts = ts
+        return ts != self._own_ts
+
+    async def foreign_age(self, tx: AsyncTxn) -> float | None:
+        """The part of its TTL that has passed since another registration has written the entry.
+
+        None: the caller must renew the entry in `tx`.
+        """
+        if await self.is_foreign(tx):
+            written_ms = physical_ms(Ts(await tx.written_at(self._key) or 0))
+            async for entry in tx.scan(self._key, self._key + b"\0", keys_only=True):
+                age_ms, ttl_ms = physical_ms(Ts(tx.start_ts)) - written_ms, entry.expire_ms - written_ms
+                if age_ms < OVERDUE_PART * ttl_ms:
+                    return age_ms / ttl_ms
+        self._last = tx
+        return None

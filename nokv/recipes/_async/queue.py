@@ -13,18 +13,18 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
 from nokv.client.hooks import observed
-from nokv.client.limits import VALUE_TTL_MS_MAX, BytesLike, as_bytes, checked_seconds
+from nokv.client.limits import BytesLike, as_bytes
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._async.claiming import Hints, NextJobs, Undecodable
-from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job, decode_job
+from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job
 from nokv.recipes._async.lease import AsyncLease, Keeper
 from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Retries, log, transact
-from nokv.recipes.arguments import checked_kind
+from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
-from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy
+from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, decode_job
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
@@ -87,7 +87,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
         if max_attempts is not None and max_attempts < 1:
             raise UsageError(f"max_attempts must be 1 or more, not {max_attempts}; None means no limit")
-        self._policy = RetryPolicy(ttl if backoff is None else _checked_delay("backoff", backoff), max_attempts)
+        self._policy = RetryPolicy(ttl if backoff is None else checked_delay("backoff", backoff), max_attempts)
 
         # Volatile
         self._numbers = count()
@@ -116,7 +116,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """
         if isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
-        db, keys, delay_s = self._db, self._keys, _checked_delay("delay", delay)
+        db, keys, delay_s = self._db, self._keys, checked_delay("delay", delay)
         jobs = [(self._new_suffix(), self._codec.encode(value)) for value in values]
 
         async def add(tx: AsyncTxn) -> None:
@@ -292,11 +292,3 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             return None
         await tx.delete_many((prefix + job_id, self._keys.dead_reasons + job_id))
         return job_id[TS_DIGITS:], raw
-
-
-def _checked_delay(name: str, seconds: float) -> float:
-    if not checked_seconds(name, seconds) >= 0:
-        raise UsageError(f"{name} must be 0 or more seconds, not {seconds!r}")
-    if seconds * 1000 > VALUE_TTL_MS_MAX:
-        raise UsageError(f"{name} must be at most {VALUE_TTL_MS_MAX // 1000} seconds (34 years), not {seconds!r}")
-    return seconds

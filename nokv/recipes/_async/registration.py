@@ -43,7 +43,6 @@ class AsyncRegistration(Generic[K, V]):
             raise UsageError("cannot register in a space of a transaction or a snapshot: use the client's space")
         self._db = space.target
         self._space = space
-        self._key = key
         self._value = value
         self._raw_key = space.raw_key(key)
         self._ttl = checked_lease_ttl(ttl)

@@ -12,7 +12,6 @@ the local time of the request. As soon as the watch has passed this timestamp, t
 committed before the request.
 """
 
-import logging
 import math
 from contextlib import suppress
 from types import TracebackType
@@ -35,6 +34,7 @@ from nokv.client.errors import (
 from nokv.client.results import Change
 from nokv.client.spaces.blocking_space import Space
 from nokv.client.watching.blocking_watch import Watch
+from nokv.recipes._sync.retries import log
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.local_copy import LocalCopy
 
@@ -47,8 +47,6 @@ DENIED_RETRY_S: Final = 2.0
 """Pause after a refusal for lack of rights. A `refresh` ends the pause."""
 MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
-
-_log: Final = logging.getLogger("nokv.recipes")
 
 
 class CachedSpace(LocalCopy[K, V]):
@@ -214,13 +212,13 @@ class CachedSpace(LocalCopy[K, V]):
                 break
             except ACCESS_ERRORS as error:
                 if denied_at != self._position:
-                    _log.error("%r is not updated until its user may read it again: %s", self, error)
+                    log.error("%r is not updated until its user may read it again: %s", self, error)
                 denied_at, self._is_awaited, self._denial = self._position, False, error
                 helper.notify()
                 helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
                 if not error.retryable:
-                    _log.error("%r is not updated any more: %s", self, error)
+                    log.error("%r is not updated any more: %s", self, error)
                     self._failure = error
                     break
                 helper.wait_for(lambda: False, RETRY_S)
@@ -266,7 +264,7 @@ class CachedSpace(LocalCopy[K, V]):
 
     def _leave_out(self, error: CodecError) -> None:
         """Log an undecodable pair and remove its key, because the previous value is outdated."""
-        _log.warning("%r skips a pair that cannot be decoded: %s", self, error)
+        log.warning("%r skips a pair that cannot be decoded: %s", self, error)
         try:
             key = self._space.decoded_key(error.key)
         except CodecError:

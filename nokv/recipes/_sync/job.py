@@ -5,7 +5,6 @@
 
 import os
 from asyncio import CancelledError
-from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
@@ -14,13 +13,13 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError
 from nokv.client.hooks import observed
-from nokv.client.spaces.codecs import Codec
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
 from nokv.recipes._sync.lease import Lease, remove_lease
 from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_kind
+from nokv.recipes.errors import error_text
 from nokv.recipes.lease_terms import TTL_S, Terms
 from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
@@ -86,23 +85,6 @@ def _is_shutdown(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_shutdown, error.exceptions))
     return isinstance(error, SHUTDOWNS)
-
-
-def error_text(error: BaseException) -> str:
-    """The class and the message of an error."""
-    with suppress(Exception):  # `__str__` is code of the program
-        return f"{type(error).__name__}: {error}".removesuffix(": ")
-    return type(error).__name__
-
-
-def decode_job(codec: Codec[V], raw: bytes) -> V:
-    """Decode a job. Raises ValueError also for a codec of the program that raises other errors, as pickle does."""
-    try:
-        return codec.decode(raw)
-    except Exception as error:
-        if isinstance(error, ValueError):
-            raise
-        raise ValueError(error_text(error)) from error
 
 
 @observed(lambda self, call: (self._db, "queue", self._key.rpartition(b"job:")[0], call), __exit__="end_job")

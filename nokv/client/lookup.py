@@ -68,6 +68,16 @@ class Found(NamedTuple):
         return Found(self.ts, pairs, values, expiries) if len(values) == len(set(keys)) else None
 
 
+class SharedLookup:
+    """A lookup that may share its requests."""
+
+    __slots__ = ("found", "query")
+
+    def __init__(self, query: Query) -> None:
+        self.query: Final = query
+        self.found: Found | None = None
+
+
 def are_one_snapshot(first: LookupReply, rest: list[LookupReply]) -> bool:
     """Whether no value of `rest` can come from a transaction that has locked keys after another reply read them."""
     untimed = [one for one in (first, *rest) if one.ts == LATEST]

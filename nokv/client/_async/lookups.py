@@ -23,7 +23,7 @@ from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.errors import NokvError
-from nokv.client.lookup import NO_RANGE, Found, Query, are_one_snapshot, missing_keys
+from nokv.client.lookup import NO_RANGE, Found, Query, SharedLookup, are_one_snapshot, missing_keys
 from nokv.client.older_nodes import UnsupportedError
 from nokv.client.results import pairs_of
 from nokv.client.routing.key_range import Cursor
@@ -53,16 +53,6 @@ _LOOKUP: Final = int(Kind.KV_LOOKUP)
 _decode: Final = msgspec.msgpack.Decoder(LookupReply).decode
 
 
-class _Shared:
-    """A lookup that may share its requests."""
-
-    __slots__ = ("found", "query")
-
-    def __init__(self, query: Query) -> None:
-        self.query: Final = query
-        self.found: Found | None = None
-
-
 class Lookups:
     """Lookups of one client."""
 
@@ -79,7 +69,7 @@ class Lookups:
         self._leases_task = AsyncBackgroundTask(sender.net, self._ask_for_leases)
         self._limits_task = AsyncBackgroundTask(sender.net, sender.refresh_limits)
         self._is_spread: dict[bytes, bool] = {}  # whether the table of a stable key had several regions at last
-        self._coalescer: AsyncCoalescer[_Shared, Found | None] = AsyncCoalescer(
+        self._coalescer: AsyncCoalescer[SharedLookup, Found | None] = AsyncCoalescer(
             sender.net, sender.cache, self._read_together, self._read_alone, writes=False
         )
 
@@ -121,7 +111,7 @@ class Lookups:
         """
         if may_share and ts == LATEST and 0 < query.limit <= SHARED_PAIRS_MAX and self._is_spread.get(query.stable):
             with begin() as ctx:
-                shared = _Shared(query)
+                shared = SharedLookup(query)
                 await self._coalescer.submit(ctx, query.range.start, shared, query.limit / PAGES_PAIRS_MAX)
                 return shared.found or await self._read_alone(ctx, shared)
         cursor = Cursor(query.range if query.limit else NO_RANGE, reverse=query.reverse)
@@ -136,15 +126,15 @@ class Lookups:
                 missing = await self._next_step(ctx, query, cursor, found)
         return found
 
-    async def _read_alone(self, ctx: CallContext, shared: _Shared) -> Found:
+    async def _read_alone(self, ctx: CallContext, shared: SharedLookup) -> Found:
         shared.found = found = await self.read(lambda: nullcontext(ctx), shared.query, LATEST, may_share=False)
         return found
 
     async def _read_together(
-        self, ctx: CallContext, pending: Callable[[], tuple[_Shared, ...]], on_refusal: OnRefusal
+        self, ctx: CallContext, pending: Callable[[], tuple[SharedLookup, ...]], on_refusal: OnRefusal
     ) -> Mapping[bytes, Found | None]:
         """Give their results to the lookups that two steps without a repetition answer."""
-        calls, sent = pending(), list[_Shared]()
+        calls, sent = pending(), list[SharedLookup]()
         first, unanswered = calls[0].query, dict.fromkeys([call.query.range.start for call in calls])
 
         def build(region: Region) -> bytes:

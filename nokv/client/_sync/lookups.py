@@ -26,7 +26,7 @@ from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.errors import NokvError
-from nokv.client.lookup import NO_RANGE, Found, Query, are_one_snapshot, missing_keys
+from nokv.client.lookup import NO_RANGE, Found, Query, SharedLookup, are_one_snapshot, missing_keys
 from nokv.client.older_nodes import UnsupportedError
 from nokv.client.results import pairs_of
 from nokv.client.routing.key_range import Cursor
@@ -56,16 +56,6 @@ _LOOKUP: Final = int(Kind.KV_LOOKUP)
 _decode: Final = msgspec.msgpack.Decoder(LookupReply).decode
 
 
-class _Shared:
-    """A lookup that may share its requests."""
-
-    __slots__ = ("found", "query")
-
-    def __init__(self, query: Query) -> None:
-        self.query: Final = query
-        self.found: Found | None = None
-
-
 class Lookups:
     """Lookups of one client."""
 
@@ -82,7 +72,7 @@ class Lookups:
         self._leases_task = BlockingBackgroundTask(sender.net, self._ask_for_leases)
         self._limits_task = BlockingBackgroundTask(sender.net, sender.refresh_limits)
         self._is_spread: dict[bytes, bool] = {}  # whether the table of a stable key had several regions at last
-        self._coalescer: BlockingCoalescer[_Shared, Found | None] = BlockingCoalescer(
+        self._coalescer: BlockingCoalescer[SharedLookup, Found | None] = BlockingCoalescer(
             sender.net, sender.cache, self._read_together, self._read_alone, writes=False
         )
 
@@ -124,7 +114,7 @@ class Lookups:
         """
         if may_share and ts == LATEST and 0 < query.limit <= SHARED_PAIRS_MAX and self._is_spread.get(query.stable):
             with begin() as ctx:
-                shared = _Shared(query)
+                shared = SharedLookup(query)
                 self._coalescer.submit(ctx, query.range.start, shared, query.limit / PAGES_PAIRS_MAX)
                 return shared.found or self._read_alone(ctx, shared)
         cursor = Cursor(query.range if query.limit else NO_RANGE, reverse=query.reverse)
@@ -139,15 +129,15 @@ class Lookups:
                 missing = self._next_step(ctx, query, cursor, found)
         return found
 
-    def _read_alone(self, ctx: CallContext, shared: _Shared) -> Found:
+    def _read_alone(self, ctx: CallContext, shared: SharedLookup) -> Found:
         shared.found = found = self.read(lambda: nullcontext(ctx), shared.query, LATEST, may_share=False)
         return found
 
     def _read_together(
-        self, ctx: CallContext, pending: Callable[[], tuple[_Shared, ...]], on_refusal: OnRefusal
+        self, ctx: CallContext, pending: Callable[[], tuple[SharedLookup, ...]], on_refusal: OnRefusal
     ) -> Mapping[bytes, Found | None]:
         """Give their results to the lookups that two steps without a repetition answer."""
-        calls, sent = pending(), list[_Shared]()
+        calls, sent = pending(), list[SharedLookup]()
         first, unanswered = calls[0].query, dict.fromkeys([call.query.range.start for call in calls])
 
         def build(region: Region) -> bytes:

@@ -50,7 +50,7 @@ from nokv.proto.replication.cluster_records import (
 )
 from nokv.proto.stores import ChangeStore, RegisterStore, StoreRecord, StoreRefusalReason, StoreStart, StoreState
 from nokv.region.route_table import tiling_fault
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, Engine, Reader, decode_stored
 from nokv.storage.keys import (
     CONTROL_FORMAT_KEY,
     CONTROL_NEXT_ID_KEY,
@@ -80,13 +80,6 @@ T = TypeVar("T")
 
 _META: Final = ColumnFamily.META
 _command_decoder: Final = msgspec.msgpack.Decoder(ControlCommand)
-_store_decoder: Final = msgspec.msgpack.Decoder(StoreInfo)
-_record_decoder: Final = msgspec.msgpack.Decoder(StoreRecord)
-_region_decoder: Final = msgspec.msgpack.Decoder(Region)
-_safe_point_decoder: Final = msgspec.msgpack.Decoder(SafePoint)
-_cluster_records_decoder: Final = msgspec.msgpack.Decoder(ClusterRecords)
-_release_decoder: Final = msgspec.msgpack.Decoder(tuple[Ts, Ts])
-_int_decoder: Final = msgspec.msgpack.Decoder(int)
 
 
 class ControlSnapshot(Struct, frozen=True):
@@ -149,19 +142,19 @@ class ControlState:
             CorruptionError: a record cannot be decoded.
         """
         engine = self._engine
-        tso_ahead = _read(_int_decoder, engine, CONTROL_TSO_KEY, 0)
-        next_id = _read(_int_decoder, engine, CONTROL_NEXT_ID_KEY, FIRST_ID)
+        tso_ahead = _read(int, engine, CONTROL_TSO_KEY, 0)
+        next_id = _read(int, engine, CONTROL_NEXT_ID_KEY, FIRST_ID)
         assert tso_ahead >= self._tso_ahead and next_id >= self.next_id, "a snapshot is newer than what it replaces"
         self._tso_ahead = Ts(tso_ahead)
-        self._tso_origin = Ts(_read(_int_decoder, engine, CONTROL_TSO_ORIGIN_KEY, 0))
-        self._release = _read(_release_decoder, engine, CONTROL_TSO_RELEASE_KEY, (Ts(0), Ts(0)))
+        self._tso_origin = Ts(_read(int, engine, CONTROL_TSO_ORIGIN_KEY, 0))
+        self._release = _read(tuple[Ts, Ts], engine, CONTROL_TSO_RELEASE_KEY, (Ts(0), Ts(0)))
         self._ids = IdAllocator(next_id)
         self._stores = {store.id: store for store in read_stores(engine)}
         self._records = read_store_records(engine)
         self._directory = Directory(read_regions(engine))
-        self._safe_point = _read(_safe_point_decoder, engine, CONTROL_SAFE_POINT_KEY, SafePoint())
-        self._data_format = _read(_int_decoder, engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
-        self._cluster_records = _read(_cluster_records_decoder, engine, CONTROL_RECORDS_KEY, ClusterRecords())
+        self._safe_point = _read(SafePoint, engine, CONTROL_SAFE_POINT_KEY, SafePoint())
+        self._data_format = _read(int, engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
+        self._cluster_records = _read(ClusterRecords, engine, CONTROL_RECORDS_KEY, ClusterRecords())
 
     @classmethod
     def seed(
@@ -489,7 +482,7 @@ def read_stores(reader: Reader) -> tuple[StoreInfo, ...]:
         CorruptionError: a record cannot be decoded.
     """
     return tuple(
-        _decode(_store_decoder, key, value) for key, value in reader.scan(_META, *prefix_bounds(CONTROL_STORE_PREFIX))
+        _decode(StoreInfo, key, value) for key, value in reader.scan(_META, *prefix_bounds(CONTROL_STORE_PREFIX))
     )
 
 
@@ -500,7 +493,7 @@ def read_store_records(reader: Reader) -> dict[StoreId, StoreRecord]:
         CorruptionError: a record cannot be decoded.
     """
     return {
-        decode_store_state_key(key): _decode(_record_decoder, key, value)
+        decode_store_state_key(key): _decode(StoreRecord, key, value)
         for key, value in reader.scan(_META, *prefix_bounds(CONTROL_STORE_STATE_PREFIX))
     }
 
@@ -512,25 +505,22 @@ def read_regions(reader: Reader) -> tuple[Region, ...]:
         CorruptionError: a record cannot be decoded.
     """
     return tuple(
-        _decode(_region_decoder, key, value) for key, value in reader.scan(_META, *prefix_bounds(CONTROL_REGION_PREFIX))
+        _decode(Region, key, value) for key, value in reader.scan(_META, *prefix_bounds(CONTROL_REGION_PREFIX))
     )
 
 
-def _read(decoder: "msgspec.msgpack.Decoder[T]", reader: Reader, key: bytes, default: T) -> T:
+def _read(kind: type[T], reader: Reader, key: bytes, default: T) -> T:
     """The record at `key`, or `default` if there is none.
 
     Raises:
         CorruptionError: the record cannot be decoded.
     """
     value = reader.get(_META, key)
-    return default if value is None else _decode(decoder, key, value)
+    return default if value is None else _decode(kind, key, value)
 
 
-def _decode(decoder: "msgspec.msgpack.Decoder[T]", key: bytes, value: bytes) -> T:
-    try:
-        return decoder.decode(value)
-    except msgspec.DecodeError as error:
-        raise CorruptionError(f"group 0 record {key!r}: {error}") from error
+def _decode(kind: type[T], key: bytes, value: bytes) -> T:
+    return decode_stored(value, kind, f"group 0 record {key!r}")
 
 
 # ---- gateway checks -------------------------------------------------------------------------------------------------

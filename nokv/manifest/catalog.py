@@ -23,7 +23,7 @@ from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.region import PeerRole, Region, RegionState
 from nokv.region.lifecycle import check_change
 from nokv.runtime.fault_sites import site
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader, decode_stored
 from nokv.storage.keys import CATALOG_PREFIX, catalog_key, prefix_bounds
 
 NO_STORE: Final = StoreId(0)
@@ -49,9 +49,6 @@ class CatalogEntry(Struct, array_like=True, frozen=True):
     def exists(self) -> bool:
         """Whether the store has the replica. Otherwise the entry is its tombstone."""
         return self.region.state is not RegionState.TOMBSTONE
-
-
-_entry_decoder: Final = msgspec.msgpack.Decoder(CatalogEntry)
 
 
 class CatalogError(ValueError):
@@ -255,10 +252,7 @@ def read_entries(reader: Reader) -> tuple[CatalogEntry, ...]:
     """
     entries = []
     for key, value in reader.scan(_META, *prefix_bounds(CATALOG_PREFIX)):
-        try:
-            entry = _entry_decoder.decode(value)
-        except msgspec.DecodeError as error:
-            raise CorruptionError(f"catalog entry {key!r}: {error}") from error
+        entry = decode_stored(value, CatalogEntry, f"catalog entry {key!r}")
         if catalog_key(entry.region.id) != key:
             raise CorruptionError(f"catalog entry {key!r} describes region {entry.region.id}")
         entries.append(entry)

@@ -26,7 +26,7 @@ from nokv.mvcc.limits import ApplyLimits
 from nokv.mvcc.records import NO_TS, CommitRecord, TxnRecordTag, WriteKind, decode_commit, decode_txn_record, txn_keys
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.kv import GcReply, GcRequest
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, Engine, Reader, decode_stored
 from nokv.storage.keys import TS_BYTES, after_versions, decode_key, decode_ts, encode_bounds, encode_ts, gc_state_key
 
 NEWER_MAX: Final = 4
@@ -279,7 +279,6 @@ class GcState(Struct, array_like=True, frozen=True):
 
 NO_GC_STATE: Final = GcState()
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decoder: Final = msgspec.msgpack.Decoder(GcState)
 
 
 def read_gc_state(reader: Reader, region_id: RegionId) -> GcState:
@@ -291,10 +290,7 @@ def read_gc_state(reader: Reader, region_id: RegionId) -> GcState:
     stored = reader.get(ColumnFamily.META, gc_state_key(region_id))
     if stored is None:
         return NO_GC_STATE
-    try:
-        return _decoder.decode(stored)
-    except msgspec.DecodeError as error:
-        raise CorruptionError(f"safe point of region {region_id}: {error}") from error
+    return decode_stored(stored, GcState, f"safe point of region {region_id}")
 
 
 def write_gc_state(engine: Engine, region_id: RegionId, points: GcState) -> None:

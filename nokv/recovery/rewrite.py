@@ -33,7 +33,7 @@ from nokv.recovery.survey import fingerprint_of
 from nokv.recovery.transactions import TxnState
 from nokv.region.membership import conf_state_of
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, Engine, Reader, decode_stored
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.region_changes.moves.move_record import START_RECORDS, checkpoint_if_large, delete_log
@@ -70,10 +70,7 @@ class Progress(Struct, array_like=True, frozen=True):
 def read_progress(manifest: Reader) -> Progress | None:
     """The progress of the store's last recovery, None if there was none. Raises CorruptionError."""
     found = manifest.get(_META, keys.RECOVERY_KEY)
-    try:
-        return None if found is None else msgspec.msgpack.decode(found, type=Progress)
-    except msgspec.DecodeError as error:
-        raise CorruptionError(f"the record of the last recovery is not valid: {error}") from error
+    return None if found is None else decode_stored(found, Progress, "the record of the last recovery is not valid")
 
 
 def check_plan(store: StoppedStore, plan: Plan, start: StoreStart) -> Progress:

@@ -44,7 +44,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -85,6 +85,8 @@ BRING_BACK: Final = "mount or restore its volume; a node that is restarted witho
 _WORTHLESS: Final = frozenset({LOCK_FILE, STAMP_FILE_NEW, "lost+found"})
 """Names that an unused directory may contain. They are left by a crash before the stamp was written, or exist at the
 root of a new file system."""
+
+T = TypeVar("T")
 
 
 class DirectoryKind(Enum):
@@ -565,18 +567,20 @@ def read_start(data_dir: str | os.PathLike[str]) -> StoreStart:
 
 
 def _read_start(path: Path) -> _StartRecord:
+    remedy = "remove that file and start the node: the cluster then treats the node as if its disk was rolled back"
+    return _read_record(path, _StartRecord, remedy) or _StartRecord(0, b"")
+
+
+def _read_record(path: Path, kind: type[T], remedy: str) -> T | None:
+    """The JSON record in a file, or None if the file is missing. Raises DamagedDataError, StorageError."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_StartRecord)
+        return msgspec.json.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:
-        return _StartRecord(0, b"")
+        return None
     except OSError as error:
         raise_os_error(error, f"reading {path}")
     except msgspec.DecodeError as error:
-        reason = (
-            f"{START_FILE} is damaged ({error}); remove that file and start the node: the cluster then treats the "
-            "node as if its disk was rolled back"
-        )
-        raise DamagedDataError(path.parent, reason) from error
+        raise DamagedDataError(path.parent, f"{path.name} is damaged ({error}); {remedy}") from error
 
 
 def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: bool = False) -> StoreStart:
@@ -654,18 +658,7 @@ def read_join_record(data_dir: str | os.PathLike[str]) -> JoinRecord | None:
         DamagedDataError: the file is damaged.
         StorageError: the file system failed.
     """
-    path = Path(data_dir) / JOIN_FILE
-    try:
-        data = path.read_bytes()
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise_os_error(error, f"reading {path}")
-    try:
-        return msgspec.json.decode(data, type=JoinRecord)
-    except msgspec.DecodeError as error:
-        reason = f"{JOIN_FILE} is damaged ({error}); restore the file; if you cannot, {REJOIN_REMEDY}"
-        raise DamagedDataError(path.parent, reason) from error
+    return _read_record(Path(data_dir) / JOIN_FILE, JoinRecord, f"restore the file; if you cannot, {REJOIN_REMEDY}")
 
 
 def write_join_record(data_dir: str | os.PathLike[str], record: JoinRecord) -> None:

@@ -14,9 +14,11 @@ checkpoints. After a crash the Raft log replays what the transaction has lost.
 
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
-from msgspec import Struct
+from msgspec import DecodeError, Struct, msgpack
+
+T = TypeVar("T")
 
 
 class ColumnFamily(IntEnum):
@@ -74,6 +76,14 @@ class OutOfSpaceError(StorageError):
 class SnapshotExpiredError(Exception):
     """The engine has ended the snapshot, because it had to enlarge its memory map. Take a new snapshot and start
     again."""
+
+
+def decode_stored(raw: bytes, kind: type[T], what: str) -> T:
+    """Decode a stored MessagePack value. Raises CorruptionError, whose text begins with `what`."""
+    try:
+        return msgpack.decode(raw, type=kind)
+    except DecodeError as error:
+        raise CorruptionError(f"{what}: {error}") from error
 
 
 class Reader(Protocol):

@@ -39,7 +39,7 @@ from nokv.proto.raft import SnapshotHead
 from nokv.proto.region import Region
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader, decode_stored
 
 FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.LOCK, ColumnFamily.WRITE)
 """Column families with a region's records, in the order in which they are sent."""
@@ -132,7 +132,6 @@ class Staged(Struct, array_like=True, frozen=True):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(Staged).decode
 
 
 def read_records(reader: Reader, region_id: RegionId) -> tuple[tuple[bytes, bytes], ...]:
@@ -161,10 +160,7 @@ def read_staged(reader: Reader, region_id: RegionId) -> Staged | None:
         CorruptionError: the record is damaged.
     """
     found = reader.get(_META, keys.staged_snapshot_key(region_id))
-    try:
-        return None if found is None else _decode(found)
-    except msgspec.DecodeError as error:
-        raise CorruptionError(f"staged snapshot of region {region_id}: {error}") from error
+    return None if found is None else decode_stored(found, Staged, f"staged snapshot of region {region_id}")
 
 
 def write_staged(engine: Engine, region_id: RegionId, staged: Staged) -> None:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from nokv.proto.ids import Ts
-from nokv.storage.engine import CorruptionError
+from nokv.storage.engine import decode_stored
 
 RANGES_MAX: Final = 16_384
 """Maximum number of ranges in an index. This many ranges take about 4 MB and cover a million deleted keys. Above this
@@ -37,7 +37,6 @@ class EmptyRange(Struct, frozen=True, array_like=True, gc=False):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(list[EmptyRange]).decode
 
 
 class Page:
@@ -98,10 +97,7 @@ def decode_page(number: int, raw: bytes) -> Page:
     Raises:
         CorruptionError: the bytes are not a stored page.
     """
-    try:
-        return Page(number, _decode(raw))
-    except msgspec.DecodeError as error:
-        raise CorruptionError(f"page {number} of the index of empty ranges: {error}") from error
+    return Page(number, decode_stored(raw, list[EmptyRange], f"page {number} of the index of empty ranges"))
 
 
 class EmptyRanges:

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.storage.engine import COUNTED_FAMILIES, Bucket, ColumnFamily, CorruptionError, Engine
+from nokv.storage.engine import COUNTED_FAMILIES, Bucket, ColumnFamily, Engine, decode_stored
 from nokv.storage.keys import BUCKET_PAGE_PREFIX, BUCKETS_KEY, TS_BYTES, prefix_bounds
 
 BUCKET_RECORDS_MAX: Final = 8192
@@ -36,7 +36,6 @@ _TRACKED_STAMP: Final = b"2 %d"
 """The stamp if the records of the engine's Tracker match the data too. They cannot have a stamp of their own, because
 version 0.3 would keep it when a compaction numbers the transactions anew."""
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(list[Bucket]).decode
 
 
 def buckets_of(engine: Engine) -> "Buckets":
@@ -207,10 +206,8 @@ class Buckets:
                 engine.delete(_META, key)
             return []
         self._pages.extend(key.removeprefix(BUCKET_PAGE_PREFIX) for key, _raw in records[1:])
-        try:
-            return [bucket for _key, raw in records[1:] for bucket in _decode(raw)]
-        except msgspec.DecodeError as error:
-            raise CorruptionError(f"stored sizes of key ranges: {error}") from error
+        pages = [decode_stored(raw, list[Bucket], "stored sizes of key ranges") for _key, raw in records[1:]]
+        return [bucket for page in pages for bucket in page]
 
 
 def is_large(bucket: Bucket) -> bool:

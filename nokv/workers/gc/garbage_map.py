@@ -22,7 +22,7 @@ import msgspec
 
 from nokv.mvcc.garbage import NEVER, dead_run, due_after_write, due_of, survey
 from nokv.proto.ids import Ts
-from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, CorruptionError, Engine
+from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, Engine, decode_stored
 from nokv.storage.keys import GARBAGE_PREFIX, TS_BYTES, decode_ts, has_timestamp, next_key, prefix_bounds
 from nokv.storage.sizes.buckets import buckets_of, was_tracked
 
@@ -44,7 +44,6 @@ EMPTY_CHECKS: Final = 8
 
 _META: Final = ColumnFamily.META
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(tuple[Ts, dict[bytes, Ts]]).decode
 
 
 class _Section:
@@ -235,10 +234,10 @@ class GarbageMap:
         if b"" not in stored or not was_tracked(self._engine):
             self._changed.update(stored, [b""])
             return [_Section(b"", UNKNOWN if self._has_records(b"", b"") else NEVER, {})]
-        try:
-            return [_Section(start, *_decode(raw)) for start, raw in stored.items()]
-        except msgspec.DecodeError as error:
-            raise CorruptionError(f"stored map of garbage: {error}") from error
+        return [
+            _Section(start, *decode_stored(raw, tuple[Ts, dict[bytes, Ts]], "stored map of garbage"))
+            for start, raw in stored.items()
+        ]
 
 
 def _within(listed: dict[bytes, Ts], low: bytes, high: bytes) -> list[bytes]:

@@ -28,13 +28,11 @@ from nokv.proto.replication.region_changes import CommitMerge, PrepareMerge
 from nokv.region.merge import Merging, absorbed_with, frozen, merge_fault, merged, thawed, vanished
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, Engine, Reader, decode_stored
 from nokv.workers.replica.stored_state import stored_region, write_region
 
 _META: Final = ColumnFamily.META
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_merging: Final = msgspec.msgpack.Decoder(Merging).decode
-_decode_absorbed: Final = msgspec.msgpack.Decoder(tuple[RegionId, ...]).decode
 
 
 # ---- records --------------------------------------------------------------------------------------------------------
@@ -47,10 +45,7 @@ def read_merging(reader: Reader, region_id: RegionId) -> Merging | None:
         CorruptionError: the record cannot be decoded.
     """
     found = reader.get(_META, keys.merge_target_key(region_id))
-    try:
-        return None if found is None else _decode_merging(found)
-    except msgspec.DecodeError as error:
-        raise CorruptionError(f"merge of region {region_id}: {error}") from error
+    return None if found is None else decode_stored(found, Merging, f"merge of region {region_id}")
 
 
 def read_absorbed(reader: Reader, region_id: RegionId) -> tuple[RegionId, ...]:
@@ -69,10 +64,7 @@ def decode_absorbed(value: bytes) -> tuple[RegionId, ...]:
     Raises:
         CorruptionError: the record cannot be decoded.
     """
-    try:
-        return _decode_absorbed(value)
-    except msgspec.DecodeError as error:
-        raise CorruptionError(f"list of merged regions: {error}") from error
+    return decode_stored(value, tuple[RegionId, ...], "list of merged regions")
 
 
 def absorbed_of(head: SnapshotHead) -> tuple[RegionId, ...]:

@@ -26,7 +26,7 @@ from nokv.proto.raft import SnapshotMetadata
 from nokv.proto.region import Region
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, Engine, Reader, decode_stored
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import FAMILIES
 from nokv.storage.wal.groups import NO_CONF_STATE, NO_HARD_STATE
@@ -64,7 +64,6 @@ class MoveRecord(Struct, array_like=True, frozen=True):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(MoveRecord).decode
 
 
 def read_move_records(reader: Reader) -> dict[RegionId, MoveRecord]:
@@ -75,10 +74,7 @@ def read_move_records(reader: Reader) -> dict[RegionId, MoveRecord]:
     """
     found = {}
     for key, value in reader.scan(_META, *keys.prefix_bounds(keys.MOVE_RECORD_PREFIX)):
-        try:
-            found[keys.decode_move_record_key(key)] = _decode(value)
-        except msgspec.DecodeError as error:
-            raise CorruptionError(f"move record {key.hex()}: {error}") from error
+        found[keys.decode_move_record_key(key)] = decode_stored(value, MoveRecord, f"move record {key.hex()}")
     return found
 
 

@@ -162,12 +162,13 @@ class MissingDataError(DataDirRefusedError):
 class DataDir:
     """A stamped directory whose lock this process holds, from `open` to `close`."""
 
-    __slots__ = ("_handle", "_lock_handle", "_stamp", "path")
+    __slots__ = ("_handle", "_lock_handle", "path", "stamp")
 
     def __init__(self, path: Path, lock_handle: int, stamp: Stamp) -> None:
         self.path: Final = path
         self._lock_handle = lock_handle
-        self._stamp = stamp
+        self.stamp = stamp
+        """The content of VERSION."""
         self._handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         """An open handle keeps the directory's inode from being reused, so that `displaced` can compare inodes."""
 
@@ -215,11 +216,6 @@ class DataDir:
             os.close(handle)
             raise
 
-    @property
-    def stamp(self) -> Stamp:
-        """The content of VERSION."""
-        return self._stamp
-
     def claim(self, cluster_id: ClusterId, store_id: StoreId) -> None:
         """Assign the directory to a store of a cluster permanently. Does nothing if the directory already belongs to
         this store.
@@ -228,7 +224,7 @@ class DataDir:
             ForeignDirectoryError: it belongs to another store.
             StorageError: the file system failed.
         """
-        self._stamp = _claim(self.path, self._stamp, cluster_id, store_id)
+        self.stamp = _claim(self.path, self.stamp, cluster_id, store_id)
 
     def part(self, name: str) -> Path:
         """A subdirectory, durably created if it is missing. Raises StorageError."""
@@ -257,7 +253,7 @@ class DataDir:
             DataDirRefusedError: a part belongs to something else.
             StorageError: the file system failed.
         """
-        if self._stamp.cluster_id:
+        if self.stamp.cluster_id:
             return
         names = [worker_directory(WorkerId(index)) for index in range(workers)]
         for name, holds in ((MANIFEST_PART, DirectoryKind.MANIFEST), *((name, DirectoryKind.WORKER) for name in names)):
@@ -309,7 +305,7 @@ class DataDir:
             (MANIFEST_PART, DirectoryKind.MANIFEST),
             *((worker_directory(id_), DirectoryKind.WORKER) for id_ in self.workers()),
         ]
-        stamps = [self._stamp, *(inspect(self.path / name, holds) for name, holds in parts)]
+        stamps = [self.stamp, *(inspect(self.path / name, holds) for name, holds in parts)]
         for (name, _holds), stamp in zip(parts, stamps[1:], strict=True):
             if stamp is not None and stamp.cluster_id and (fault := database_fault(self.path / name)):
                 raise DamagedDataError(self.path / name, fault)

@@ -325,17 +325,10 @@ def _reserve(handle: int, chunk_bytes: int) -> None:
 
 def _read_fully(handle: int, offset: int, length: int) -> bytes:
     """Read the whole range. One call of pread may return less."""
-    first = os.pread(handle, length, offset)
-    if len(first) in (0, length):
-        return first
-    parts = [first]
-    have = len(first)
-    while have < length:
-        part = os.pread(handle, length - have, offset + have)
-        if not part:
-            break
+    parts = []
+    while length and (part := os.pread(handle, length, offset)):
         parts.append(part)
-        have += len(part)
+        offset, length = offset + len(part), length - len(part)
     return b"".join(parts)
 
 

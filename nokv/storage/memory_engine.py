@@ -284,7 +284,7 @@ class MemoryEngine(_Tables):
 
     def checkpoint(self) -> None:
         """Make the current state durable. Raises as described in the interface."""
-        self.begin_checkpoint(_nothing)
+        self.begin_checkpoint(lambda: None)
         self.finish_checkpoint()
 
     def begin_checkpoint(self, on_done: Callable[[], None], on_written: Callable[[], None] | None = None) -> None:
@@ -432,7 +432,3 @@ class MemoryEngine(_Tables):
     def _assert_usable(self) -> None:
         if isinstance(self.tables, _Closed):
             self.tables[0]
-
-
-def _nothing() -> None:
-    """Nothing to do, because the caller waits."""

@@ -26,14 +26,13 @@ from nokv.storage.wal.records import (
     RECORD_OVERHEAD_BYTES,
     Head,
     RecordKind,
-    checked_payload,
     decode_base,
     decode_conf_state,
     decode_entry_id,
-    decode_head,
     decode_segment_number,
     decode_snapshot,
     encode_record,
+    read_record,
 )
 from nokv.storage.wal.segments import (
     SEGMENT_HEADER_BYTES,
@@ -339,12 +338,9 @@ class Wal:
 
     def payload(self, place: Place, data: bytes, at: int) -> bytes:
         """The payload of the record at a position, from data that contain it at offset `at`. Raises CorruptionError."""
-        if at + place.length <= len(data):
-            head = decode_head(data, at)
-            if head is not None and head.payload_bytes + RECORD_OVERHEAD_BYTES == place.length:
-                payload = checked_payload(data, at, head)
-                if payload is not None:
-                    return payload
+        found = read_record(data, at, len(data))
+        if found is not None and found[0].record_bytes == place.length:
+            return found[1]
         fault = damage(
             place.segment, place.offset, "a record was valid when it was written, and now fails its checksum"
         )

@@ -115,8 +115,8 @@ def decode_head(data: bytes, at: int) -> Head | None:
 def read_record(data: bytes, at: int, size: int) -> tuple[Head, bytes] | None:
     """The record at offset `at` in data of `size` bytes; None if it is incomplete or a checksum is wrong.
 
-    It does the work of `decode_head` and `checked_payload` in one step, because a start reads hundreds of thousands of
-    records (tests/server/storage/bench.py).
+    It checks the head without `decode_head`, because a start reads hundreds of thousands of records
+    (tests/server/storage/bench.py).
     """
     start = at + HEAD_BYTES
     if start > size:
@@ -129,15 +129,6 @@ def read_record(data: bytes, at: int, size: int) -> tuple[Head, bytes] | None:
     if extend(head_crc, payload) != _U32.unpack_from(data, end)[0]:
         return None
     return Head(payload_bytes, kind, region_id, sequence), payload
-
-
-def checked_payload(data: bytes, at: int, head: Head) -> bytes | None:
-    """The payload of the complete record at an offset; None if its checksum is wrong."""
-    start = at + HEAD_BYTES
-    end = start + head.payload_bytes
-    payload = data[start:end]
-    head_crc = _U32.unpack_from(data, at + _HEAD.size)[0]
-    return payload if _U32.unpack_from(data, end)[0] == extend(head_crc, payload) else None
 
 
 # ---- payloads -------------------------------------------------------------------------------------------------------

@@ -44,7 +44,6 @@ from nokv.storage.wal.records import (
     RECORD_OVERHEAD_BYTES,
     Head,
     RecordKind,
-    checked_payload,
     decode_head,
     encode_record,
     read_record,
@@ -220,18 +219,14 @@ def synced_behind(data: bytes, start: int) -> int:
     none."""
     synced, at, last = 0, start, len(data) - RECORD_OVERHEAD_BYTES
     while 0 <= (at := data.find(_SYNCED_START, at + 1)) <= last:
-        head = decode_head(data, at)
-        if head is not None and checked_payload(data, at, head) is not None:
-            synced = max(synced, head.sequence)
+        if (found := read_record(data, at, len(data))) is not None:
+            synced = max(synced, found[0].sequence)
     return synced
 
 
 def find_record(data: bytes, start: int) -> int | None:
     """Offset of the first valid record at or soon after `start`, None if there is none."""
     for at in range(start, min(len(data) - RECORD_OVERHEAD_BYTES + 1, start + FIND_BYTES_MAX)):
-        head = decode_head(data, at)
-        if head is None or at + head.record_bytes > len(data):
-            continue
-        if checked_payload(data, at, head) is not None:
+        if read_record(data, at, len(data)) is not None:
             return at
     return None

@@ -234,7 +234,6 @@ PURE = [
     "workers.snapshots.receiver",
     "workers.snapshots.replica_hash",
     "workers.snapshots.sender",
-    "workers.snapshots.service",
     "workers.transport.raft_sender",
     "workers.transport.stalls",
     "workers.worker",

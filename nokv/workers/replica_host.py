@@ -18,7 +18,7 @@ from nokv.config import NodeConfig
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
-from nokv.proto.raft import Message, MessageType, decode_message
+from nokv.proto.raft import Message, MessageType, decode_ack, decode_chunk, decode_message
 from nokv.proto.region import Region
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
@@ -36,7 +36,6 @@ from nokv.workers.replica.state_machine import StateMachine
 from nokv.workers.replica.states import Activity
 from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
-from nokv.workers.snapshots.service import Snapshots
 
 READS_PASS_MS: Final = 20
 """Time for reads in one pass. The remaining reads wait for the next pass, so that heartbeats are sent in time."""
@@ -86,19 +85,9 @@ class ReplicaHost:
         self.checkpoint: Final = Checkpoint()
         self.pacer: Final = Pacer(clock_ms)
         self.jobs: Final = Jobs()
-        self.snapshots: Final = Snapshots(
-            SnapshotSender(config, engine, incarnation, self.meter, self.pacer, self.jobs),
-            SnapshotReceiver(
-                config,
-                engine,
-                self.replicas,
-                neighbours,
-                self.meter,
-                self.pacer,
-                self.jobs,
-                self.checkpoint,
-                self.touch,
-            ),
+        self.snapshot_sender: Final = SnapshotSender(config, engine, incarnation, self.meter, self.pacer, self.jobs)
+        self.snapshot_receiver: Final = SnapshotReceiver(
+            config, engine, self.replicas, neighbours, self.meter, self.pacer, self.jobs, self.checkpoint, self.touch
         )
         self.leader_eviction: Final = LeaderEviction(config.raft, self.replicas, self.touch)
 
@@ -127,7 +116,8 @@ class ReplicaHost:
         """Use the settings that can change while the node runs."""
         self.config = config
         self.meter.set_slow_ms(config.log.slow_ms)
-        self.snapshots.apply_settings(config.raft)
+        self.snapshot_sender.rate_limit.bytes_per_s = config.raft.snapshot_bytes_per_s
+        self.snapshot_receiver.rate_limit.bytes_per_s = config.raft.snapshot_bytes_per_s
         for replica in self.replicas.values():
             replica.apply_settings(config)
 
@@ -160,7 +150,7 @@ class ReplicaHost:
             first_leader=first_leader,
             activity=activity,
         )
-        self.snapshots.receiver.resume(replica, self._clock_ms())
+        self.snapshot_receiver.resume(replica, self._clock_ms())
         self.touch(replica)
         return replica
 
@@ -172,14 +162,15 @@ class ReplicaHost:
     def fills(self, region: Region) -> bool:
         """Whether another replica receives a snapshot with keys of a region. The snapshot replaces the replicas in its
         range."""
-        return self.snapshots.receiver.occupies(region)
+        return self.snapshot_receiver.occupies(region)
 
     def stop(self, region_id: RegionId, refusal: ErrorDetail) -> Replica:
         """Stop a replica, and send `refusal` to its waiting clients. The caller handles the replica's stored data."""
         replica = self.replicas.pop(region_id)
         self._touched.pop(region_id, None)
         self._awaiting_sync.pop(region_id, None)
-        self.snapshots.remove(region_id)
+        self.snapshot_sender.remove(region_id)
+        self.snapshot_receiver.remove(region_id)
         replica.stop(refusal, self.effects)
         self.tracker.note(Change.STOPPED, {region_id: replica})
         return replica
@@ -195,11 +186,11 @@ class ReplicaHost:
 
     def begin_snapshot(self, replica: Replica, message: Message) -> bool:
         """Begin to send the snapshot of a Raft message. Returns False if the transfer cannot begin now."""
-        return not self.checkpoint.blocks_engine and self.snapshots.sender.begin(replica, message, self._clock_ms())
+        return not self.checkpoint.blocks_engine and self.snapshot_sender.begin(replica, message, self._clock_ms())
 
     def snapshot_indexes(self, region_id: RegionId) -> Mapping[PeerId, LogIndex]:
         """The last index of each snapshot that is being sent, by receiving replica."""
-        return self.snapshots.sender.snapshot_indexes(region_id)
+        return self.snapshot_sender.snapshot_indexes(region_id)
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
@@ -228,7 +219,11 @@ class ReplicaHost:
         return self._handle_other(replica, frame, now_ms)
 
     def _handle_other(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
-        return self.snapshots.receive(replica, frame, now_ms)
+        if frame.kind == Kind.SNAPSHOT_CHUNK:
+            return self.snapshot_receiver.receive(replica, decode_chunk(frame.body), now_ms)
+        if frame.kind == Kind.SNAPSHOT_ACK:
+            return self.snapshot_sender.acked(replica, decode_ack(frame.body), now_ms)
+        return False
 
     @property
     def _cannot_lead(self) -> bool:
@@ -247,7 +242,8 @@ class ReplicaHost:
             replica.tick(self.effects, now_ms)
             self._touched[replica.region_id] = replica
         self.leader_eviction.tick(now_ms, ticks, log_full=self.log_full, stuck=self.checkpoint.is_stuck)
-        self.snapshots.tick(now_ms)
+        self.snapshot_sender.tick(now_ms)
+        self.snapshot_receiver.tick(now_ms)
 
     def report_unreachable(self, store_ids: Iterable[StoreId]) -> None:
         """Report stores to which messages were dropped. Leaders send only single probes to them until they respond."""
@@ -408,7 +404,7 @@ class ReplicaHost:
     @property
     def copies_data(self) -> bool:
         """Whether the data of a replica arrives or is sent."""
-        return self.snapshots.receiver.receiving or len(self.snapshots.sender) > 0
+        return self.snapshot_receiver.receiving or len(self.snapshot_sender) > 0
 
     @property
     def wants_sync(self) -> bool:
@@ -436,7 +432,7 @@ class ReplicaHost:
         self.checkpoint.advance(Progress.WRITTEN)
         for replica, applied in self._in_checkpoint:
             replica.checkpoint_written = applied
-        self.snapshots.sender.checkpoint_written()
+        self.snapshot_sender.checkpoint_written()
         self._visit_deferred()
 
     def end_checkpoint(self, *, committed: bool) -> bool:
@@ -456,7 +452,8 @@ class ReplicaHost:
             for replica in new.values():
                 replica.set_activity(Activity.AWAKE)
             self.tracker.note(Change.CHECKPOINTED, new)
-            self.snapshots.checkpointed()
+            self.snapshot_sender.checkpoint_written()
+            self.snapshot_receiver.checkpointed()
         return complete
 
     def _visit_deferred(self) -> None:

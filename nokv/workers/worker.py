@@ -213,7 +213,7 @@ class Worker:
         """See Core. A replica that is new or was removed relies on the state of the checkpoint."""
         return (
             self._drain_wants_checkpoint
-            or self.host.snapshots.receiver.wants_checkpoint
+            or self.host.snapshot_receiver.wants_checkpoint
             or self._changes.moves.wants_checkpoint
             or self._changes.moves.awaits_checkpoint
             or self._changes.merges.awaits_checkpoint
@@ -240,7 +240,7 @@ class Worker:
         refused."""
         self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
         self.host.leader_eviction.disk_full = full
-        self.host.snapshots.receiver.disk_full = self._changes.moves.disk_full = full
+        self.host.snapshot_receiver.disk_full = self._changes.moves.disk_full = full
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
@@ -616,7 +616,7 @@ class Worker:
             region=self._changes.membership.published_region(replica),
             cleared_ts=cleared_ts,
             collected_ts=collected_ts,
-            snapshot_range=self.host.snapshots.receiver.snapshot_range(replica.region_id),
+            snapshot_range=self.host.snapshot_receiver.snapshot_range(replica.region_id),
         )
 
     def _leads_shared_region(self) -> bool:

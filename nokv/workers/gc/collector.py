@@ -268,7 +268,7 @@ class GarbageCollector(Job):
         return step.records
 
     def _waits_for_snapshots(self, now_ms: int) -> bool:
-        if not len(self._host.snapshots.sender):
+        if not len(self._host.snapshot_sender):
             self._sending_since_ms = None
             return False
         if self._sending_since_ms is None:

@@ -92,7 +92,7 @@ class RegionReports:
 
     def _relevant(self, changed: Mapping[RegionId, Replica]) -> list[Replica]:
         """The replicas with relevant changes. Replicas that have only applied more entries are queued."""
-        receiving = {replica.region_id for replica in self._host.snapshots.receiver.receivers}
+        receiving = {replica.region_id for replica in self._host.snapshot_receiver.receivers}
         relevant = []
         for region_id, replica in changed.items():
             is_durable = replica.activity is not Activity.NEW

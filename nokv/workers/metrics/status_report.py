@@ -42,7 +42,7 @@ def raft_metrics(host: ReplicaHost, totals: Totals) -> RaftMetrics:
     """Counters and durations since the process started. `totals` are over all replicas of the host."""
     meter = host.meter
     meter.in_flight = len(host.pending)
-    meter.snapshots_sending = len(host.snapshots.sender)
+    meter.snapshots_sending = len(host.snapshot_sender)
     meter.snapshots_receive_failed = meter.snapshots_dropped + meter.snapshots_refused
     return meter.record(RaftMetrics, ops=meter.ops(), gathered=totals.gathered, snapshots=meter.record(SnapshotMetrics))
 

@@ -354,7 +354,7 @@ def test_a_repeated_last_chunk_is_acknowledged_during_the_installation() -> None
 
     cluster.loses = tap
     cluster.restart(away)
-    receiver = cluster.core(away).host.snapshots.receiver
+    receiver = cluster.core(away).host.snapshot_receiver
     peers = cluster.core(away).host.replicas
     cluster.until(lambda: ONE in peers and peers[ONE].state is State.RESTORING, within_ms=30_000)
     answers.clear()
@@ -372,7 +372,7 @@ def test_a_full_disk_pauses_the_transfer() -> None:
     cluster = small()
     leader, away = leave_behind(cluster)
     cluster.restart(away)
-    receiver = cluster.core(away).host.snapshots.receiver
+    receiver = cluster.core(away).host.snapshot_receiver
     cluster.until(lambda: cluster.core(away).host.meter.snapshot_bytes_received > 0, within_ms=30_000)
     cluster.core(away).set_disk(free_bytes=0, full=True)
     before = cluster.core(away).host.meter.snapshot_bytes_received

@@ -377,7 +377,7 @@ class WorkerMoves(Job):
 
     def _waits_for_snapshot(self, region_id: RegionId, now_ms: int) -> bool:
         """Whether a move must let the replica finish a snapshot first. The first call begins the wait."""
-        if not self._host.snapshots.sender.has_progress(region_id):
+        if not self._host.snapshot_sender.has_progress(region_id):
             return False
         self._snapshot_waits = {
             id: since_ms for id, since_ms in self._snapshot_waits.items() if now_ms - since_ms < SNAPSHOT_WAIT_EXPIRY_MS

@@ -76,7 +76,7 @@ def test_a_joining_store_gets_a_snapshot_and_then_a_vote() -> None:
     leader = cores.core(cores.leader())
     newcomer = cores.core(new)
     cores.until(lambda: newcomer.machine.state.snapshot() == leader.machine.state.snapshot())
-    assert newcomer.host.snapshots is not None
+    assert newcomer.host.snapshot_receiver is not None
     assert newcomer.host.meter.snapshots_taken >= 1
     assert newcomer.host.replicas[GROUP].log.first_index() > 5
 

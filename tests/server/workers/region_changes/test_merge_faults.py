@@ -289,7 +289,7 @@ def test_the_snapshot_of_a_merged_region_deletes_source_keys_that_belong_to_a_ne
         cluster.run(100)
         cluster.checkpoint(leader)
     cluster.heal()
-    receiver = cluster.core(away).host.snapshots.receiver
+    receiver = cluster.core(away).host.snapshot_receiver
     cluster.until(
         lambda: receiver.snapshot_range(LEFT) is not None and replica_on(cluster, away, 2) is None, within_ms=30_000
     )

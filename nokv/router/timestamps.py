@@ -21,7 +21,7 @@ import msgspec
 from nokv.config import TIMESTAMP_INTERVAL_MS_MAX, NodeConfig, router_count
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.errors import ServerIsBusy, encode_error
-from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Frame, Kind, encode_body
+from nokv.proto.frame import DECODE_ERRORS, HEADER, HEADER_BYTES, MAGIC, VERSION, Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, Incarnation, Ts
 
 PATIENCE_MS: Final = 10
@@ -208,10 +208,11 @@ class TimestampCombiner:
         for identity, request_id, wanted in self._finish(frame.request_id):
             count = min(wanted, left)
             if count > 0:
-                self._reply(identity, _reply_frame(_OK, request_id, encode_body(TsoReply(first, count, step, origin))))
+                body = encode_body(TsoReply(first, count, step, origin))
+                self._reply(identity, encode(_OK, request_id, GROUP_ZERO, body))
                 first, left = Ts(first + count * step), left - count
             else:
-                self._reply(identity, _reply_frame(_ERROR, request_id, self._busy("tso_count_max")))
+                self._reply(identity, encode(_ERROR, request_id, GROUP_ZERO, self._busy("tso_count_max")))
 
     def refuse(self, combined_id: int, reason: str) -> int:
         """Reply with ServerIsBusy to the members of a combined request that the manifest will not answer. Returns the
@@ -221,7 +222,7 @@ class TimestampCombiner:
     def _fail(self, combined_id: int, error: bytes) -> int:
         members = self._finish(combined_id)
         for identity, request_id, _count in members:
-            self._reply(identity, _reply_frame(_ERROR, request_id, error))
+            self._reply(identity, encode(_ERROR, request_id, GROUP_ZERO, error))
         return len(members)
 
     def _finish(self, combined_id: int) -> list[tuple[bytes, int, int]]:
@@ -243,7 +244,3 @@ class TimestampCombiner:
 
     def _busy(self, reason: str) -> bytes:
         return encode_error(ServerIsBusy(reason, self._retry_after_ms))
-
-
-def _reply_frame(kind: int, request_id: int, body: bytes) -> bytes:
-    return HEADER.pack(MAGIC, VERSION, kind, 0, len(body), 0, request_id, GROUP_ZERO) + body

@@ -50,6 +50,7 @@ from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.region_changes.conf_changes import propose_change
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.proposals import Waiter
+from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
 
 WAIT_MS_MAX: Final = 1500
@@ -172,8 +173,7 @@ class MembershipChanges:
             return
         self._touch(replica)
         if not remaining_changes(replica.region, request.changes) and (request.changes or not replica.region.joint):
-            reply = encode(Kind.OK, frame.request_id, region_id, encode_body(ChangePeersReply(replica.region)))
-            effects.refuse(address, reply)
+            effects.refuse(address, reply_frame(ChangePeersReply(replica.region), frame.request_id, region_id))
             return
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         waiter = Waiter(address, frame.request_id, now_ms + min(frame.deadline_ms, WAIT_MS_MAX + OUTCOME_MS_MAX))
@@ -205,7 +205,7 @@ class MembershipChanges:
         for region_id, pending in tuple(self._pending.items()):
             replica = self._replicas.get(region_id)
             if replica is None:
-                self._fail(region_id, pending, errors.EpochNotMatch(region_id), effects)
+                self._answer(region_id, errors.EpochNotMatch(region_id), effects)
             else:
                 self._advance(replica, pending, effects, now_ms, ticked=True)
         for region_id in tuple(self._joint):
@@ -223,10 +223,10 @@ class MembershipChanges:
             self._finish(replica, pending, effects)
         elif not replica.leads or replica.term != pending.term:
             detail = errors.OutcomeUnknown(region_id) if pending.proposed else replica.not_leader()
-            self._fail(region_id, pending, detail, effects)
+            self._answer(region_id, detail, effects)
         elif pending.proposed:
             if now_ms >= pending.waiter.deadline_ms:
-                self._fail(region_id, pending, errors.OutcomeUnknown(region_id), effects)
+                self._answer(region_id, errors.OutcomeUnknown(region_id), effects)
             elif pending.ticks % RETRY_TICKS == 0 and replica.applied == replica.log.last_index():
                 pending.proposed = False  # Raft could not take the change and has replaced it by an empty entry
         else:
@@ -234,7 +234,7 @@ class MembershipChanges:
             if fault is None:
                 pending.proposed = self._propose(replica, pending)
             elif fault.why is ChangeRefusalReason.IMPOSSIBLE or now_ms >= pending.propose_until_ms:
-                self._fail(region_id, pending, errors.ChangeRefused(region_id, fault.why, fault.text), effects)
+                self._answer(region_id, errors.ChangeRefused(region_id, fault.why, fault.text), effects)
             elif fault.why is ChangeRefusalReason.LEADER:
                 self._transfer_leadership(replica, pending)
             elif not pending.peer_id and pending.adds_learner and (not ticked or pending.ticks % RETRY_TICKS == 0):
@@ -246,9 +246,9 @@ class MembershipChanges:
         remaining = remaining_changes(region, changes)
         done = not changes or not remaining or (pending.proposed and region.joint)
         if done:
-            self._answer(replica.region_id, pending, Kind.OK, encode_body(ChangePeersReply(region)), effects)
+            self._answer(replica.region_id, ChangePeersReply(region), effects)
         else:
-            self._fail(replica.region_id, pending, errors.EpochNotMatch(replica.region_id, (region,)), effects)
+            self._answer(replica.region_id, errors.EpochNotMatch(replica.region_id, (region,)), effects)
 
     def _fault(self, replica: Replica, pending: _PendingChange, *, ticked: bool) -> Fault | None:
         """The reason why the change cannot be proposed, or cannot be proposed yet. None if the change
@@ -423,10 +423,6 @@ class MembershipChanges:
 
     # ---- answers ---------------------------------------------------------------------------------------------------
 
-    def _fail(self, region_id: RegionId, pending: _PendingChange, detail: errors.ErrorDetail, effects: Effects) -> None:
-        self._answer(region_id, pending, Kind.ERROR, errors.encode_error(detail), effects)
-
-    def _answer(self, region_id: RegionId, pending: _PendingChange, kind: Kind, body: bytes, effects: Effects) -> None:
-        del self._pending[region_id]
-        waiter = pending.waiter
-        effects.reply(waiter.address, waiter.request_id, encode(kind, waiter.request_id, region_id, body))
+    def _answer(self, region_id: RegionId, outcome: ChangePeersReply | errors.ErrorDetail, effects: Effects) -> None:
+        waiter = self._pending.pop(region_id).waiter
+        effects.reply(waiter.address, waiter.request_id, reply_frame(outcome, waiter.request_id, region_id))

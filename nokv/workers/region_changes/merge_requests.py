@@ -34,6 +34,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.jobs import Job
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.proposals import Waiter
+from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
 from nokv.workers.replica_host import ReplicaHost
@@ -295,8 +296,7 @@ class MergeRequests(Job):
         pending = self.pending.pop(region_id)
         if not pending.proposed:
             self._reserved.pop((region_id, pending.request.target), None)
-        kind = Kind.ERROR if type(outcome) in errors.REMEDY else Kind.OK
-        frame = encode(kind, pending.waiter.request_id, region_id, encode_body(outcome))
+        frame = reply_frame(outcome, pending.waiter.request_id, region_id)
         effects.reply(pending.waiter.address, pending.waiter.request_id, frame)
 
 

@@ -33,6 +33,7 @@ from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.jobs import Job, Jobs
 from nokv.workers.region_changes.requests import arrival_fault, refuse
 from nokv.workers.replica.proposals import Waiter
+from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import PAUSED, Replica
 
 RETRY_TICKS: Final = 3
@@ -87,8 +88,7 @@ class Splits(Job):
             return
         assert replica is not None
         if not new_borders(request, replica.region) and not fixes_start(request, replica.region):
-            reply = encode(Kind.OK, frame.request_id, region_id, encode_body(SplitReply((replica.region,))))
-            effects.refuse(address, reply)
+            effects.refuse(address, reply_frame(SplitReply((replica.region,)), frame.request_id, region_id))
             return
         effects.pending[address, frame.request_id] = (frame.kind, now_us, frame.trace, 1)
         deadline_ms = now_ms + min(frame.deadline_ms, replica.config.limits.command_timeout_ms)
@@ -205,8 +205,7 @@ class Splits(Job):
     # ---- answers ---------------------------------------------------------------------------------------------------
 
     def _answer(self, region_id: RegionId, waiter: Waiter, detail: errors.ErrorDetail, effects: Effects) -> None:
-        frame = encode(Kind.ERROR, waiter.request_id, region_id, errors.encode_error(detail))
-        effects.reply(waiter.address, waiter.request_id, frame)
+        effects.reply(waiter.address, waiter.request_id, reply_frame(detail, waiter.request_id, region_id))
 
 
 def new_borders(request: SplitRequest, region: Region) -> tuple[bytes, ...]:

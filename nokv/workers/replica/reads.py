@@ -234,5 +234,5 @@ def evaluate_reads(
 
 
 def reply_frame(outcome: object, request_id: int, region_id: RegionId) -> bytes:
-    """The frame with the reply to a read, or with its refusal."""
+    """The frame with the reply to a request, or with its refusal."""
     return encode(_ERROR if type(outcome) in REMEDY else _OK, request_id, region_id, encode_body(outcome))

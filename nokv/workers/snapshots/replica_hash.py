@@ -19,14 +19,16 @@ import msgspec
 from nokv.config import MIB
 from nokv.mvcc.scan import scan
 from nokv.proto.control import ReplicaHashReply, ReplicaHashRequest
-from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, MalformedFrame, ServerIsBusy, encode_error
-from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
+from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, MalformedFrame, ServerIsBusy
+from nokv.proto.frame import DECODE_ERRORS, Frame
 from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.kv import ScanReply
 from nokv.proto.region import Region
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, Reader
+from nokv.storage.engine import Reader
+from nokv.storage.snapshot import FAMILIES
 from nokv.workers.effects import Effects
+from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica_host import ReplicaHost
@@ -38,7 +40,6 @@ PAGE_BYTES_MAX: Final = 4 * MIB
 SUM_BYTES: Final = 32
 """Size of the sum of the hashes of all pairs."""
 
-_FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.LOCK, ColumnFamily.WRITE)
 _decoder: Final = msgspec.msgpack.Decoder(ReplicaHashRequest)
 
 
@@ -57,10 +58,7 @@ def answer_replica_hash(host: ReplicaHost, reader: Reader, address: bytes, frame
             outcome = MalformedFrame(str(error))
         else:
             outcome = _page(replica, reader, request)
-    if isinstance(outcome, ReplicaHashReply):
-        effects.refuse(address, encode(Kind.OK, frame.request_id, frame.region_id, encode_body(outcome)))
-    else:
-        effects.refuse(address, encode(Kind.ERROR, frame.request_id, frame.region_id, encode_error(outcome)))
+    effects.refuse(address, reply_frame(outcome, frame.request_id, RegionId(frame.region_id)))
 
 
 def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> ReplicaHashReply | ErrorDetail:
@@ -78,10 +76,10 @@ def hash_page(reader: Reader, region: Region, applied: LogIndex, request: Replic
     family = request.cursor[0] if request.cursor else 0
     start = request.cursor[1:] or low
     digest, records, size = sha256(), 0, 0
-    for cf in _FAMILIES[family:]:
+    for cf in FAMILIES[family:]:
         for key, value in reader.scan(cf, max(start, low), high):
             if records == limit or size >= PAGE_BYTES_MAX:
-                return ReplicaHashReply(applied, records, digest.digest(), bytes([_FAMILIES.index(cf)]) + key)
+                return ReplicaHashReply(applied, records, digest.digest(), bytes([FAMILIES.index(cf)]) + key)
             digest.update(b"%d.%d.%d." % (cf, len(key), len(value)) + key + value)
             records += 1
             size += len(key) + len(value)

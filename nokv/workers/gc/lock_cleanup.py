@@ -11,7 +11,7 @@ commits or rolls back its locks. The same inquiry lets reads pass the locks of a
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from struct import Struct as Layout
 from typing import Final
 
@@ -23,7 +23,7 @@ from nokv.proto import errors
 from nokv.proto.control import PeerTxnStatusReply, PeerTxnStatusRequest
 from nokv.proto.formats import LONG_TXN_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
-from nokv.proto.ids import GROUP_ZERO, LogIndex, RegionId, StoreId, Ts, physical_ms
+from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, Ts, physical_ms
 from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockRequest, WriteRequest
 from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
@@ -90,46 +90,29 @@ class _TxnQuery:
     locks: dict[bytes, LockRecord | errors.KeyIsLocked]
 
 
+@dataclass(slots=True)
 class _LockScans:
     """The progress of both scans of one region. The progress is not stored, so the scans start again
     after a restart."""
 
-    __slots__ = (
-        "asks_early",
-        "cleared_epoch",
-        "cleared_ts",
-        "expired_cursor",
-        "grace_ms",
-        "has_backlog",
-        "lock_free_index",
-        "next_expired_scan_ms",
-        "next_old_scan_ms",
-        "old_cursor",
-        "old_found",
-        "old_ts",
-        "queries",
-        "unanswered",
-    )
+    # the scan for expired locks
+    next_expired_scan_ms: int = 0
+    expired_cursor: bytes = b""
+    grace_ms: int = GRACE_MS
+    asks_early: bool = False  # the next scan includes overdue locks
+    has_backlog: bool = False  # a large transaction has ended and left its locks
+    lock_free_index: int = -1  # the region had no lock at all at this applied index
 
-    def __init__(self) -> None:
-        # the scan for expired locks
-        self.next_expired_scan_ms = 0
-        self.expired_cursor = b""
-        self.grace_ms = GRACE_MS
-        self.asks_early = False  # the next scan includes overdue locks
-        self.has_backlog = False  # a large transaction has ended and left its locks
-        self.lock_free_index = LogIndex(-1)  # the region had no lock at all at this applied index
+    # the scan for locks from below the safe point
+    next_old_scan_ms: int = 0
+    old_ts: Ts = NO_TS
+    old_cursor: bytes = b""
+    old_found: bool = False
+    cleared_ts: Ts = NO_TS
+    cleared_epoch: RegionEpoch | None = None
 
-        # the scan for locks from below the safe point
-        self.next_old_scan_ms = 0
-        self.old_ts = Ts(0)
-        self.old_cursor = b""
-        self.old_found = False
-        self.cleared_ts = Ts(0)
-        self.cleared_epoch = RegionEpoch(0, 0)
-
-        self.queries: dict[tuple[Ts, bytes], _TxnQuery] = {}
-        self.unanswered = 0  # number of queries that have timed out since the last reply
+    queries: dict[tuple[Ts, bytes], _TxnQuery] = field(default_factory=dict)
+    unanswered: int = 0  # number of queries that have timed out since the last reply
 
     def drop_expired_queries(self, now_ms: int) -> None:
         """Forget queries without a reply. The next scan repeats unanswered queries, and sends them to another
@@ -164,7 +147,9 @@ class LockCleanup:
         self.queries_sent = 0
 
     def _scans_of(self, region_id: RegionId) -> _LockScans:
-        return self._scans.setdefault(region_id, _LockScans())
+        if region_id not in self._scans:
+            self._scans[region_id] = _LockScans()
+        return self._scans[region_id]
 
     def forget_removed(self) -> None:
         """Drop the state of regions that have no replica in this worker."""

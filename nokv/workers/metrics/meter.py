@@ -18,7 +18,7 @@ from msgspec import Struct
 from nokv.mvcc.records import decode_lock
 from nokv.proto.errors import REMEDY, KeyIsLocked, WriteConflict, tag_of
 from nokv.proto.frame import HEADER_BYTES, Kind
-from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.ids import physical_ms
 from nokv.proto.kv import (
     BatchRollbackRequest,
     CheckTxnStatusReply,
@@ -217,17 +217,11 @@ class TxnStatistics:
 
 
 def ends_primary(engine: Engine, request: WriteRequest) -> bool:
-    """Whether a commit or rollback is about to remove the primary lock of its transaction."""
-    if not isinstance(request, CommitRequest | BatchRollbackRequest):
+    """Whether a commit or rollback is about to remove the primary lock of its transaction. Any lock of the transaction
+    names the primary key, so it is sufficient to read the first lock."""
+    if not isinstance(request, CommitRequest | BatchRollbackRequest) or not request.keys:
         return False
-    return _holds_primary(engine, request.keys, request.start_ts)
-
-
-def _holds_primary(engine: Engine, keys: Sequence[bytes], start_ts: Ts) -> bool:
-    """Whether one of the keys has the primary lock of the transaction. Any lock of the transaction names the primary
-    key, so it is sufficient to read the first lock."""
-    if not keys:
-        return False
+    keys, start_ts = request.keys, request.start_ts
     raw = engine.get(ColumnFamily.LOCK, encode_key(keys[0]))
     if raw is None:
         return False

@@ -4,6 +4,7 @@ A field of a record gets the metric with the same name (nokv/status/registry.py)
 """
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from heapq import nlargest
 from typing import Final, NamedTuple
 
@@ -218,15 +219,13 @@ LAG_MS: Final = 10_000
 time."""
 
 
+@dataclass(slots=True)
 class _Goal:
     """An entry that a replica lacked at some time."""
 
-    __slots__ = ("lagging", "since_ms", "target")
-
-    def __init__(self, target: LogIndex, since_ms: int, *, lagging: bool) -> None:
-        self.target = target
-        self.since_ms = since_ms
-        self.lagging = lagging
+    target: LogIndex
+    since_ms: int
+    lagging: bool
 
 
 class LagTracker:

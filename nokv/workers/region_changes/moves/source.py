@@ -84,6 +84,7 @@ class OutgoingCopy:
         self.replica: Final = replica
         self.region: Final = replica.region
         self._config: Final = config
+        self._chunk_bytes: Final = config.raft.snapshot_piece_bytes
         self._engine: Final = engine
         self._host: Final = host
         self._pace: Final = Pace(host.pacer, host.pacer.move_source_share)
@@ -257,10 +258,6 @@ class OutgoingCopy:
             if left_bytes <= 0:
                 return entries[:count]
         return entries
-
-    @property
-    def _chunk_bytes(self) -> int:
-        return self._config.raft.snapshot_piece_bytes
 
     def _header_chunk(self) -> CopyChunk:
         assert self._view is not None

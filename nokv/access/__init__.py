@@ -1,6 +1,5 @@
 """Access rights: who may send which request, and what a reply may reveal. All modules are pure.
 
-- `keys`      public CURVE keys as text
 - `rights`    what a user may do: sets of keys, monitoring, administration
 - `policy`    users and roles in the cluster records, and the rules for changing them
 - `requests`  the right that each kind of request needs

@@ -20,7 +20,6 @@ from typing import Final, TypeVar, assert_never
 import msgspec
 from msgspec.structs import replace
 
-from nokv.access.keys import decode_key
 from nokv.access.rights import rights_of
 from nokv.proto.access import (
     LIMIT_MAX,
@@ -40,6 +39,7 @@ from nokv.proto.access import (
     User,
 )
 from nokv.proto.frame import encode_body
+from nokv.proto.public_keys import decode_key
 from nokv.proto.region import KEY_BYTES_MAX, printable
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.settings.units import size_text

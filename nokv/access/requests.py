@@ -11,6 +11,7 @@ The rules protect the keys of others against reading, changing and blocking:
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -41,6 +42,7 @@ SHOWN_KEY_BYTES_MAX: Final = 80
 T = TypeVar("T")
 
 
+@dataclass(frozen=True, slots=True, eq=False)
 class Rule:
     """What a kind of request needs.
 
@@ -49,14 +51,9 @@ class Rule:
     `logged`: the type with which the log names the fields of a body that `decode` leaves as bytes.
     """
 
-    __slots__ = ("check", "decode", "logged")
-
-    def __init__(
-        self, check: Callable[[Rights, Any], str], decode: Callable[[bytes], object] = bytes, logged: Any = Any
-    ) -> None:
-        self.check: Final = check
-        self.decode: Final = decode
-        self.logged: Final = logged
+    check: Callable[[Rights, Any], str]
+    decode: Callable[[bytes], object] = bytes
+    logged: Any = Any
 
 
 def _rule(body: type[T], check: Callable[[Rights, T], str]) -> Rule:

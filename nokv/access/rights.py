@@ -3,7 +3,7 @@
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
 from nokv.proto.access import AccessPolicy, AccessReply, Role, User
 from nokv.proto.gateway_keys import RECORDS
@@ -95,15 +95,12 @@ def rights_of(policy: AccessPolicy, user: User) -> Rights:
     return Rights([role for role in policy.roles if role.name in user.roles])
 
 
-class Caller:
+class Caller(NamedTuple):
     """The sender of a request. `title` names it in errors and logs. `user`: its name, or "" if it is no user."""
 
-    __slots__ = ("rights", "title", "user")
-
-    def __init__(self, title: str, rights: Rights, user: str = "") -> None:
-        self.title: Final = title
-        self.rights: Final = rights
-        self.user: Final = user
+    title: str
+    rights: Rights
+    user: str = ""
 
 
 class Callers:

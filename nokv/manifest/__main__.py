@@ -24,7 +24,7 @@ from nokv.manifest.identity import IdentityError, LostDataError, OutdatedDataErr
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import ClusterId, Incarnation, StoreId
 from nokv.proto.stores import StoreStart
-from nokv.router.curve import lists_client, lists_peer, node_keys
+from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW, lists_key, node_keys
 from nokv.runtime import exit_codes, process
 from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.runtime.exit_codes import CHILD_OUTDATED
@@ -138,8 +138,8 @@ def run(config: NodeConfig) -> bool:
         raise_directory=partial(raise_format, config.node.data_dir),
         stopwatch_us=lambda: time.monotonic_ns() // 1000,
         exchange=exchange,
-        may_join=partial(lists_peer, config.curve.dir) if config.curve.dir else None,
-        is_allowed_client=partial(lists_client, config.curve.dir) if config.curve.dir else None,
+        may_join=partial(lists_key, Path(config.curve.dir, PEERS_ALLOW)) if config.curve.dir else None,
+        is_allowed_client=partial(lists_key, Path(config.curve.dir, CLIENTS_ALLOW)) if config.curve.dir else None,
         found=partial(read_found, config.node.run_dir),
         origins=partial(process.load_origins, config.node.run_dir),
     )

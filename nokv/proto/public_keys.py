@@ -1,4 +1,4 @@
-"""Tells public CURVE keys from secret and mistyped ones, which have the same form of 40 characters.
+"""Decodes CURVE keys, and tells public keys from secret and mistyped ones, which have the same form of 40 characters.
 
 A public key is a point of Curve25519 in the group of its base point (RFC 7748). A secret key is 32 random bytes, and
 only one in 32 of these is such a point.
@@ -9,6 +9,8 @@ from typing import Final
 
 from zmq.utils import z85
 
+KEY_CHARS: Final = 40
+"""Length of a CURVE key in its text form."""
 _PRIME: Final = 2**255 - 19
 _GROUP_ORDER: Final = 2**252 + 27742317777372353535851937790883648493
 _A24: Final = 121665
@@ -18,14 +20,27 @@ NOT_PUBLIC: Final = (
 """The message for such a key. It omits the key."""
 
 
+def decode_key(text: str) -> bytes:
+    """The 32 bytes of a CURVE key in its text form, Z85 (ZeroMQ RFC 32).
+
+    Raises:
+        ValueError: the text is not a key. The error omits the text, which may be a secret.
+    """
+    if len(text) != KEY_CHARS:
+        raise ValueError(f"has {len(text)} characters instead of {KEY_CHARS}")
+    try:
+        return z85.decode(text)
+    except (KeyError, ValueError, struct.error):
+        raise ValueError("is not Z85") from None
+
+
 def is_secret_or_mistyped(text: str) -> bool:
     """Whether a text has the form of a key, but cannot be the public key of any key pair."""
     try:
-        key = z85.decode(text)
-    except (KeyError, ValueError, struct.error):
+        u = int.from_bytes(decode_key(text), "little")
+    except ValueError:
         return False
-    u = int.from_bytes(key, "little")
-    return len(key) == 32 and not (0 < u < _PRIME and _is_in_group(u))
+    return not (0 < u < _PRIME and _is_in_group(u))
 
 
 def _is_in_group(u: int) -> bool:

@@ -17,7 +17,7 @@ from typing import Final
 from msgspec import Struct
 from zmq.utils import z85
 
-from nokv.access.keys import decode_key as decode_key
+from nokv.proto.public_keys import decode_key
 
 CLIENT_DOMAIN: Final = b"client"
 PEER_DOMAIN: Final = b"peer"

@@ -33,8 +33,8 @@ import zmq
 from msgspec import Struct
 from zmq.utils import z85
 
-from nokv.proto.public_keys import is_secret_or_mistyped
-from nokv.router.auth import NEVER, Allowed, decode_key
+from nokv.proto.public_keys import decode_key, is_secret_or_mistyped
+from nokv.router.auth import NEVER, Allowed
 
 NODE_KEY: Final = "node.key"
 CLIENTS_ALLOW: Final = "clients.allow"
@@ -159,13 +159,23 @@ def read_key_file(path: Path) -> KeyPair:
     Raises:
         KeyFileError: the file is missing, damaged, or readable by others.
     """
+    data, mode_fault = _read(path, KEY_FILE_BYTES_MAX, forbidden_mode=0o077)
+    if mode_fault:
+        raise KeyFileError(mode_fault)
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        raise KeyFileError(f"{path}: the file is not text") from None
     fields: dict[str, str] = {}
-    for number, line in _lines(path, KEY_FILE_BYTES_MAX, forbidden_mode=0o077):
+    for number, line in _numbered(text):
         name, _, value = line.partition(" ")
         if name not in ("public", "secret") or name in fields:
             raise KeyFileError(f"{path}:{number}: expected one line 'public KEY' and one 'secret KEY'")
         fields[name] = value.strip()
-        _binary_key(path, number, fields[name])
+        try:
+            decode_key(fields[name])
+        except ValueError as error:  # the error does not quote the text, which may be a secret
+            raise KeyFileError(f"{path}:{number}: {error}") from None
     if len(fields) != 2:
         raise KeyFileError(f"{path}: has no {'public' if 'secret' in fields else 'secret'} key")
     pair = KeyPair(fields["public"].encode(), fields["secret"].encode())
@@ -241,18 +251,8 @@ def check_allow_files(directory: str) -> None:
             read_allow_file(Path(directory) / name)
 
 
-def lists_peer(directory: str, public: str) -> bool:
-    """Whether a node's `peers.allow` contains this key (Z85)."""
-    return _lists(Path(directory) / PEERS_ALLOW, public)
-
-
-def lists_client(directory: str, public: str) -> bool:
-    """Whether a node's `clients.allow` contains this key (Z85)."""
-    return _lists(Path(directory) / CLIENTS_ALLOW, public)
-
-
-def _lists(path: Path, public: str) -> bool:
-    """A damaged list counts as empty; the router reports its fault."""
+def lists_key(path: Path, public: str) -> bool:
+    """Whether an allow file contains this key (Z85). A damaged list counts as empty; the router reports its fault."""
     try:
         listed = read_allow_list(path).entries
     except KeyFileError:
@@ -305,17 +305,6 @@ def _read(path: Path, bytes_max: int, *, forbidden_mode: int) -> tuple[bytes, st
     if len(data) > bytes_max:
         raise KeyFileError(f"{path}: longer than {bytes_max} bytes")
     return data, _access_fault(path, found, forbidden_mode)
-
-
-def _lines(path: Path, bytes_max: int, *, forbidden_mode: int) -> Iterator[tuple[int, str]]:
-    """Numbered lines of a file that must have the right permissions, without blank lines and comments."""
-    data, mode_fault = _read(path, bytes_max, forbidden_mode=forbidden_mode)
-    if mode_fault:
-        raise KeyFileError(mode_fault)
-    try:
-        yield from _numbered(data.decode())
-    except UnicodeDecodeError:
-        raise KeyFileError(f"{path}: the file is not text") from None
 
 
 def _access_fault(path: Path, found: os.stat_result, forbidden_mode: int) -> str:
@@ -396,11 +385,3 @@ def _is_expiry(note: str) -> bool:
         ):
             return True
     return False
-
-
-def _binary_key(path: Path, number: int, text: str) -> bytes:
-    """The bytes of a Z85 key. The error does not contain the text, which may be a secret."""
-    try:
-        return decode_key(text)
-    except ValueError as error:
-        raise KeyFileError(f"{path}:{number}: {error}") from None

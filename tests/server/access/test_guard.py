@@ -7,7 +7,6 @@ import msgspec
 import pytest
 from msgspec import Struct
 
-from nokv.access.keys import decode_key
 from nokv.access.policy import record_changes
 from nokv.access.requests import RULES, TIMESTAMPS_MAX
 from nokv.config import NodeConfig
@@ -30,6 +29,7 @@ from nokv.proto.formats import NEWEST_FORMAT, RaiseFormatRequest
 from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import LATEST, ClusterId, Incarnation, RegionId, StoreId, Ts, WorkerId
 from nokv.proto.placement.scheduling import SchedulersRequest
+from nokv.proto.public_keys import decode_key
 from nokv.proto.region import Region
 from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import TO_ROUTER

@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from zmq.utils import z85
 
-from nokv.router.auth import NEVER, Allowed, decode_key
+from nokv.proto.public_keys import decode_key
+from nokv.router.auth import NEVER, Allowed
 from nokv.router.curve import (
     CLIENTS_ALLOW,
     NODE_KEY,
@@ -21,7 +22,7 @@ from nokv.router.curve import (
     allow,
     allow_stamp,
     check_allow_files,
-    lists_peer,
+    lists_key,
     make_key_file,
     make_node_dir,
     new_pair,
@@ -320,9 +321,9 @@ def test_another_node_is_listed_until_its_last_day(tmp_path: Path) -> None:
     allow(tmp_path / PEERS_ALLOW, node, note="node 2")
     allow(tmp_path / PEERS_ALLOW, former, until=date(2020, 1, 1))
     allow(tmp_path / CLIENTS_ALLOW, client)
-    assert [lists_peer(str(tmp_path), key) for key in (node, former, client, "")] == [True, False, False, False]
+    assert [lists_key(tmp_path / PEERS_ALLOW, key) for key in (node, former, client, "")] == [True, False, False, False]
     (tmp_path / PEERS_ALLOW).write_text("damaged")
-    assert not lists_peer(str(tmp_path), node)
+    assert not lists_key(tmp_path / PEERS_ALLOW, node)
 
 
 def test_changed_files_have_another_stamp(tmp_path: Path) -> None:

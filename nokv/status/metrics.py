@@ -19,7 +19,7 @@ from importlib.metadata import version as version_of
 from typing import Any, Final
 
 import zmq
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
@@ -66,9 +66,7 @@ _DROPS: Final = {
 
 def render(monitor: NodeMonitor, cluster: ClusterState | None, survives: Survival | None = None) -> bytes:
     """All metrics as text."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(NodeCollector(monitor, cluster, survives))
-    return generate_latest(registry)
+    return generate_latest(NodeCollector(monitor, cluster, survives))
 
 
 class NodeCollector(Collector):
@@ -86,11 +84,6 @@ class NodeCollector(Collector):
         }
         """The processes that have replicas, by the label `worker`."""
         self._workers: Final = [(label, one) for label, one in self._hosts.items() if isinstance(one, WorkerMetrics)]
-
-    def describe(self) -> list[Metric]:
-        """The Prometheus registry calls this method when the collector is registered. The metrics are not known yet at
-        that time."""
-        return []
 
     def collect(self) -> list[Metric]:
         """All metrics, ordered by name."""

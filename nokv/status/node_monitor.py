@@ -37,7 +37,6 @@ from nokv.status.process_status import (
     GATEWAY_NAME,
     OK_OUTCOME,
     LinkMetrics,
-    OpMetrics,
     ProcessStatus,
     RaftMetrics,
     RedisMetrics,
@@ -298,7 +297,7 @@ class NodeMonitor:
         loop = self.busy(worker_name(index))
         if not note and loop >= BUSY_SHARE:
             note = f"its loop is busy {loop:.0%} of the time"
-        ops = merge(difference(*pair) for pair in _pairs(new.raft.ops, old.raft.ops)) if live else Histogram()
+        ops = merge(_new_latencies(old.raft, new.raft).values()) if live else Histogram()
         sync = difference(new.raft.sync, old.raft.sync) if live else Histogram()
         return WorkerSummary(
             worker_id=WorkerId(index),
@@ -351,18 +350,14 @@ def txns_of(metrics: WorkerMetrics) -> dict[str, int]:
     return totals
 
 
-def _pairs(new: tuple[OpMetrics, ...], old: tuple[OpMetrics, ...]) -> list[tuple[Histogram, Histogram]]:
-    before = {op.kind: op.latency for op in old}
-    return [(op.latency, before.get(op.kind, Histogram())) for op in new]
+def _new_latencies(old: RaftMetrics, new: RaftMetrics) -> dict[int, Histogram]:
+    """The latencies that were counted between two statuses, by kind of request."""
+    before = {op.kind: op.latency for op in old.ops}
+    return {op.kind: difference(op.latency, before.get(op.kind, Histogram())) for op in new.ops}
 
 
 def _last_second(raft_pairs: Iterable[RaftPair], kinds: Container[int]) -> Histogram:
-    picked = []
-    for old, new in raft_pairs:
-        picked += [
-            difference(*pair) for op, pair in zip(new.ops, _pairs(new.ops, old.ops), strict=True) if op.kind in kinds
-        ]
-    return merge(picked)
+    return merge(one for pair in raft_pairs for kind, one in _new_latencies(*pair).items() if kind in kinds)
 
 
 def _raft_metrics(interval: StatusInterval) -> RaftPair | None:

@@ -233,10 +233,7 @@ class HttpServer:
         writer.write(connection.send(h11.Response(status_code=response.status, headers=headers, reason=reason)) or b"")
         if response.body and not head_only:
             writer.write(connection.send(h11.Data(data=response.body)) or b"")
-        if not head_only or not response.body:
-            writer.write(connection.send(h11.EndOfMessage()) or b"")
-        else:
-            connection.send(h11.EndOfMessage())
+        writer.write(connection.send(h11.EndOfMessage()) or b"")
         await asyncio.wait_for(writer.drain(), WRITE_S)
 
     async def _stream(

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import shutil
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -105,7 +106,8 @@ class StatusService:
         while not self._stopped.is_set():
             self.refresh(clocks.boot_ms(), clocks.wall_ms())
             watched = self._server is not None and self._server.streams
-            await _wait(self._stopped, (REFRESH_MS if watched else IDLE_REFRESH_MS) / 1000)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._stopped.wait(), (REFRESH_MS if watched else IDLE_REFRESH_MS) / 1000)
         if serving is not None and self._server is not None:
             serving.cancel()
             await self._server.close()
@@ -188,10 +190,3 @@ def _disk_bytes(data_dir: str) -> int:
         return shutil.disk_usage(data_dir).total
     except OSError:
         return 0
-
-
-async def _wait(event: asyncio.Event, seconds: float) -> None:
-    try:
-        await asyncio.wait_for(event.wait(), seconds)
-    except TimeoutError:
-        return

@@ -37,7 +37,6 @@ from nokv.proto.replication.region_changes import (
     ChangeRefusalReason,
     PeerChange,
     PeerChangeKind,
-    PeerIdsGrant,
     PeerIdsRequest,
     PeerRemoved,
     decode_change_request,
@@ -347,10 +346,6 @@ class MembershipChanges:
             return False
         if grant.count != _IDS_PER_CHANGE:
             return False
-        self._use_id(region_id, grant, effects, now_ms)
-        return True
-
-    def _use_id(self, region_id: RegionId, grant: PeerIdsGrant, effects: Effects, now_ms: int) -> None:
         pending = self._pending.get(region_id)
         new = grant.first > self._last_id.get(region_id, 0)
         if pending is not None and new and not pending.peer_id and grant.term == pending.term:
@@ -358,6 +353,7 @@ class MembershipChanges:
             if (replica := self._replicas.get(region_id)) is not None:
                 self._advance(replica, pending, effects, now_ms, ticked=False)
                 self._touch(replica)
+        return True
 
     # ---- after a change --------------------------------------------------------------------------------------------
 

@@ -415,7 +415,7 @@ class WorkerMoves(Job):
                 fault = self._arrival_fault(chunk.head.region)
                 if fault is not None:
                     ack = CopyAck(chunk.id, chunk.region_id, 0, refused=str(fault), temporary=fault.temporary)
-                    self._send_ack(address, ack, effects)
+                    effects.local.append((address, _frame(chunk.region_id, ack)))
                     continue
                 copy = IncomingCopy(self._engine, self._wal, self._limits, chunk.id, address, chunk.head)
                 self._incoming[chunk.region_id] = copy
@@ -535,12 +535,10 @@ class WorkerMoves(Job):
         """Report the progress of an incoming copy to the source and the manifest."""
         # a source that has stopped the replica ignores this refusal
         refused = DISK_FULL if self.disk_full and not copy.ready else ""
-        self._send_ack(copy.source, CopyAck(copy.id, copy.region_id, copy.next_chunk, copy.durable, refused), effects)
+        ack = CopyAck(copy.id, copy.region_id, copy.next_chunk, copy.durable, refused)
+        effects.local.append((copy.source, _frame(copy.region_id, ack)))
         stage = MoveStage.READY if copy.ready else MoveStage.COPYING
         self._report(copy.id, copy.region_id, stage, effects, now_ms, is_target=True)
-
-    def _send_ack(self, address: bytes, ack: CopyAck, effects: Effects) -> None:
-        effects.local.append((address, _frame(ack.region_id, ack)))
 
     def _report_failure(self, id: int, region_id: RegionId, failure: MoveFailed, effects: Effects) -> None:
         report = MoveProgress(

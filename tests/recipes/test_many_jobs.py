@@ -127,6 +127,15 @@ def test_an_error_that_is_caught_inside_the_block_uses_no_attempt(db: MemoryClie
         assert [(job.value, job.attempt) for job in again] == [(0, 1), (1, 1), (2, 1)]
 
 
+def test_an_outage_before_the_first_job_uses_no_attempt_on_request(db: MemoryClient) -> None:
+    queue = Queue(db, b"queue:", nokv.Int(), max_attempts=2)
+    queue.put_many(range(3))
+    for _ in range(3):
+        with suppress(OSError), queue.get_many(3, timeout=0, error_fails_all=False) as jobs:
+            assert [(job.value, job.attempt) for job in jobs] == [(0, 1), (1, 1), (2, 1)]
+            raise OSError
+
+
 def test_a_failed_batch_leaves_a_job_to_the_worker_that_has_it_now(db: MemoryClient, clock: ManualClock) -> None:
     queue = Queue(db, b"queue:", nokv.Int(), ttl=60)
     queue.put(1)

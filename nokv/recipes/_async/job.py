@@ -253,6 +253,8 @@ class AsyncJobs(list[AsyncJob[V]]):
     does not count. An error before the first job is a failure of all jobs, or the same batch would return for ever.
     With `max_attempts=1` it is not, because the good jobs of the batch would become dead too."""
 
+    _error_fails_all = True
+
     async def __aenter__(self) -> Self:
         self._entered_pid, self._entered_jobs = os.getpid(), len(self)
         return self
@@ -266,7 +268,7 @@ class AsyncJobs(list[AsyncJob[V]]):
             await tx.get_many([key for job in unused for key in (job._key, job._claim_key)])
             for job in unused:
                 if (
-                    not isinstance(error, Exception)
+                    not (self._error_fails_all and isinstance(error, Exception))
                     or len(unused) < self._entered_jobs
                     or job._policy.max_attempts == 1
                 ):

@@ -178,12 +178,16 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """
         return (await self._get(1, timeout, raises_if_lost=True))[0]
 
-    async def get_many(self, limit: int, timeout: float | None = None) -> AsyncJobs[V]:
+    async def get_many(self, limit: int, timeout: float | None = None, *, error_fails_all: bool = True) -> AsyncJobs[V]:
         """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
 
         Use the list and each job in `with` blocks. A job that is tried again comes alone, so a job that kills its
         worker costs the others at most one attempt. A job that cannot be decoded is logged. It raises CodecError
         only if there is no other job.
+
+        Args:
+            error_fails_all: an error in the list's block before its first job uses an attempt of all jobs. False: the
+                jobs are free again, and their attempts do not count.
 
         Raises:
             UsageError: `limit` is not an int above 0.
@@ -191,7 +195,9 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         if not isinstance(limit, int) or isinstance(limit, bool) or limit < 1:
             raise UsageError(f"the limit of get_many must be an int above 0, not {limit!r:.80}")
         limit = min(limit, CLAIMED_ITEMS_MAX, max(1, self._db.limits.txn_keys_max // KEYS_PER_JOB))
-        return await self._get(limit, timeout, raises_if_lost=True)
+        jobs = await self._get(limit, timeout, raises_if_lost=True)
+        jobs._error_fails_all = error_fails_all
+        return jobs
 
     async def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> AsyncJobs[V]:
         db, keys = self._db, self._keys

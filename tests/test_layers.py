@@ -468,6 +468,11 @@ def test_only_the_lmdb_engine_imports_lmdb() -> None:
     assert users <= {f"storage.lmdb_engine.{name}" for name in ("compaction", "engine", "reader", "reads")}
 
 
+def test_inference_has_one_entry() -> None:
+    users = {name for name in MODULES for module, _, _ in imports(name) if "tables.inference." in module}
+    assert users and all(within(name, "tables.inference") for name in users)
+
+
 def test_only_the_request_sender_sends_for_the_client() -> None:
     senders = {
         name

@@ -26,7 +26,10 @@ definition   the keys of a table, and the definition that is stored in the clust
 placement    where the records and the entries of global and local indexes lie
 schema       what a program declares, and how it reads and writes records under the stored definition
 declaration  the next definition, from what a program declares
-releases     the trial of a release on all records, and what the history remembers of it
+compatibility  the rules that decide which changes of a table are safe
+history      the releases that a table remembers
+releases     the trial of a release on all records
+inference/   what is derived from the code of a program that does not declare its changes
 indexes      a declared index, the types of its keys, and the entries of a record
 records/     the stored form of records: types of fields, versions, and fields that a program does not know
 bounds       the ranges of keys that a lookup selects

@@ -214,11 +214,10 @@ def check_key_type(schema: Schema[Any, R], primary: bytes, raw: bytes) -> None:
         raise TableError(f"{text}: keep the type, or copy the records to a new table", table=schema.layout.name)
 
 
-def compare_entries(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes, stored: bytes) -> None:
-    """Raises TableError unless this program computes the `stored` entry of a record."""
+def other_entry(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes, stored: bytes) -> bytes | None:
+    """None if this program computes the `stored` entry of a record. Otherwise its first entry, or `stored`."""
     try:
         entries = indexer.entries(schema.decoded(primary, raw))
     except BAD_RECORD:  # such a record must not stop the writes of other records
-        return
-    if stored not in entries:
-        raise indexer.mismatch(entries[0] if entries else stored, primary)
+        return None
+    return None if stored in entries else (*entries, stored)[0]

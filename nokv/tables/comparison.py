@@ -6,7 +6,7 @@ index is correct. Otherwise a second pass collects the facts of some buckets tha
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -21,6 +21,9 @@ DIFFERENCES_MAX: Final = 100
 """Differences that a check names."""
 FACTS_MAX: Final = 100_000
 """Facts that the second pass collects for each index, unless one bucket has more."""
+MARK_BITS: Final = 24
+CANDIDATES_MAX: Final = 200_000
+"""The search for duplicates marks hashes in 16 MB, and then collects the entries of at most this many hashes."""
 
 
 class Fact(NamedTuple):
@@ -78,6 +81,25 @@ class Details:
         missing: list[tuple[Fact, DifferenceKind]] = [(Fact(*keys, 0), "missing") for keys in self._expected]
         for (primary, entry, _), kind in (*missing, *self._faults):
             yield Difference(index, shown(primary), kind, repr(shown(place.value(entry))) if entry else "")
+
+
+class SeenEntries:
+    """The first pass of a search for duplicates: a Bloom filter, and the hashes of entries that it has had before."""
+
+    def __init__(self) -> None:
+        self._marks = bytearray()
+        self.candidates: Final[set[int]] = set()
+
+    def add(self, entries: Iterable[bytes]) -> None:
+        """Add the entries of a record."""
+        marks = self._marks = self._marks or bytearray(1 << MARK_BITS)
+        for code in map(hash, entries):
+            first, second = code % len(marks), (code >> MARK_BITS) % len(marks)
+            bit = 1 << (code >> 2 * MARK_BITS & 7)
+            if marks[first] & marks[second] & bit and len(self.candidates) < CANDIDATES_MAX:
+                self.candidates.add(code)
+            marks[first] |= bit
+            marks[second] |= bit
 
 
 def agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:

@@ -8,8 +8,9 @@ from msgspec import structs
 
 from nokv.client.errors import UsageError
 from nokv.tables import values
-from nokv.tables.definition import Annex, Definition, History, IndexDefinition, IndexState
+from nokv.tables.definition import Annex, Definition, IndexDefinition, IndexState
 from nokv.tables.errors import TableError, subject
+from nokv.tables.history import History
 from nokv.tables.records.field_types import field_types, lacks, unsupported_type
 from nokv.tables.schema import Schema, log
 

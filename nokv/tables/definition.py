@@ -6,7 +6,7 @@ defaults, and whatever a client may ignore is in the annex.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, NamedTuple, Self
 
 import msgspec
@@ -15,6 +15,7 @@ from msgspec import Struct, structs
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.routing.key_range import KeyRange, successor
 from nokv.tables.errors import RecordError, TableError
+from nokv.tables.history import History
 from nokv.tables.placement import LocalPlace, Place, RecordPlace
 from nokv.tables.values import shown
 
@@ -194,68 +195,6 @@ class Annex(Struct, frozen=True, omit_defaults=True):
             marked = [structs.replace(index, local=name.endswith(_LOCAL)) for index in indexes]
             dropped.setdefault(name.removesuffix(_LOCAL), []).extend(marked)
         return structs.replace(stored, dropped=dropped)
-
-
-class TypeField(Struct, frozen=True, array_like=True):
-    """A field of a stored record type: the members of its union, and a hash of its default if it has a default."""
-
-    types: tuple[str, ...]
-    default: str | None
-    position: int | None = None
-    omits_default: bool = False
-    is_closed: bool = False
-    """These follow from the options `array_like`, `omit_defaults` and `forbid_unknown_fields` of its Struct."""
-
-
-class StoredType(Struct, frozen=True):
-    """The record type of a release. `fields` has paths such as "lines.price", with "*" for the keys of a dict."""
-
-    version: int
-    fields: dict[str, TypeField]
-
-
-class MigrationIdentity(Struct, frozen=True):
-    """The hash of a migration's code, and the hashes of its results for hashes of records and for masked records."""
-
-    code: str
-    results: dict[str, str] = {}
-    examples: list[tuple[bytes, str]] = []
-    logic: str = ""
-    """Like `code`, without the values of variables."""
-
-
-class History(Struct, frozen=True, omit_defaults=True):
-    """The releases that have called `create`. It has its own key, because clients of 0.4 rewrite the annex."""
-
-    types: list[StoredType] = []
-    """In the order of their first start."""
-    migrations: dict[int, MigrationIdentity] = {}
-    passed: list[str] = []
-    """See `Schema.fingerprint`."""
-    pinned: list[str] = []
-    """The indexes whose fields every write stores, because the releases have different defaults."""
-    searched: dict[int, list[str]] = {}
-    """For each version, the indexes in which its programs may compute other entries than older writers."""
-    is_complete: bool = False
-    """Whether `types` begins with the type that has created the table."""
-
-    def searched_by(self, version: int, definition: Definition) -> set[str]:
-        """The indexes whose entries a program of this version cannot trust until all records are converted."""
-        return {name for to, names in self.searched.items() if definition.oldest < to <= version for name in names}
-
-    def removed_by(self, own: StoredType) -> Iterator[str]:
-        """The fields that only releases before this type have. An object that returns to an earlier form is a rollback.
-        Before an incomplete history, there may have been a form without any of the fields that have defaults."""
-        changed = [{path.rpartition(".")[0] for path in one.fields.keys() ^ own.fields} for one in self.types]
-        for path in {path for one in self.types for path in one.fields} - own.fields.keys():
-            at = next((at for at, objects in enumerate(changed) if path.rpartition(".")[0] not in objects), 0)
-            first = None if self.is_complete else self.types[0].fields.get(path)
-            if not any(path in one.fields for one in self.types[at:]) and (first is None or first.default is None):
-                yield path
-
-    def encode(self) -> bytes:
-        """The stored bytes."""
-        return msgspec.json.encode(self)
 
 
 class BuildPosition(Struct, frozen=True):

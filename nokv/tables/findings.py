@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from nokv.client.errors import CodecError
 from nokv.client.results import KV
@@ -13,7 +13,6 @@ from nokv.tables.errors import RecordError, TableError
 from nokv.tables.indexes import BAD_RECORD, Indexer, Record
 from nokv.tables.records.fields import MissingFieldError, rows_reader
 from nokv.tables.records.versions import OtherVersionError
-from nokv.tables.releases import Trial
 from nokv.tables.results import CheckReport, Difference, DifferenceKind
 from nokv.tables.schema import Schema
 from nokv.tables.values import shown
@@ -42,6 +41,7 @@ class Findings(Generic[S, R]):
         self._other_versions = 0
         self._differences: dict[str, Difference] = {}
         """By their text, because both passes may find one."""
+        self.wrong_entries: Final[list[Difference]] = []
         self._unchecked: dict[str, str] = {}
         self._entries: dict[str, int] = {}
         self._checks_keys = self._has_type or self._are_described(self._definition.key)
@@ -68,10 +68,8 @@ class Findings(Generic[S, R]):
     def _are_described(self, fields: Mapping[str, object] | tuple[str, ...]) -> bool:
         return all(field in self._annex.fields and self._annex.fields[field].read_as for field in fields)
 
-    def _add_record(self, pair: KV, passes: Mapping[str, Sums | Details], trial: Trial[R] | None) -> None:
+    def _add_record(self, pair: KV, passes: Mapping[str, Sums | Details]) -> None:
         primary = pair.key[len(self._layout.records) :]
-        if trial:
-            trial.add(primary, pair.value)
         if (record := self._decoded(primary, pair.value)) is not None and self._checks_keys:
             self._check_key(record)
         for name, sink in passes.items():
@@ -133,12 +131,11 @@ class Findings(Generic[S, R]):
             self._unchecked[name] = f"everything, because more than {FACTS_MAX:,} records cannot be read"
             del sums[name]
 
-    def _result(self, details: Mapping[str, Details], trial: Trial[R] | None, ts: int, records: int) -> CheckReport:
+    def _result(self, details: Mapping[str, Details], ts: int, records: int) -> CheckReport:
         for name, found in details.items():
             for difference in found.differences(name, self._places[name]):
                 self._report(difference)
-                if trial and difference.kind != "expiry":
-                    trial.mismatches.append(difference)
+                self.wrong_entries.append(difference)
         differences = tuple(self._differences.values())
         return CheckReport(self._layout.name, ts, records, self._entries, differences, self._unchecked)
 

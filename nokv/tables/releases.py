@@ -1,13 +1,13 @@
-"""Decides whether a release of a program may use a table, from the table's history and a trial on all its records.
+"""The trial of a release: whether it may use a table, from the table's history and from all its records.
 
-- An index is *doubtful* unless the annex shows that the release computes the stored entries. A release needs one trial
-  if it has such an index, or a migration. The history remembers the releases that have passed.
-- A migration counts as edited only if both its code and its results differ. Results to which it adds a time are not
-  compared, because they may come from the clock.
+- compatibility.py compares the release with each stored release that may still run.
+- The records verify the `changes` of its migrations, and show what its code does.
+- An index is *doubtful* unless the annex shows that the release computes the stored entries.
+- `create` needs the records once if a migration has no `changes`, or if no migration has them and an index is
+  doubtful. The history remembers the releases that have passed.
 """
 
-import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, Generic, TypeVar
@@ -15,26 +15,27 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec import structs
 
 from nokv.client.errors import CodecError, NokvError
-from nokv.tables.comparison import DIFFERENCES_MAX
+from nokv.client.spaces.round_trip import difference, place
+from nokv.tables import compatibility
+from nokv.tables.comparison import DIFFERENCES_MAX, SeenEntries
+from nokv.tables.compatibility import IndexChange
 from nokv.tables.declaration import missing_indexes, raised, with_indexes
-from nokv.tables.definition import FORMATS, Annex, Definition, History, MigrationIdentity, TypeField
-from nokv.tables.errors import RecordError, TableError, subject
-from nokv.tables.indexes import BAD_RECORD, Indexer
-from nokv.tables.records.code import digest
-from nokv.tables.records.unknown_fields import canonical
+from nokv.tables.definition import Annex, Definition, StoredField
+from nokv.tables.errors import RecordError, TableError, call_program, subject
+from nokv.tables.history import RELEASES_MAX, History, StoredType
+from nokv.tables.indexes import BAD_RECORD, Indexer, Record
+from nokv.tables.inference import Inference
+from nokv.tables.records.unknown_fields import may_lose_fields
+from nokv.tables.records.versions import changed_paths, header_of, is_declared, overlaps
 from nokv.tables.results import Difference, TablePlan
 from nokv.tables.schema import Schema, log
-from nokv.tables.values import are_same, shown
+from nokv.tables.values import are_same, shown, type_name
 
 R = TypeVar("R")
 
-RELEASES_MAX: Final = 16
-RESULTS_MAX: Final = 256
-EXAMPLES_MAX: Final = 4
-EXAMPLE_BYTES_MAX: Final = 2048
-"""Limits that keep the history small: types and trials of a table, and results and examples of each migration."""
-_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|datetime\(|\b[12](?:\d{3}){3,6}\b")
-"""A date or a Unix time in the text of a document."""
+PATHS_MAX: Final = 1000
+"""Changed fields that a trial notes for each migration. Their paths may contain keys of dicts."""
+EARLIER: Final = "beside an earlier release; call retire_other_releases() if it runs no longer"
 
 
 class Trial(Generic[R]):
@@ -45,7 +46,7 @@ class Trial(Generic[R]):
     ) -> None:
         self.schema, self.definition, self.annex, self.history = schema, definition, annex, history
         self.added = missing_indexes(schema, definition, annex, restored)
-        self.searched = history.searched_by(schema.versions.newest, definition)
+        self.searched = schema.searched(definition, history)
         self._doubtful = schema.doubtful(definition, annex, history)
         after = raised(schema, definition, annex)
         self._missing = missing_indexes(schema, *after, restored)
@@ -55,6 +56,12 @@ class Trial(Generic[R]):
         for name in self._final.indexes:
             with suppress(TableError):  # a program that only reads needs no functions
                 self.indexers.append(schema.indexer(self._final, self._final_annex, name))
+        by_type = schema.doubtful_by_type(definition, annex)
+        self._tried = [one for one in self.indexers if one.is_building or one.name in self.searched | by_type]
+        """The indexers for which a record may fail. `indexes_to_compare` covers the effects of other migrations."""
+        is_unproved = {one.name: one.is_building or one.name in self.searched for one in self._tried}
+        self.seen = {one.name: SeenEntries() for one in self._tried if one.index.unique and is_unproved[one.name]}
+        """The entries of the unique indexes that may have duplicates."""
         self.failures: dict[object, NokvError] = {}
         self.mismatches: list[Difference] = []
         self.duplicates: list[NokvError] = []
@@ -62,8 +69,6 @@ class Trial(Generic[R]):
         self._unwritable: list[str] = []
         self._moved: list[NokvError] = []
         """The error of a record whose primary key a migration changes."""
-        self._body: bytes | None = None
-        """A record of the table's version."""
         self._renamed: dict[str, bool] = {}
         """For each field that a Rename names, whether a record has it."""
         self._overwriting: dict[str, object] = {}
@@ -71,41 +76,73 @@ class Trial(Generic[R]):
         self._highest = definition.version
         self._unknown: set[str] | None = None
         """The stored fields that all converted records have, and the record type lacks."""
-        logic = schema.versions.codes(with_variables=False)
-        self._identities = {to: MigrationIdentity(one, logic=logic[to]) for to, one in schema.versions.codes().items()}
-        self._takes_examples = set(filter(schema.versions.takes_examples, self._identities))
-        self._edited = {to for to in self._identities if self._changes_examples(to)}
+        self._paths: dict[int, set[str]] = {}
+        """For each migration that has converted a record, the fields that it has changed."""
+        self._has_computed = any(one.is_computed for one in schema.stored_type.fields.values())
+        is_opaque = any(one.is_building or one.name in by_type for one in self._tried)
+        self._may_vary = self._has_computed or is_opaque
+        """Whether a second read of a record may show a fault."""
+        self._is_reversible = definition.version < schema.versions.newest and schema.versions.is_reversible(
+            definition.version
+        )
+        self._computed: dict[str, bool] = {}
+        """The obstacle of a record whose default differs in each read."""
+        self._inference = Inference(schema.versions, definition, history)
 
     @property
     def is_needed(self) -> bool:
         """Whether only the records can show that the release fits."""
-        has_doubts = bool(self._doubtful) or self.definition.oldest < self.schema.versions.newest
+        versions = self.schema.versions
+        pending = [one for to, one in versions.migrations.items() if to > self.definition.oldest]
+        has_doubts = any(one.changes is None for one in pending) or bool(
+            self._doubtful and not versions.has_declarations
+        )
         return has_doubts and self.schema.fingerprint(self.definition) not in self.history.passed
 
     @property
     def is_new(self) -> bool:
-        """Whether the release starts for the first time, or adds an index."""
-        return bool(self.added) or self.schema.fingerprint(self.definition) not in self.history.passed
+        """Whether the release starts for the first time, or adds an index. An upgrade of NoKV makes no new release."""
+        own, history = self.schema.stored_type, self.history
+        has_run_with_0_5 = history.position(own) is None and any(
+            not one.root and (one.version, one.fields.keys()) == (own.version, own.fields.keys())
+            for one in history.types
+            if not compatibility.obstacles(one, own, ())
+        )
+        return bool(self.added) or not (has_run_with_0_5 or self.schema.fingerprint(self.definition) in history.passed)
 
     @cached_property
     def _changed(self) -> list[tuple[str, str, bool]]:
-        """See `Schema.changed_values`. REQUIRES: all records were added."""
-        if self.schema.versions.only_rename(self.definition.version) or not (self.is_new or self._body):
+        """The indexed values that a migration without `changes` changes, and an older program may still write: the
+        index, a description, and whether the migration renames the value. REQUIRES: all records were added."""
+        schema, definition, found = self.schema, self.definition, []
+        if schema.versions.are_declared(definition.version) or not (self.is_new or self._older):
             return []
-        fields = self.history.types[-1].fields if self.history.types else {}
-        sample = {path: {"str": "1", "int": 1, "float": 1.0}.get(one.types[-1]) for path, one in fields.items()}
-        body = self._body or FORMATS[self.schema.codec_name].encode(sample)
-        return list(self.schema.changed_values(self.definition, self.annex, body))
+        for name, index in definition.indexes.items():
+            if index.state == "dropping" or name in schema.replaced(definition):
+                continue
+            paths = schema.stored_paths(schema.index(definition, name, may_differ=True))
+            for field, now in zip(index.used_fields, paths, strict=False):
+                stored = self.annex.fields.get(field, StoredField())
+                for old, new, is_renamed in self._inference.changed_values(stored.path or field, now):
+                    if not stored.types or type_name(old) in stored.types:
+                        found.append(
+                            (name, f"would have {old!r:.40} where the migration gives {new!r:.40}", is_renamed)
+                        )
+        return found
 
     def admit(self, *, is_strict: bool) -> None:
         """Raises the first refusal. Failed records and obstacles are logged, or with `is_strict` refused."""
         for error in (*self.refusals(), *(self.failures.values() if is_strict else ())):
             raise error
-        if self.is_new and (obstacles := self.report().obstacles):
+        if self.is_new and (obstacles := [text for text, stops in self._obstacles().items() if stops]):
             text = f"cannot serve this release beside the previous release: {'; '.join(obstacles)}"
             if is_strict:
                 raise TableError(text, table=self.schema.layout.name)
             log.warning("%s %s", subject(self.schema.layout.name), text)
+        for to in sorted(self._inference.reconfigured):
+            log.warning(
+                "the migration to version %d gives other results than before, because a variable has changed", to
+            )
         for error in list(self.failures.values())[:1]:
             log.warning("%d records fail in this release, such as: %s", self._failed, error)
 
@@ -116,26 +153,93 @@ class Trial(Generic[R]):
         self._older += version < schema.versions.newest
         self._highest = max(self._highest, version)
         try:
-            record = schema.decoded(primary, raw)
-            if version < schema.versions.newest:
-                unknown = schema.unknown_fields(raw) if self._unknown != set() else set()
-                self._unknown = unknown if self._unknown is None else self._unknown & unknown
-                self._add_results(primary, raw)
-                self._body = body if version == self.definition.version else self._body
-                if not are_same([(key := schema.key_of(record.typed),)], [(shown(primary),)]):
-                    self._moved = [schema.layout.record_error(primary, f"the migration changes its key to {key!r:.80}")]
-                schema.to_store(converted := schema.converted(primary, raw), raw, self._final)
-                try:
-                    schema.to_store(converted, raw, self.definition)
-                except RecordError as error:
-                    self._unwritable = [f"writes fail until migrate(): {error}"]
-            again = schema.decoded(primary, raw)
-            for indexer in self.indexers:
-                indexer.check_stable(indexer.entries(record), again)
+            is_older = schema.versions.oldest <= version < schema.versions.newest
+            record = self._converted(primary, version, body) if is_older else schema.decoded(primary, raw)
+            again = schema.decoded(primary, raw) if self._may_vary else None
+            if again and self._has_computed and not self._computed and (found := difference(record.typed, again.typed)):
+                text = f"{place(found.path)} of the record {shown(primary)!r:.80} differs in each read"
+                self._computed[f"{text}: write the records again, which stores their defaults"] = False
+            for indexer in self._tried:
+                entries = indexer.entries(record)
+                if again:
+                    indexer.check_stable(entries, again)
+                if indexer.name in self.seen:
+                    self.seen[indexer.name].add(entries)
         except BAD_RECORD as error:
             self._failed += 1
             if len(self.failures) < DIFFERENCES_MAX:
                 self.failures[shown(primary)] = error
+
+    def _converted(self, primary: bytes, version: int, stored: bytes) -> Record[R]:
+        """Convert an older record, and try to write it. Raises BAD_RECORD."""
+        schema, versions, body = self.schema, self.schema.versions, stored
+        try:
+            for to in range(version + 1, versions.newest + 1):
+                body, document = self._upgraded(primary, to, body)
+            record = Record(primary, header_of(versions.newest) + body, call_program(schema.codec.decode, body))
+        except CodecError as error:
+            raise schema.layout.record_error(primary, str(error)) from error
+        unknown = schema.unknown_fields(record.raw) if self._unknown != set() else set()
+        self._unknown = unknown if self._unknown is None else self._unknown & unknown
+        is_plain = self._is_plainly_written(record, document)
+        if not (is_plain and self._is_reversible):  # or else the downgrade has shown that the result is repeatable
+            self._unstable += body != versions.upgraded(header_of(version) + stored)
+        if not is_plain:
+            self._try_writes(record)
+        return record
+
+    def _upgraded(self, primary: bytes, to: int, body: bytes) -> tuple[bytes, object]:
+        """The bytes and the document after one migration. Raises CodecError, also if its `changes` are wrong."""
+        versions, step, paths = self.schema.versions, self.schema.versions.steps[to], self._paths.setdefault(to, set())
+        document = versions.format.decode(converted := versions.step(to, body))
+        for field, is_stored, overwrites in versions.renames(to, body) if step.renamed else ():
+            self._renamed[field] = is_stored or self._renamed.get(field, False)
+            if overwrites:
+                self._overwriting.setdefault(field, shown(primary))
+        for path in () if step.renamed else changed_paths(versions.format.decode(body), document):
+            if path not in paths:
+                if step.changes is not None and not is_declared(path, step.changes):
+                    raise CodecError(f"the migration to version {to} changes {path or '*'!r}, which its changes lack")
+                paths.add(path if len(paths) < PATHS_MAX else "*")
+        self._inference.add(to, body, converted)
+        return converted, document
+
+    def _is_plainly_written(self, record: Record[R], document: object) -> bool:
+        """Whether `_try_writes` would find nothing. A shortcut: see ops/bench/table_changes.py."""
+        schema, versions = self.schema, self.schema.versions
+        try:
+            versions.stored(body := schema.codec.encode(record.typed), self.definition.version)
+            has_key = schema.key.encode(schema.key_of(record.typed)) == record.primary
+        except (*BAD_RECORD, TypeError):
+            return False
+        return has_key and not may_lose_fields(document, versions.format.decode(body))
+
+    def _try_writes(self, record: Record[R]) -> None:
+        """Try what `migrate` does with a record, and what a write does before that. Raises BAD_RECORD."""
+        schema, primary = self.schema, record.primary
+        if not are_same([(key := schema.key_of(record.typed),)], [(shown(primary),)]):
+            self._moved = [schema.layout.record_error(primary, f"the migration changes its key to {key!r:.80}")]
+        schema.to_store(converted := schema.converted(primary, record.raw), record.raw, self._final)
+        try:
+            schema.to_store(converted, record.raw, self.definition)
+        except RecordError as error:
+            self._unwritable = [f"writes fail until migrate(): {error}"]
+
+    def indexes_to_compare(self) -> set[str]:
+        """The doubtful indexes whose entries the records have not proved. REQUIRES: all records were added."""
+        schema, definition = self.schema, self.definition
+        changed = {schema.versions.name_now(to, path) or "*" for to, paths in self._paths.items() for path in paths}
+        return self._doubtful & schema.doubtful_by_type(definition, self.annex).union(
+            name
+            for name, stored in definition.indexes.items()
+            if any(overlaps(path, changed) for path in schema.stored_paths(schema.in_own_names(stored, definition)))
+        )
+
+    def add_differences(self, differences: Iterable[Difference]) -> None:
+        """Note the wrong entries. A second entry of a record is only stale: a restore of 0.4 may have left it."""
+        for one in differences:
+            if one.kind == "missing" or (one.kind == "stale" and not self.definition.indexes[one.index].has_one_entry):
+                self.mismatches.append(one)
 
     def refusals(self, *, beside_older: bool = True) -> list[NokvError]:
         """The reasons why the release would give wrong results."""
@@ -147,7 +251,7 @@ class Trial(Generic[R]):
             names = ", ".join(sorted(self._unknown))
             text = f"has stored fields that the record type lacks after the migrations ({names}): rename or remove them"
             found.append(TableError(f"{text} in a migration, by their stored names", table=table))
-        for to in sorted(to for to in self._edited if to <= self._highest):
+        for to in sorted(to for to in self._inference.edited if to <= self._highest):
             text = f"has run a migration to version {to} with other results: restore it, and add a new version"
             found.append(TableError(text, table=table, code="version"))
         used = self._doubtful if self._older else self._doubtful & self.schema.indexes.keys()
@@ -163,40 +267,74 @@ class Trial(Generic[R]):
                 found.append(TableError(f"{text}: declare the index under a new name", table=table, index=name))
         return found + self.duplicates
 
-    def obstacles(self) -> list[str]:
-        """The reasons why the last stored release and this release cannot run side by side."""
-        versions, own, version = self.schema.versions, self.schema.stored_type.fields, self.definition.version
-        found = self._unwritable + ["a migration has no downgrade"] * (not versions.is_reversible(version))
-        for name, text in {name: text for name, text, _ in self._changed}.items():
-            found.append(f"the index {name!r} {text}, so each lookup in it reads all records until migrate()")
+    def _obstacles(self) -> dict[str, bool]:
+        """Why the stored releases cannot run beside this release, each with whether `create` reports it."""
+        found = self._unwritable.copy()
         for name, is_stored in self._renamed.items():
             if not is_stored and not any(name in one.fields for one in self.history.types):
                 found.append(f"no record has the field {name!r} of a Rename, so the name may be mistyped")
         for name, key in self._overwriting.items():
             found.append(f"the Rename of {name!r} overwrites another value in the record {key!r:.80}")
-        older, last = {}, self.history.types[-1] if self.history.types else None
-        if last and version <= last.version <= versions.newest and versions.only_rename(last.version):
-            older = {versions.name_now(last.version, path): field for path, field in last.fields.items()}
-        for path in sorted(own.keys() | older.keys()) if own and older else ():
-            found += [f"the field {path!r} {text}" for text in _field_obstacles(path, older, own)]
-        for name in sorted({one.index for one in self.mismatches} & self._doubtful - self.schema.indexes.keys()):
-            found.append(f"this release computes other entries for the index {name!r}, which it does not declare")
-        has_local = any(index.local for index in self.definition.indexes.values())
-        for name in self.added if self.definition.created_ts else ():
-            index = self.schema.indexes[name].definition
-            if index.local and not has_local:
-                found.append(f"programs with NoKV 0.5 or older cannot use a table with the local index {name!r}")
-            if index.needs_function:
-                found.append(f"older writers lack the function of the index {name!r}")
-            for field, each in index.used_fields.items() if own and (last is None or older) else ():
-                one = self.schema.stored_field(field, each)
-                if not one.readable().read_as and (one.path or field) not in older:
-                    found.append(f"older writers that lack the field {field!r} cannot maintain the index {name!r}")
+        by_rules = self._by_rules()
+        for name, text in {name: text for name, text, _ in self._changed}.items():
+            by_rules[f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"] = True
+        for name in sorted({one.index for one in self.mismatches} - self.schema.indexes.keys()):
+            by_rules[f"this release computes other entries for the index {name!r}, which it does not declare"] = True
+        if self._unstable:
+            by_rules[
+                f"a migration gives {self._unstable:,} records other values in each read, so they need migrate()"
+            ] = True
+        return dict.fromkeys(found, True) | self._computed | by_rules
+
+    def _by_rules(self) -> dict[str, bool]:
+        """The obstacles of all stored releases that may still run. Those of a release that has only started before
+        the previous one stop nothing, because a program need not retire it."""
+        stored, version = self.history.types, self.definition.version
+        releases = [one for one in stored if one.state != "retired" and one.version >= version]
+        if self.definition.created_ts and not any(one.version <= version for one in stored):
+            releases.append(StoredType(version, {}))  # a release with NoKV 0.4
+        found: dict[str, bool] = {}
+        earlier: dict[str, bool] = {}
+        for one in releases:
+            is_earlier = one.state == "started" and one in stored[:-1] and one.fields
+            obstacles = self._beside(one)
+            (earlier if is_earlier else found).update(obstacles)
+        return found | {f"{text} ({EARLIER})": False for text in earlier if text not in found}
+
+    def _beside(self, other: StoredType) -> dict[str, bool]:
+        own = self.schema.stored_type
+        if other.version > own.version:
+            steps = [other.steps.get(to) for to in range(own.version + 1, other.version + 1)]
+            return compatibility.obstacles(own, other, list(filter(None, steps))) if all(steps) else {}
+        between = {to: step for to, step in own.steps.items() if to > other.version}
+        indexes = list(self._index_changes(is_typed=bool(other.fields) or not self.history.types))
+        found = compatibility.obstacles(other, own, list(between.values()), indexes)
+        if any(step.changes is None for step in between.values()) and between.keys() <= self._paths.keys():
+            # The records show only a part of what such a migration changes, so a field of only one type proves nothing.
+            single = [self.schema.versions.name_now(other.version, path) for path in other.fields] ^ own.fields.keys()
+            seen = [structs.replace(one, changes=(*self._paths[to], *single)) for to, one in between.items()]
+            found = dict.fromkeys(compatibility.obstacles(other, own, seen), False) | found
         return found
+
+    def _index_changes(self, *, is_typed: bool) -> Iterator[IndexChange]:
+        schema, definition = self.schema, self.definition
+        if definition.version < schema.versions.newest:
+            for name in sorted(schema.searched(definition, History()) - schema.replaced(definition).keys()):
+                yield IndexChange(name, has_changed_field=True)
+        has_local = any(index.local for index in definition.indexes.values())
+        for name in self.added:
+            index = schema.indexes[name].definition
+            fields = {field: schema.stored_field(field, each) for field, each in index.used_fields.items()}
+            opaque = [one.path or field for field, one in fields.items() if not one.readable().read_as]
+            yield IndexChange(
+                name,
+                is_first_local=index.local and not has_local,
+                needs_function=index.needs_function,
+                opaque_fields=tuple(opaque if is_typed and schema.stored_type.fields else ()),
+            )
 
     def report(self) -> TablePlan:
         """The result for a program."""
-        unstable = f"a migration gives {self._unstable:,} records other values in each read, so they need migrate()"
         return TablePlan(
             self.schema.layout.name,
             records=self._records,
@@ -206,109 +344,20 @@ class Trial(Generic[R]):
             failed=self._failed,
             failures={key: str(error) for key, error in self.failures.items()},
             refusals=tuple(map(str, self.refusals())),
-            obstacles=(*self.obstacles(), *[unstable] * bool(self._unstable)),
+            obstacles=tuple(self._obstacles()),
         )
 
     def recorded(self, history: History, definition: Definition, now_ts: int) -> tuple[History, Definition]:
         """The history with this release. The definition changes if running programs must read the history again."""
-        schema, migrations = self.schema, history.migrations.copy()
+        schema = self.schema
         pinned = sorted({*history.pinned, *schema.changed_defaults(self.definition, self.annex)})
         names = {name for name, _, _ in self._changed}.union(history.searched.get(schema.versions.newest, ()))
         searched = history.searched | ({schema.versions.newest: sorted(names)} if names else {})
         if (pinned, searched) != (history.pinned, history.searched):
             definition = structs.replace(definition, created_ts=now_ts)
-        for to, own in self._identities.items():
-            if own.results or to in self._edited:
-                migrations[to] = structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
-            elif to <= definition.oldest and to in migrations:  # no record is left for these hashes
-                migrations[to] = structs.replace(migrations[to], results={})
-        types = _with(history.types, schema.stored_type)
-        passed = _with([] if self._edited else history.passed, schema.fingerprint(definition))
-        is_complete = (history.is_complete or not self.definition.created_ts) and len(types) < RELEASES_MAX
-        migrations = dict(sorted(migrations.items())[-RELEASES_MAX:])
-        return History(types, migrations, passed, pinned, searched, is_complete), definition
-
-    def _former(self, to: int) -> MigrationIdentity:
-        """The stored identity of a migration if its code differs, and otherwise an empty identity."""
-        stored = self.history.migrations.get(to)
-        return stored if stored and stored.code != self._identities[to].code else MigrationIdentity("")
-
-    def _changes_examples(self, to: int) -> bool:
-        """A migration that has no records left may fail, do nothing, or see other values of its variables."""
-        former, is_done = self._former(to), to <= self.definition.oldest
-        examples = [] if is_done and former.logic == self._identities[to].logic else former.examples
-        return any(self._result(to, one) not in (result, None, is_done and self._hash(one)) for one, result in examples)
-
-    def _add_results(self, primary: bytes, raw: bytes) -> None:
-        versions, form = self.schema.versions, FORMATS[self.schema.codec_name]
-        version, body = versions.of(raw)
-        for to in range(version + 1, versions.newest + 1):
-            own, key, converted = self._identities[to], digest(body), versions.step(to, body)
-            for field, is_stored, overwrites in versions.renames(to, body):
-                self._renamed[field] = is_stored or self._renamed.get(field, False)
-                if overwrites:
-                    self._overwriting.setdefault(field, shown(primary))
-            if converted != versions.step(to, body):
-                self._unstable += 1
-                return
-            before, after = (len(_TIME.findall(ascii(form.decode(one)))) for one in (body, converted))
-            if after > before:
-                body = converted
-                continue
-            result = own.results[key] = self._hash(converted)
-            if self._former(to).results.get(key, result) != result:
-                self._edited.add(to)
-            if len(own.results) > 2 * RESULTS_MAX:  # the lowest hashes are spread over the whole table
-                for extra in sorted(own.results)[RESULTS_MAX:]:
-                    del own.results[extra]
-            if len(own.examples) < EXAMPLES_MAX and len(own.results) < RESULTS_MAX and len(body) <= EXAMPLE_BYTES_MAX:
-                outcome = self._result(to, example := form.encode(_masked(form.decode(body))))
-                if outcome and (example, outcome) not in own.examples and outcome == self._result(to, example):
-                    own.examples.append((example, outcome))
-            body = converted
-
-    def _result(self, to: int, body: bytes) -> str | None:
-        with suppress(CodecError):
-            return self._hash(self.schema.versions.step(to, body)) if to in self._takes_examples else None
-        return None
-
-    def _hash(self, body: bytes) -> str:
-        return digest(canonical(FORMATS[self.schema.codec_name].decode(body)))
-
-
-def _field_obstacles(path: str, older: dict[str, TypeField], own: dict[str, TypeField]) -> Iterator[str]:
-    """Why two record types do not agree about a field that at least one of them has."""
-    before, now, parent = older.get(path), own.get(path), path.rpartition(".")[0]
-    if before and now:
-        if before.types != now.types:
-            yield f"changes from {' | '.join(before.types)} to {' | '.join(now.types)}"
-        if before.position != now.position:
-            yield "changes its position in a Struct with array_like"
-        if before.default != now.default and any(one.omits_default and one.default for one in (before, now)):
-            yield "changes its default, which omit_defaults does not store"
-    elif parent in {"", *own.keys() & older}:
-        field, lacking = (own[path], older) if now else (older[path], own)
-        siblings = [one for name, one in lacking.items() if name.rpartition(".")[0] == parent]
-        is_in_list = any("[" in "".join(one.types) for name, one in own.items() if path.startswith(f"{name}."))
-        if field.default is None:
-            yield "has no default, and only one of the releases writes it"
-        elif any(one.is_closed for one in siblings):
-            yield "is unknown to a release with forbid_unknown_fields"
-        elif now and now.position is not None and (is_in_list or any(one.position == now.position for one in siblings)):
-            yield "is in a Struct with array_like, where older writers erase it"
-
-
-def _with(items: list[R], item: R) -> list[R]:
-    return items if item in items else [*items, item][-RELEASES_MAX:]
-
-
-def _masked(document: object) -> object:
-    """A document of the same form without its values, which must not outlive their record. Times stay valid."""
-    if isinstance(document, dict):
-        return {key: _masked(value) for key, value in document.items()}
-    if isinstance(document, list):
-        return list(map(_masked, document[:2]))
-    if isinstance(document, str):
-        letters = re.sub(r"(?!(?<=\d)[TZ])[^\W\d]", lambda found: "A" if found[0].isupper() else "a", document)
-        return re.sub(r"\d", "1", letters)
-    return type(document)(7) if isinstance(document, int | float | bytes) else None
+        passed, own = [] if self._inference.edited else history.passed, schema.fingerprint(definition)
+        passed = passed if own in passed else [*passed, own][-RELEASES_MAX:]
+        migrations = self._inference.recorded(history.migrations, definition.oldest)
+        is_complete = history.is_complete or not self.definition.created_ts
+        after = History(history.types, migrations, passed, pinned, searched, is_complete)
+        return after.after_start(schema.stored_type), definition

@@ -91,7 +91,7 @@ class TablePlan(Struct, frozen=True):
     refusals: tuple[str, ...] = ()
     """Errors that `create` or `migrate` would raise."""
     obstacles: tuple[str, ...] = ()
-    """Why the previous release cannot run beside this release."""
+    """Why the stored releases that are not retired cannot run beside this release."""
 
     @property
     def ok(self) -> bool:
@@ -100,7 +100,7 @@ class TablePlan(Struct, frozen=True):
 
     @property
     def older_can_continue(self) -> bool:
-        """Whether the previous release can run until `migrate`."""
+        """Whether all releases that are not retired can run until `migrate`."""
         return not self.obstacles
 
 

@@ -5,9 +5,11 @@ its record type lacks a field that the annex describes. It cannot write if it la
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
+from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, cast
 
@@ -17,7 +19,7 @@ from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, UsageError
 from nokv.client.spaces.codecs import Codec, Json, Msgpack, round_trip_of
 from nokv.client.spaces.conversions import data_fields
 from nokv.client.spaces.round_trip import difference
-from nokv.tables import values
+from nokv.tables import inference, values
 from nokv.tables.definition import (
     DECODE_ERRORS,
     FORMATS,
@@ -25,19 +27,27 @@ from nokv.tables.definition import (
     Annex,
     CodecName,
     Definition,
-    History,
     IndexDefinition,
     Layout,
     StoredField,
-    StoredType,
     checked_name,
     is_name,
 )
 from nokv.tables.errors import IndexNotReadyError, TableError, call_program, subject
-from nokv.tables.indexes import Index, Indexer, NewRecord, Order, Record, checked_fields, not_kept, why_not_local
+from nokv.tables.history import History, StoredType, digest
+from nokv.tables.indexes import (
+    BAD_RECORD,
+    Index,
+    Indexer,
+    NewRecord,
+    Order,
+    Record,
+    checked_fields,
+    not_kept,
+    why_not_local,
+)
 from nokv.tables.placement import LocalPlace
-from nokv.tables.records.code import digest, instructions
-from nokv.tables.records.field_types import AS_STORED, all_fields, field_types, lacks, stored_field, validators
+from nokv.tables.records.field_types import AS_STORED, field_types, lacks, stored_field
 from nokv.tables.records.fields import (
     Fields,
     MissingFieldError,
@@ -47,8 +57,9 @@ from nokv.tables.records.fields import (
     stored_steps,
     where_reader,
 )
-from nokv.tables.records.unknown_fields import may_lose_fields, unknown_paths, with_unknown_fields
-from nokv.tables.records.versions import Migrations, Versions
+from nokv.tables.records.stored_types import Description
+from nokv.tables.records.unknown_fields import canonical, may_lose_fields, unknown_values, with_unknown_fields
+from nokv.tables.records.versions import Migrations, Versions, header_of
 from nokv.tables.values import shown
 
 K = TypeVar("K")
@@ -56,7 +67,7 @@ R = TypeVar("R")
 
 UnknownFields = Literal["keep", "drop"]
 LOGGED_FIELDS_MAX: Final = 100
-"""Kept fields that a table logs. Their paths may contain keys of dicts, whose number has no limit."""
+"""Kept or erased fields that a table logs. Their paths may contain keys of dicts, whose number has no limit."""
 
 UNSEEN: Final = IndexDefinition((), False, 0, "ready")
 """Stands for an index that the program does not declare, until it has read the definition."""
@@ -104,10 +115,11 @@ class Prepared(NamedTuple, Generic[R]):
     """The indexers of this version and of the table's version that must give the same entries."""
     pinned: list[tuple[list[str], dict[int, Any]]]
     """The steps and defaults of the fields that each write stores."""
-    removed: set[str]
     is_building: bool
     may_assume: bool
     """Whether only damage can make a write fail that takes no new unique value."""
+    history: History = History()
+    """Decides which unknown values a write may erase. A write reads it anew if it needs to erase any."""
 
 
 class Schema(Generic[K, R]):
@@ -148,7 +160,7 @@ class Schema(Generic[K, R]):
         self._keeps_unknown = unknown_fields == "keep"
 
         # Volatile
-        self._logged_fields: set[str] = set()
+        self._logged_fields: dict[str, set[str]] = {}
         self._last: tuple[bytes, Definition, dict[str | None, Order]] | None = None
         """The last definition that was read, and the indexes that lookups have found to be ready in it."""
         self.prepared: Prepared[R] | None = None
@@ -280,8 +292,7 @@ class Schema(Generic[K, R]):
             if name and not order.fallback_indexer and not self.versions.only_rename(definition.oldest):
                 if found is None:
                     return None
-                history = self._history(found)
-                if name in history.searched_by(self.versions.newest, definition):
+                if name in self.searched(definition, self._history(found)):
                     order, annex = copy(order), self.layout.decoded_annex(found.get(self.layout.annex))
                     order.fallback_indexer = self.indexer(definition, annex, name)
             ready[name] = order
@@ -345,7 +356,26 @@ class Schema(Generic[K, R]):
     def _is_plain(self, index: IndexDefinition, definition: Definition) -> bool:
         """Whether the names and values of the fields in the table's version are known."""
         is_described = all(self.stored_field(field, each).read_as for field, each in index.used_fields.items())
-        return is_described and self.versions.only_rename(definition.version)
+        return is_described and self._keeps(index, definition.version)
+
+    def _keeps(self, index: IndexDefinition, version: int) -> bool:
+        """Whether the migrations above a version are known to keep the values of an index on fields."""
+        return self.versions.are_declared(version) and not any(
+            self.versions.changes(version, path) for path in self.stored_paths(index)
+        )
+
+    def stored_paths(self, index: IndexDefinition) -> list[str]:
+        """The stored names of the fields of an index that has the names of this program."""
+        return [self.stored_field(field, each).path or field for field, each in index.used_fields.items()]
+
+    def searched(self, definition: Definition, history: History) -> set[str]:
+        """The indexes whose entries this program cannot trust until all records are converted."""
+        versions, oldest = self.versions, definition.oldest
+        names = {name for to, names in history.searched.items() if oldest < to <= versions.newest for name in names}
+        for name, stored in definition.indexes.items() if versions.has_declarations else ():
+            if any(versions.changes(oldest, path) for path in self.stored_paths(self.in_own_names(stored, definition))):
+                names.add(name)
+        return names
 
     # ---- types ------------------------------------------------------------------------------------------------------
 
@@ -379,15 +409,18 @@ class Schema(Generic[K, R]):
     @cached_property
     def stored_type(self) -> StoredType:
         """The record type, for the history."""
-        return StoredType(self.versions.newest, {path: field for path, field, _ in all_fields(self.record_type)})
+        return StoredType(self.versions.newest, self._description.fields, self._description.root, self.versions.steps)
+
+    @cached_property
+    def _description(self) -> Description:
+        return Description(self.record_type)
 
     @cached_property
     def _code(self) -> str:
-        classes = dict.fromkeys(kind for _, _, kind in all_fields(self.record_type))
         functions = [(one.function, one.condition) for _, one in sorted(self.indexes.items())]
-        parts = [instructions(validators(kind), kind) for kind in classes]
-        parts.append(instructions(functions, next(iter(classes), object)))
-        return digest(self.stored_type, self.versions.codes(), parts)
+        return digest(
+            self.stored_type, inference.code_digest(self.versions, list(self._description.classes), functions)
+        )
 
     def fingerprint(self, definition: Definition) -> str:
         """A hash of everything that the trial of this release depends on, except the records."""
@@ -407,25 +440,15 @@ class Schema(Generic[K, R]):
 
     def doubtful(self, definition: Definition, annex: Annex, history: History) -> set[str]:
         """The indexes for which the annex does not show that this program computes the stored entries."""
-        if not self.versions.only_rename(definition.oldest):
-            return definition.indexes.keys() - history.searched_by(self.versions.newest, definition)
+        names = {*definition.indexes} if not self.versions.are_declared(definition.oldest) else set()
+        return (names or self.doubtful_by_type(definition, annex)) - self.searched(definition, history)
+
+    def doubtful_by_type(self, definition: Definition, annex: Annex) -> set[str]:
+        """The indexes that are doubtful even for a record in which the migrations change no indexed field."""
         names = {name for name, one in definition.indexes.items() if one.needs_function and name in self.indexes}
         return names | {
             name for name, _, own, stored in self._indexed(definition, annex) if own != stored or not own.read_as
         }
-
-    def changed_values(self, definition: Definition, annex: Annex, body: bytes) -> Iterator[tuple[str, str, bool]]:
-        """The indexed values that a migration changes. An older program may write them, even if no record has them.
-        Returns the index, a description, and whether the migration renames the value."""
-        for name, index in definition.indexes.items():
-            is_used = index.state != "dropping" and name not in self.replaced(definition)
-            own = self.index(definition, name, may_differ=True).used_fields if is_used else {}
-            for field, (now, each) in zip(index.used_fields, own.items(), strict=False):
-                stored = annex.fields.get(field, StoredField())
-                paths = stored.path or field, self.stored_field(now, each).path or now
-                for old, new, is_renamed in self.versions.changed_values(definition.version, body, *paths):
-                    if not stored.types or values.type_name(old) in stored.types:
-                        yield name, f"would have {old!r:.40} where the migration gives {new!r:.40}", is_renamed
 
     def changed_defaults(self, definition: Definition, annex: Annex) -> Iterator[str]:
         """The indexes that were built with another default of a field."""
@@ -444,11 +467,10 @@ class Schema(Generic[K, R]):
         fields = self._indexed(definition, annex) if history.pinned else ()
         pinned = [(steps, own.defaults) for name, steps, own, _ in fields if name in history.pinned]
         doubtful = [one for one in indexers if one.name in names]
-        removed = {*history.removed_by(self.stored_type)}
         may_fail = any(one.index.needs_function or one.index.unique for one in doubtful)
         may_assume = definition.oldest == self.versions.newest and not may_fail
         is_building = any(one.is_building for one in indexers)
-        return Prepared(definition, indexers, False, doubtful, shared, pinned, removed, is_building, may_assume)
+        return Prepared(definition, indexers, False, doubtful, shared, pinned, is_building, may_assume)
 
     def indexers(self, definition: Definition, annex: Annex) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""
@@ -472,10 +494,21 @@ class Schema(Generic[K, R]):
         rows = self._rows(name, index, described)
         return Indexer(self.layout, self.order(name, index), rows, self.document if described else None)
 
+    def probable_entries(self, indexer: Indexer[R], primary: bytes, raw: bytes) -> list[bytes] | None:
+        """The entries of a record without its type, before and after the migrations. None: they are not known."""
+        found = None
+        for read in (
+            () if indexer.index.needs_function else (lambda one: self.versions.of(one)[1], self.versions.upgraded)
+        ):
+            with suppress(*BAD_RECORD, *DECODE_ERRORS):
+                found = [*(found or ()), *indexer.entries(Record(primary, raw, self.versions.format.decode(read(raw))))]
+        return found
+
     def _older_indexer(self, definition: Definition, annex: Annex, name: str) -> Indexer[R] | None:
         """Computes entries as programs of the table's version do. None: that is not needed, or not possible."""
         versions, version, index = self.versions, definition.version, definition.indexes[name]
-        if versions.only_rename(version) or not versions.is_reversible(version) or index.needs_function:
+        is_kept = versions.only_rename(version) or self._keeps(self.in_own_names(index, definition), version)
+        if is_kept or not versions.is_reversible(version) or index.needs_function:
             return None
         fields = {field: annex.fields.get(field, StoredField()).readable() for field in index.used_fields}
 
@@ -529,9 +562,8 @@ class Schema(Generic[K, R]):
         """The record in stored bytes. Raises RecordError."""
         try:
             body = self.versions.upgraded(raw)
-            # One difference may be the tick of a clock, such as that of date.today.
-            if self.versions.has_functions and body != self.versions.upgraded(raw) != self.versions.upgraded(raw):
-                raise CodecError("its migration gives other values in each read: call migrate(), which stores them")
+            if self.versions.has_undeclared_functions:
+                inference.check_repeatable(self.versions, raw, body)
             return call_program(self.codec.decode, body)
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
@@ -588,7 +620,7 @@ class Schema(Generic[K, R]):
             text = f"has the record {shown(primary)!r} in version {version}, but this program has"
             raise TableError(f"{text} {self.versions.newest}: update it", table=self.layout.name, code="version")
         try:
-            raw = body if old is None else self._merged(body, old, prepared.removed if prepared else ())
+            raw = body if old is None else self._merged(body, old, prepared.history if prepared else History())
             if prepared and prepared.pinned:
                 document = FORMATS[self.codec_name].decode(raw)
                 for steps, defaults in prepared.pinned:
@@ -599,20 +631,22 @@ class Schema(Generic[K, R]):
             raw = self.versions.stored(raw, definition.version, None if is_exact else self.decode)
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
-        return new if raw is body else structs.replace(new, raw=raw, is_converted=True)
+        if raw is body:
+            return new
+        return structs.replace(new, raw=raw, is_converted=raw != header_of(self.versions.newest) + body)
 
     def unknown_fields(self, raw: bytes) -> set[str]:
         """The paths of the stored fields of a record that the record type lacks. Empty for an unreadable record."""
         with suppress(*DECODE_ERRORS, TypeError):
-            return set(unknown_paths(self.document(raw), self._known(raw)))
+            return {path for path, _ in unknown_values(self.document(raw), self._known(raw))}
         return set()
 
     def _known(self, raw: bytes) -> Any:
         return FORMATS[self.codec_name].decode(self.codec.encode(self.decode(raw)))
 
-    def _merged(self, body: bytes, old: bytes, removed: Collection[str]) -> bytes:
+    def _merged(self, body: bytes, old: bytes, history: History) -> bytes:
         """The bytes of a new record with the unknown fields of the old one. Raises CodecError."""
-        if not self._keeps_unknown or (form := FORMATS.get(self.codec_name)) is None:
+        if (form := FORMATS.get(self.codec_name)) is None:
             return body
         try:
             stored, new = self.document(old), form.decode(body)
@@ -625,8 +659,22 @@ class Schema(Generic[K, R]):
         except (CodecError, TypeError):  # a newer program may have written a value that this type does not have
             fields, typed = stored.items() if isinstance(stored, dict) else (), None
             known = {name: one for name, one in fields if name in new or not lacks(self.record_type, str(name))}
-        plain = self.codec.decode(body)
-        if (document := with_unknown_fields(stored, known, new, (typed, plain), removed)) == new:
+        plain, removed = self.codec.decode(body), history.removed_by(self.stored_type)
+
+        def may_erase(path: str, value: object) -> bool:
+            return any(fnmatchcase(path, one) for one in removed) or history.is_default(path, value)
+
+        document = with_unknown_fields(stored, known, new, (typed, plain), may_erase) if self._keeps_unknown else new
+        before, after = (
+            Counter(
+                (path, canonical(one)) for path, one in values if not (one is None or history.is_default(path, one))
+            )
+            for values in (unknown_values(stored, known), unknown_values(document, new))
+        )
+        self._log_once(
+            "%s erases values of fields that its record type lacks (%s)", {path for path, _ in before - after}
+        )
+        if document == new:
             return body
         try:
             record = self.codec.decode(merged := form.encode(document))
@@ -636,13 +684,14 @@ class Schema(Generic[K, R]):
         # A field that the type reads under another name is not unknown. Some types differ in each read anyway.
         if difference(plain, record, data_fields) and not difference(plain, self.codec.decode(body), data_fields):
             return body
-        self._log_kept(set(unknown_paths(document, new)))
+        text = "%s keeps stored fields that its record type lacks (%s): pass unknown_fields='drop' to remove them"
+        self._log_once(text, {path for path, _ in unknown_values(document, new)})
         return merged
 
-    def _log_kept(self, fields: set[str]) -> None:
-        if new := sorted(fields - self._logged_fields)[: max(0, LOGGED_FIELDS_MAX - len(self._logged_fields))]:
-            self._logged_fields.update(new)
-            text = "%s keeps stored fields that its record type lacks (%s): pass unknown_fields='drop' to remove them"
+    def _log_once(self, text: str, fields: set[str]) -> None:
+        logged = self._logged_fields.setdefault(text, set())
+        if new := sorted(fields - logged)[: max(0, LOGGED_FIELDS_MAX - len(logged))]:
+            logged.update(new)
             log.warning(text, subject(self.layout.name), ", ".join(new))
 
 

@@ -36,7 +36,9 @@ class Search(Generic[R]):
         try:
             entries = self.indexer.entries(self.schema.decoded(primary, raw))
         except RecordError as error:
-            self.on_error(error)
+            probable = self.schema.probable_entries(self.indexer, primary, raw)
+            if probable is None or any(one.has(entry) for entry in probable for one in self.ranges):
+                self.on_error(error)
             return
         for entry in entries:
             if any(one.start <= entry < one.end for one in self.ranges):

@@ -26,6 +26,7 @@ from nokv.settings.descriptions import USUAL, descriptions
 from nokv.settings.values import flatten
 from nokv.status.metrics import NodeCollector
 from nokv.status.node_monitor import NodeMonitor
+from nokv.tables.compatibility import RULES
 
 PAGES: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 NOTICE: Final = "<!-- Written by ops/docs/reference.py from the code: change the texts there, then run it. -->\n"
@@ -276,6 +277,19 @@ def redis_page() -> str:
     return re.sub(re.escape(head) + r"(\|.*\n)*", head + rows, REDIS_PAGE.read_text(encoding="utf-8"))
 
 
+CHANGES_PAGE: Final = PAGES.parent / "table-changes.md"
+
+
+def changes_page() -> str:
+    """The page on changes of tables, with the current rules."""
+    rows = ""
+    for rule in RULES:
+        verdict = "safe" if not rule.remedy else "obstacle" if rule.stops else "risk"
+        rows += f"| {rule.change} | {verdict} | {rule.remedy} |\n"
+    head = "| change | result | what to do instead |\n|---|---|---|\n"
+    return re.sub(re.escape(head) + r"(\|.*\n)*", head + rows, CHANGES_PAGE.read_text(encoding="utf-8"))
+
+
 def cell(text: str) -> str:
     """Text for a cell of a table."""
     return text.replace("|", "\\|").replace("*", "\\*").replace("<", "&lt;")
@@ -284,7 +298,8 @@ def cell(text: str) -> str:
 def pages() -> dict[Path, str]:
     """All pages by their paths."""
     made = {"configuration": settings_page(), "commands": commands_page(), "metrics": metrics_page()}
-    return {PAGES / f"{name}.md": text for name, text in made.items()} | {REDIS_PAGE: redis_page()}
+    edited = {REDIS_PAGE: redis_page(), CHANGES_PAGE: changes_page()}
+    return {PAGES / f"{name}.md": text for name, text in made.items()} | edited
 
 
 def main(arguments: list[str]) -> int:

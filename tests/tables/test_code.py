@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from nokv.tables.records.code import is_self_contained
+from nokv.tables.inference.code import is_self_contained
 
 STATES, DIGITS = {"a": "b"}, re.compile(r"\d")
 

@@ -10,7 +10,7 @@ import pytest
 import nokv
 from nokv.proto.access import AccessPolicy, AccessReply, Role
 from nokv.proto.access import User as AccessUser
-from nokv.tables.records.code import instructions
+from nokv.tables.inference.code import instructions
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, User, assert_correct, ids
 

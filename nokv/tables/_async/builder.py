@@ -7,7 +7,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
@@ -17,6 +17,7 @@ from nokv.tables._async.batches import next_batch, run_batches
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import prepare
 from nokv.tables.changes import entries_of, missing_entries
+from nokv.tables.comparison import SeenEntries
 from nokv.tables.definition import EXPIRING
 from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import BAD_RECORD, DUPLICATES_MAX, Indexer, duplicates_error
@@ -24,10 +25,6 @@ from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
-
-HASH_BITS: Final = 1 << 27
-CANDIDATES_MAX: Final = 200_000
-"""The search for duplicates marks hashes in 16 MB, and then collects the entries of at most this many hashes."""
 
 
 async def build(db: AsyncClient, schema: Schema[Any, R], name: str, on_progress: OnProgress) -> None:
@@ -40,15 +37,18 @@ async def build(db: AsyncClient, schema: Schema[Any, R], name: str, on_progress:
     await run_batches(db, schema.layout, name, lambda tx, size: _build_batch(tx, schema, name, size), on_progress)
 
 
-async def find_duplicates(db: AsyncClient, schema: Schema[Any, R], indexer: Indexer[R]) -> UniqueError | None:
-    """The error with all values that several records have in a unique index, up to the limit."""
-    seen, candidates, holders = bytearray(HASH_BITS // 8), set[int](), dict[bytes, list[bytes]]()
+async def find_duplicates(
+    db: AsyncClient, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None = None
+) -> UniqueError | None:
+    """The error with the values that several records have in a unique index. `seen`: the result of a first pass."""
+    holders = dict[bytes, list[bytes]]()
     async with db.snapshot() as snapshot:
-        async for entry, _primary in _all_entries(snapshot, schema, indexer):
-            at, bit = divmod(hash(entry) % HASH_BITS, 8)
-            if seen[at] & 1 << bit and len(candidates) < CANDIDATES_MAX:
-                candidates.add(hash(entry))
-            seen[at] |= 1 << bit
+        if seen is None:
+            seen = SeenEntries()
+            async for entry, _primary in _all_entries(snapshot, schema, indexer):
+                seen.add([entry])
+        if not (candidates := seen.candidates):
+            return None
         async for entry, primary in _all_entries(snapshot, schema, indexer):
             if hash(entry) in candidates and len(keys := holders.setdefault(entry, [])) < DUPLICATES_MAX:
                 keys.append(primary)

@@ -12,7 +12,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.tables._async.batches import next_batch, run_batches, run_step
 from nokv.tables._async.catalog import define_and_build, drop
-from nokv.tables._async.trials import try_release
+from nokv.tables._async.trials import retire, try_release
 from nokv.tables._async.writes import prepare, write
 from nokv.tables.declaration import raised
 from nokv.tables.definition import BuildPosition
@@ -24,7 +24,7 @@ R = TypeVar("R")
 
 
 async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress) -> None:
-    """Raise the version, build the indexes that have waited for it, and convert the records."""
+    """Raise the version, build the indexes that have waited for it, convert the records, and retire older releases."""
     is_older = schema.definition(await db.get(schema.layout.definition)).version < schema.versions.newest
     trial = await try_release(db, schema, set(), in_full=is_older)  # nothing can undo the next step
     if not is_older:  # the conversion corrects the entries, and names the records that fail
@@ -37,6 +37,7 @@ async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgre
     for name in schema.replaced(definition):
         await drop(db, schema.layout, name)
     await run_batches(db, schema.layout, "", lambda tx, size: _convert_batch(tx, schema, size), on_progress)
+    await run_step(db, retire, schema, of_all=False)
 
 
 async def _raise_version(tx: AsyncTxn, schema: Schema[Any, R]) -> None:

@@ -29,7 +29,7 @@ from nokv.tables._async import catalog, migration
 from nokv.tables._async.check import check
 from nokv.tables._async.conditions import check_declared_types, check_types
 from nokv.tables._async.selection import AsyncSelection, Target
-from nokv.tables._async.trials import try_release
+from nokv.tables._async.trials import retire, try_release
 from nokv.tables._async.writes import PART_RECORDS, expiry_of, try_insert, write
 from nokv.tables.bounds import Bounds, Row, listed_keys
 from nokv.tables.changes import Guess, Mode
@@ -132,7 +132,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
             require_unique: return only if all declared unique indexes are enforced. A dropped unique index without a
                 function is built again. False: such an index may stay dropped, or wait for `migrate`.
                 None: like True, but an index may wait for `migrate`, and a user who may only read starts without it.
-            require_compatible: refuse a new release if its `plan` has failed records or obstacles.
+            require_compatible: refuse a new release if its `plan` has failed records, or an obstacle that stops the
+                previous release or one that has restarted.
 
         Raises:
             TableError: the stored table or an index of the same name is different, a unique index is not enforced,
@@ -184,6 +185,13 @@ class AsyncTable(AsyncView, Generic[K, R]):
             NokvError: as for `create`.
         """
         await migration.migrate(self._client("migrate"), self._schema, on_progress)
+
+    async def retire_other_releases(self) -> None:
+        """Record that no program with another record type runs any more, until such a program calls `create` again.
+
+        `plan` then ignores these releases, and a write may erase the fields that only they have. Raises TableError.
+        """
+        await self._client("retire_other_releases").run(retire, self._schema, of_all=True)
 
     async def index_states(self) -> dict[str, IndexState]:
         """The stored indexes, each "building", "ready" or "dropping". Raises TableError if there is no table."""

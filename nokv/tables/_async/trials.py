@@ -6,7 +6,8 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
 from nokv.tables._async.builder import find_duplicates
-from nokv.tables._async.check import Check
+from nokv.tables._async.check import PAGE, Check
+from nokv.tables._async.walks import Walk
 from nokv.tables.declaration import stored_or_new
 from nokv.tables.definition import Definition
 from nokv.tables.errors import subject
@@ -28,9 +29,13 @@ async def try_release(
     if trial.definition.created_ts and (in_full or trial.is_needed):
         async with db.snapshot() as snapshot:
             trial = Trial(schema, *stored_or_new(schema, await snapshot.get_many(keys)), restored)
-            await Check(snapshot, schema, trial.definition, trial.annex, has_type=True).run(trial)
-        for indexer in [one for one in trial.indexers if in_full and (one.is_building or one.name in trial.searched)]:
-            if indexer.index.unique and (error := await find_duplicates(db, schema, indexer)):
+            async for key, raw in Walk(snapshot, layout.record_place, page=PAGE):
+                trial.add(key[len(layout.records) :], raw)
+            if names := trial.indexes_to_compare():
+                await (check := Check(snapshot, schema, trial.definition, trial.annex, has_type=True)).run(names)
+                trial.add_differences(check.wrong_entries)
+        for indexer in [one for one in trial.indexers if in_full and one.name in trial.seen]:
+            if error := await find_duplicates(db, schema, indexer, trial.seen[indexer.name]):
                 trial.duplicates.append(error)
     return trial
 
@@ -55,3 +60,13 @@ async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> No
         except NokvError as error:
             log.info("%s has not stored the record type of this program: %s", subject(layout.name), error)
         trial.schema.prepared = None
+
+
+async def retire(tx: AsyncTxn, schema: Schema[Any, R], *, of_all: bool) -> None:
+    """See `History.after_retirement`. Raises TableError."""
+    layout = schema.layout
+    found = await tx.get_many([layout.definition, layout.history], isolation="serializable")
+    schema.definition(found.get(layout.definition))
+    before = layout.decoded_history(found.get(layout.history))
+    if (after := before.after_retirement(schema.stored_type, of_all=of_all)) != before:
+        await tx.put(layout.history, after.encode())

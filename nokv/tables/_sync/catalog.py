@@ -113,11 +113,12 @@ def _define(
     if (raw := found.get(layout.definition)) is not None and unfinished_drops(schema, stored := layout.decoded(raw)):
         return stored, Annex()
     before, annex, _history = stored_or_new(schema, found)
-    if raw is not None and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
-        check_key_types(tx, schema)
     added = missing_indexes(schema, before, annex, restored, warns=True)
+    reads = raw is not None and (added or not schema.versions.has_declarations)  # or else the first write checks this
+    if reads and schema.key_order.types_of(0).is_declared:  # a program without a type may only want to read
+        check_key_types(tx, schema)
     definition, annex = with_indexes(schema, before, annex, added, "ready" if raw is None else "building")
-    if raw is not None and (added or before.version < schema.versions.newest):
+    if reads and (added or before.version < schema.versions.newest):
         prepare(tx, schema, before)  # a program that could not build an index must not add it
     if raw is not None and added:
         first = next_batch(tx, layout, None, BATCH_RECORDS)

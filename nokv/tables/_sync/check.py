@@ -8,7 +8,7 @@ Without a record type, the check reads the fields as the annex describes them. I
 index, it still confirms that each entry has a record, and that each record has one entry where that must be so.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.snapshot import Snapshot
@@ -17,7 +17,6 @@ from nokv.tables._sync.walks import Walk
 from nokv.tables.comparison import Details, Fact, Sums
 from nokv.tables.definition import Layout
 from nokv.tables.findings import Findings
-from nokv.tables.releases import Trial
 from nokv.tables.results import CheckReport
 from nokv.tables.schema import Schema
 
@@ -45,19 +44,21 @@ def check(snapshot: Snapshot, layout: Layout, schema: Schema[Any, R] | None = No
 class Check(Findings[Snapshot, R]):
     """One check of one table."""
 
-    def run(self, trial: Trial[R] | None = None) -> CheckReport:
-        """Check the table. A `trial` gets all records, and the wrong entries."""
+    def run(self, names: Container[str] | None = None) -> CheckReport:
+        """Check the records, and all indexes or those with these names."""
         sums: dict[str, Sums] = {}
         for name, index in self._definition.indexes.items():
+            if names is not None and name not in names:
+                continue
             if index.state != "ready":
                 self._unchecked[name] = f"everything, because the index is {index.state}"
             elif self._prepare(name) or index.has_one_entry:
                 sums[name] = Sums()
-        records = self._scan(sums, trial)
+        records = self._scan(sums)
         self._note_unreadable(sums)
         if details := {name: Details(buckets) for name in sums if (buckets := sums[name].differing(records))}:
             self._scan(details)
-        return self._result(details, trial, self._snapshot.ts, records)
+        return self._result(details, self._snapshot.ts, records)
 
     def _prepare(self, name: str) -> bool:
         """Find the indexer of an index, or else compare its values as far as that is possible, and return False."""
@@ -69,12 +70,12 @@ class Check(Findings[Snapshot, R]):
             self._unchecked[name] = f"{f'{undecided:,} of ' if compares else ''}the values, because {reason}"
         return False
 
-    def _scan(self, passes: Mapping[str, Sums | Details], trial: Trial[R] | None = None) -> int:
+    def _scan(self, passes: Mapping[str, Sums | Details]) -> int:
         """Add the facts of all records and entries to the pass of each index. Returns the number of records."""
         count, self._other_versions = 0, 0
         for pair in Walk(self._snapshot, self._layout.record_place, page=PAGE):
             count += 1
-            self._add_record(pair, passes, trial)
+            self._add_record(pair, passes)
         for name, sink in passes.items():
             has_values, unknown, self._entries[name] = name in self._indexers, self._unknown.get(name, ()), 0
             for pair in Walk(self._snapshot, self._places[name], page=PAGE):

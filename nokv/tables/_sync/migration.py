@@ -15,7 +15,7 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.tables._sync.batches import next_batch, run_batches, run_step
 from nokv.tables._sync.catalog import define_and_build, drop
-from nokv.tables._sync.trials import try_release
+from nokv.tables._sync.trials import retire, try_release
 from nokv.tables._sync.writes import prepare, write
 from nokv.tables.declaration import raised
 from nokv.tables.definition import BuildPosition
@@ -27,7 +27,7 @@ R = TypeVar("R")
 
 
 def migrate(db: Client, schema: Schema[Any, R], on_progress: OnProgress) -> None:
-    """Raise the version, build the indexes that have waited for it, and convert the records."""
+    """Raise the version, build the indexes that have waited for it, convert the records, and retire older releases."""
     is_older = schema.definition(db.get(schema.layout.definition)).version < schema.versions.newest
     trial = try_release(db, schema, set(), in_full=is_older)  # nothing can undo the next step
     if not is_older:  # the conversion corrects the entries, and names the records that fail
@@ -40,6 +40,7 @@ def migrate(db: Client, schema: Schema[Any, R], on_progress: OnProgress) -> None
     for name in schema.replaced(definition):
         drop(db, schema.layout, name)
     run_batches(db, schema.layout, "", lambda tx, size: _convert_batch(tx, schema, size), on_progress)
+    run_step(db, retire, schema, of_all=False)
 
 
 def _raise_version(tx: Txn, schema: Schema[Any, R]) -> None:

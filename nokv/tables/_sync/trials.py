@@ -9,7 +9,8 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError
 from nokv.tables._sync.builder import find_duplicates
-from nokv.tables._sync.check import Check
+from nokv.tables._sync.check import PAGE, Check
+from nokv.tables._sync.walks import Walk
 from nokv.tables.declaration import stored_or_new
 from nokv.tables.definition import Definition
 from nokv.tables.errors import subject
@@ -31,9 +32,13 @@ def try_release(
     if trial.definition.created_ts and (in_full or trial.is_needed):
         with db.snapshot() as snapshot:
             trial = Trial(schema, *stored_or_new(schema, snapshot.get_many(keys)), restored)
-            Check(snapshot, schema, trial.definition, trial.annex, has_type=True).run(trial)
-        for indexer in [one for one in trial.indexers if in_full and (one.is_building or one.name in trial.searched)]:
-            if indexer.index.unique and (error := find_duplicates(db, schema, indexer)):
+            for key, raw in Walk(snapshot, layout.record_place, page=PAGE):
+                trial.add(key[len(layout.records) :], raw)
+            if names := trial.indexes_to_compare():
+                (check := Check(snapshot, schema, trial.definition, trial.annex, has_type=True)).run(names)
+                trial.add_differences(check.wrong_entries)
+        for indexer in [one for one in trial.indexers if in_full and one.name in trial.seen]:
+            if error := find_duplicates(db, schema, indexer, trial.seen[indexer.name]):
                 trial.duplicates.append(error)
     return trial
 
@@ -58,3 +63,13 @@ def record(db: Client, trial: Trial[R], definition: Definition) -> None:
         except NokvError as error:
             log.info("%s has not stored the record type of this program: %s", subject(layout.name), error)
         trial.schema.prepared = None
+
+
+def retire(tx: Txn, schema: Schema[Any, R], *, of_all: bool) -> None:
+    """See `History.after_retirement`. Raises TableError."""
+    layout = schema.layout
+    found = tx.get_many([layout.definition, layout.history], isolation="serializable")
+    schema.definition(found.get(layout.definition))
+    before = layout.decoded_history(found.get(layout.history))
+    if (after := before.after_retirement(schema.stored_type, of_all=of_all)) != before:
+        tx.put(layout.history, after.encode())

@@ -13,7 +13,6 @@ A write depends on the definition, the old records and their entries.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -27,9 +26,10 @@ from nokv.proto.kv import Condition
 from nokv.tables import changes, values
 from nokv.tables._sync.walks import sample
 from nokv.tables.changes import NEVER, Entries, Expiry, Guess, Mode, Plan, Values, kept_expiry
-from nokv.tables.definition import DECODE_ERRORS, EXPIRING, PERMANENT, Definition
-from nokv.tables.errors import UniqueError
-from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord, Record
+from nokv.tables.definition import EXPIRING, PERMANENT, Definition
+from nokv.tables.errors import RecordError, UniqueError
+from nokv.tables.indexes import Indexer, NewRecord
+from nokv.tables.records.unknown_fields import ErasingError
 from nokv.tables.schema import Prepared, Schema
 
 R = TypeVar("R")
@@ -103,7 +103,13 @@ def write(
             expiries[primary] = expiry
     stored, positions, is_assumed = found.values, [], False
     if plan is None or plan.prepared is not prepared:
-        plan = changes.planned(schema, prepared, puts, old)
+        try:
+            plan = changes.planned(schema, prepared, puts, old)
+        except RecordError as error:
+            if not isinstance(error.__cause__, ErasingError):
+                raise
+            history = layout.decoded_history(tx.get(layout.history, isolation="snapshot"))
+            plan = changes.planned(schema, prepared._replace(history=history), puts, old)
         may_guess = guess != "never" and changes.is_predictable(plan)
         stored = plan.expected(found.expiries) if may_guess else {}
         if is_expected := may_guess and guess == "expect" and len(stored) <= CONDITIONS_MAX:
@@ -207,10 +213,7 @@ def _find_entries(
     An entry names its record. So this tries the entries of the records without their type and of their `new` versions,
     and scans the index only for the remaining records.
     """
-    guesses = list(new)
-    for primary, raw in records.items() if not indexer.index.needs_function else ():
-        with suppress(*BAD_RECORD, *DECODE_ERRORS, KeyError):
-            guesses += indexer.entries(Record(primary, raw, schema.document(raw)))
+    guesses = [*new, *(entry for one in records.items() for entry in schema.probable_entries(indexer, *one) or ())]
     stored = {} if indexer.index.each else tx.get_many(guesses, isolation="snapshot")
     entries = {held[1:]: [entry] for entry, held in stored.items() if held[1:] in records}
     wanted = records.keys() - entries.keys()
@@ -258,7 +261,11 @@ def _compare_sample(tx: Txn, schema: Schema[Any, R], indexer: Indexer[R], ignore
     pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
     stored = {value[1:]: entry for entry, value in pairs if value[1:] not in ignored}
     for key, raw in (tx.get_many([prefix + primary for primary in stored], isolation="snapshot")).items():
-        changes.compare_entries(schema, indexer, primary := key[len(prefix) :], raw, stored[primary])
+        if (other := changes.other_entry(schema, indexer, primary := key[len(prefix) :], raw, stored[primary])) is None:
+            continue
+        is_stale = indexer.index.has_one_entry and (tx.get(other, b"", isolation="snapshot"))[1:] == primary
+        if not is_stale:  # a restore of 0.4 may have left a second entry
+            raise indexer.mismatch(other, primary)
 
 
 def expiry_of(view: Readable, key: bytes) -> Expiry | None:

@@ -18,8 +18,9 @@ import msgspec
 from msgspec import NODEFAULT, UNSET, Struct, UnsetType
 
 from nokv.tables import values
-from nokv.tables.definition import FORMATS, CodecName, StoredField, TypeField
-from nokv.tables.records.code import digest, may_change
+from nokv.tables.definition import FORMATS, CodecName, StoredField
+from nokv.tables.inference import may_change
+from nokv.tables.records.stored_types import EMPTY_FACTORIES
 
 ELEMENT: Final = ""
 """The step of a path from a list to its elements."""
@@ -50,9 +51,6 @@ _CLASSES: Final[tuple[tuple[tuple[type, ...], tuple[str, ...]], ...]] = (
     ((datetime,), ("naive datetime", "aware datetime")),
     *((classes, (name,)) for name, classes in values.CLASSES.items()),
 )
-_EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
-_LEVELS_MAX: Final = 5
-"""Levels of a stored type. Classes that refer to each other have exponentially many paths."""
 
 
 class _Gap(Enum):
@@ -114,36 +112,6 @@ def stored_field(record_type: object, codec: CodecName, field: str, each: str | 
     if path != field:
         return StoredField(names, "", dict(defaults), path, ways.pop())
     return StoredField(names, ways.pop(), dict(defaults))
-
-
-def all_fields(hint: Any, prefix: str = "", outer: tuple[type, ...] = ()) -> Iterator[tuple[str, TypeField, type]]:
-    """The fields of a type at all levels, each with its stored path and its class. See StoredType."""
-    for leaf in _follow(hint, [], 0, None):
-        kind, arguments = get_origin(leaf.hint) or leaf.hint, get_args(leaf.hint)
-        if not isinstance(kind, type) or kind in outer or len(outer) == _LEVELS_MAX:
-            continue
-        for part in arguments:
-            yield from all_fields(part, prefix + "*." * issubclass(kind, Mapping), outer)
-        config = (kind if issubclass(kind, Struct) else Struct).__struct_config__
-        for at, (name, field) in enumerate(_declared(kind).items(), config.tag is not None):
-            inner, path = getattr(field, "annotation", Any), prefix + (_stored_name(name, field) or name)
-            with suppress(NameError, TypeError):  # an annotation cannot be resolved
-                inner = get_type_hints(kind)[name]
-            default = None if (value := _default(field)) is NODEFAULT and not callable(field.default_factory) else ""
-            with suppress(TypeError):
-                default = digest(msgspec.to_builtins(value, order="deterministic"))
-            options = at if config.array_like else None, config.omit_defaults, config.forbid_unknown_fields
-            yield path, TypeField(tuple(sorted(_members(inner))), default, *options), kind
-            yield from all_fields(inner, f"{path}.", (*outer, kind))
-
-
-def _members(hint: Any) -> set[str]:
-    """The members of a union as text. The names of the program's classes do not matter."""
-    kind, inner = get_origin(hint) or hint, {name for part in get_args(hint) for name in _members(part)}
-    if kind in (Union, types.UnionType) or _constants(hint):
-        return set(map(repr, _constants(hint))) or inner
-    name = "object" if isinstance(kind, type) and _declared(kind) else getattr(kind, "__name__", "...")
-    return {f"{name}[{', '.join(sorted(inner))}]" if inner else name}
 
 
 def _leaves(record_type: object, field: str, each: str | bool) -> list[_Leaf]:
@@ -220,7 +188,7 @@ def _stored_name(name: str, field: Any) -> str:
 
 def _default(field: Any) -> object:
     """The constant default, or NODEFAULT."""
-    if field.default_factory in _EMPTY_FACTORIES:
+    if field.default_factory in EMPTY_FACTORIES:
         return field.default_factory()
     is_required = field.default is dataclasses.MISSING or type(field.default).__name__ == "PydanticUndefinedType"
     return NODEFAULT if is_required else field.default
@@ -228,7 +196,7 @@ def _default(field: Any) -> object:
 
 def _is_plain(kind: Any, name: str, field: Any, is_scalar: bool) -> bool:
     """Whether a field is stored under one name, and no code of the program changes it."""
-    if may_change(validators(kind, of_fields=False), kind, name, is_scalar=is_scalar):
+    if may_change(kind, name, is_scalar=is_scalar):
         return False
     if (code := getattr(kind, "__pydantic_decorators__", None)) is None:
         return not (issubclass(kind, Struct) and kind.__struct_config__.array_like)
@@ -239,15 +207,6 @@ def _is_plain(kind: Any, name: str, field: Any, is_scalar: bool) -> bool:
     return bool(_stored_name(name, field)) and not (
         has_code or any({name, "*"} & set(one.info.fields) for one in of_fields)
     )
-
-
-def validators(kind: type, *, of_fields: bool = True) -> list[object]:
-    """The functions of a class that run when a record is decoded."""
-    code = getattr(kind, "__pydantic_decorators__", None)
-    groups = ["model_validators", "field_validators"] if of_fields else ["model_validators"]
-    hooks = [vars(base).get(name) for base in kind.__mro__ for name in ("__post_init__", "model_post_init")]
-    hooks += [getattr(hook, "__wrapped__", None) for hook in hooks]
-    return hooks + [one.func for group in groups for one in getattr(code, group, {}).values()]
 
 
 def _has_code(metadata: tuple[object, ...]) -> bool:

@@ -5,13 +5,19 @@ and the new record. A field that only the first one has is unknown.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator
-from fnmatch import fnmatchcase
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from msgspec import Struct
 
 from nokv.client.errors import CodecError
+
+MayErase = Callable[[str, object], bool]
+"""Whether a write may lose a value of the field with this path."""
+
+
+class ErasingError(CodecError):
+    """A write would erase unknown fields."""
 
 
 def may_lose_fields(stored: object, new: object) -> bool:
@@ -25,14 +31,14 @@ def may_lose_fields(stored: object, new: object) -> bool:
     return isinstance(stored, list) and stored != new and any(isinstance(one, dict | list) for one in stored)
 
 
-def unknown_paths(stored: object, known: object, path: str = "") -> Iterator[str]:
-    """The unknown fields, such as "home.zip"."""
+def unknown_values(stored: object, known: object, path: str = "") -> Iterator[tuple[str, object]]:
+    """The unknown fields, such as "home.zip", with their values."""
     if isinstance(stored, dict) and isinstance(known, dict):
         for key, value in stored.items():
-            yield from unknown_paths(value, known[key], f"{path}{key}.") if key in known else [f"{path}{key}"]
+            yield from unknown_values(value, known[key], f"{path}{key}.") if key in known else [(f"{path}{key}", value)]
     elif isinstance(stored, list) and isinstance(known, list):
         for value, seen in zip(stored, known, strict=False):
-            yield from unknown_paths(value, seen, path)
+            yield from unknown_values(value, seen, path)
 
 
 def canonical(document: object) -> str:
@@ -42,19 +48,16 @@ def canonical(document: object) -> str:
     return f"[{','.join(map(canonical, document))}]" if isinstance(document, list) else ascii(document)
 
 
-def with_unknown_fields(
-    stored: Any, known: Any, new: Any, typed: tuple[object, object], removed: Collection[str]
-) -> Any:
+def with_unknown_fields(stored: Any, known: Any, new: Any, typed: tuple[object, object], may_erase: MayErase) -> Any:
     """The new document with the unknown fields of the stored one. `typed`: the objects of `known` and `new`, as far as
-    they are known. An object of another class, such as another member of a union, inherits nothing. `removed`: the
-    fields that only earlier releases have, so that a write may lose them.
+    they are known. An object of another class, such as another member of a union, inherits nothing.
 
     Raises:
-        CodecError: an object has unknown fields, and was moved, or cannot be recognised in its list.
+        ErasingError: an object has unknown fields, and was moved, or cannot be recognised in its list.
     """
-    merged = _merged(stored, known, new, typed, "", removed)
+    merged = _merged(stored, known, new, typed, "", may_erase)
     if stored != known:
-        before, after = Counter(_objects(stored, known, "", removed)), Counter(_objects(merged, new, "", removed))
+        before, after = Counter(_objects(stored, known, "", may_erase)), Counter(_objects(merged, new, "", may_erase))
         arrived = {seen: path for seen, _, path in after - before}
         stayed = {(extra, path) for _, extra, path in after if "[" not in path}
         for seen, extra, path in before - after:
@@ -63,38 +66,36 @@ def with_unknown_fields(
     return merged
 
 
-def _objects(whole: Any, known: Any, path: str, removed: Collection[str]) -> Iterator[tuple[str, str, str]]:
+def _objects(whole: Any, known: Any, path: str, may_erase: MayErase) -> Iterator[tuple[str, str, str]]:
     """The known fields, the unknown fields and the path of each inner object. "[" marks the elements of a list."""
     if isinstance(whole, dict) and isinstance(known, dict):
-        extra = _essential({key: whole[key] for key in whole.keys() - known}, path.replace("[", ""), removed)
+        extra = _essential({key: whole[key] for key in whole.keys() - known}, path.replace("[", ""), may_erase)
         if path:
             yield canonical(known), canonical(extra) if extra else "", path
         for key, value in known.items():
-            yield from _objects(whole.get(key), value, f"{path}.{key}", removed)
+            yield from _objects(whole.get(key), value, f"{path}.{key}", may_erase)
     elif isinstance(whole, list) and isinstance(known, list):
         for one, seen in zip(whole, known, strict=False):
-            yield from _objects(one, seen, f"{path}[", removed)
+            yield from _objects(one, seen, f"{path}[", may_erase)
 
 
-def _merged(
-    stored: Any, known: Any, new: Any, typed: tuple[object, object], path: str, removed: Collection[str]
-) -> Any:
+def _merged(stored: Any, known: Any, new: Any, typed: tuple[object, object], path: str, may_erase: MayErase) -> Any:
     if typed[0] is not None and typed[1] is not None and type(typed[0]) is not type(typed[1]):
         return new
     if isinstance(stored, dict) and isinstance(known, dict) and isinstance(new, dict):
         merged = {key: value for key, value in stored.items() if key not in known}
         for key, value in new.items():
             parts = _part(typed[0], key), _part(typed[1], key)
-            merged[key] = _merged(stored.get(key), known.get(key), value, parts, f"{path}.{key}", removed)
+            merged[key] = _merged(stored.get(key), known.get(key), value, parts, f"{path}.{key}", may_erase)
         return merged
     if isinstance(stored, list) and isinstance(known, list) and isinstance(new, list):
         if isinstance(owner := typed[0], Struct) and type(owner) is type(typed[1]):  # with array_like=True
             names = [""] * (owner.__struct_config__.tag is not None) + list(owner.__struct_encode_fields__)
             named = [dict(zip(names, one, strict=False)) for one in (stored[: len(known)], known, new)]
-            fields = _merged(named[0], named[1], named[2], typed, path, removed)
+            fields = _merged(named[0], named[1], named[2], typed, path, may_erase)
             return [*fields.values(), *(stored[len(names) :] if len(new) == len(names) else ())]
         if len(stored) == len(known):
-            return _elements(stored, known, new, path, removed)
+            return _elements(stored, known, new, path, may_erase)
     return new
 
 
@@ -104,17 +105,17 @@ def _part(typed: object, key: object) -> object:
     return typed.get(key) if isinstance(typed, dict) else getattr(typed, str(key), None)
 
 
-def _essential(document: Any, path: str, removed: Collection[str]) -> Any:
-    """A document without the fields that are None or removed."""
+def _essential(document: Any, path: str, may_erase: MayErase) -> Any:
+    """A document without the fields that are None, or that a write may erase."""
     if isinstance(document, dict):
-        kept = (key for key in document if not any(fnmatchcase(f"{path}.{key}"[1:], one) for one in removed))
-        return {key: _essential(document[key], f"{path}.{key}", removed) for key in kept if document[key] is not None}
-    return [_essential(one, path, removed) for one in document] if isinstance(document, list) else document
+        kept = (key for key in document if not may_erase(f"{path}.{key}"[1:], document[key]))
+        return {key: _essential(document[key], f"{path}.{key}", may_erase) for key in kept if document[key] is not None}
+    return [_essential(one, path, may_erase) for one in document] if isinstance(document, list) else document
 
 
-def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, removed: Collection[str]) -> list[Any]:
+def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, may_erase: MayErase) -> list[Any]:
     """Elements have no identity, so only an unchanged element keeps its unknown fields. None counts as no field."""
-    whole = [_merged(old, seen, seen, (None, None), path, removed) for old, seen in zip(stored, known, strict=True)]
+    whole = [_merged(old, seen, seen, (None, None), path, may_erase) for old, seen in zip(stored, known, strict=True)]
     if whole == known:
         return new
     left, result, has_others = known.copy(), [], False
@@ -126,8 +127,8 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, re
         else:
             result.append(element)
             has_others = True
-    lost, kept = _essential(whole, path, removed), _essential(result, path, removed)
-    if has_others and lost != _essential(left, path, removed):
+    lost, kept = _essential(whole, path, may_erase), _essential(result, path, may_erase)
+    if has_others and lost != _essential(left, path, may_erase):
         raise _refusal(f"a changed element of the list {path[1:]!r}")
     for seen, one in zip(left, lost, strict=True):
         if any(twin == seen and other != one for twin, other in zip(new, kept, strict=True)):
@@ -135,6 +136,8 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, re
     return result
 
 
-def _refusal(subject: str) -> CodecError:
+def _refusal(subject: str) -> ErasingError:
     text = "has fields that the record type of this program lacks, and the write would erase them"
-    return CodecError(f"{subject} {text}: update the program, or pass unknown_fields='drop' to the table")
+    return ErasingError(
+        f"{subject} {text}: update the program, or call retire_other_releases() if no release uses them"
+    )

@@ -9,25 +9,24 @@ migration. The table has the version of its oldest writers, which only `migrate`
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from decimal import Decimal
+from fnmatch import fnmatchcase
 from functools import partial
-from operator import getitem
 from typing import Any, Final, cast
+
+from msgspec import UNSET
 
 from nokv.client.errors import CodecError, UsageError
 from nokv.client.spaces.round_trip import difference
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, CodecName, Constant
 from nokv.tables.errors import call_program
-from nokv.tables.records.code import digest, instructions, is_self_contained
+from nokv.tables.history import Step
 
 Convert = Callable[[Any], Any]
 
 _MARK: Final = b"\xc1"
 _HEADER: Final = re.compile(_MARK + rb"v([0-9]{1,9}):")
-_PROBES: Final = ("", " aB  +1-(ä)@Cd.e/ ", "007", "x" * 300, 0, -7, 10_007, -1.23456789, 1e4 + 0.5, False, True)
-"""Values that the usual corrections change. The numbers are small, because a migration may use them as sizes."""
 
 
 class Migration:
@@ -38,17 +37,25 @@ class Migration:
     Args:
         upgrade: converts a record of the previous version to this version.
         downgrade: reverses `upgrade`, so that programs of both versions can use the table at the same time.
+        changes: the stored names of all fields that `upgrade` adds, removes or changes, such as "lines.price". "*"
+            stands for any name. None: the first `create` reads all records, and infers them.
 
     Raises:
-        TypeError: an argument is not a function.
+        TypeError: an argument has the wrong type.
     """
 
-    def __init__(self, upgrade: Convert | None = None, downgrade: Convert | None = None) -> None:
+    def __init__(
+        self, upgrade: Convert | None = None, downgrade: Convert | None = None, *, changes: Iterable[str] | None = None
+    ) -> None:
+        names = tuple(changes) if isinstance(changes, Iterable) and not isinstance(changes, str) else (changes,)
+        if changes is not None and not all(isinstance(name, str) and all(name.split(".")) for name in names):
+            raise TypeError(f'changes takes the names of fields, such as ("email",), not {changes!r:.80}')
         for function in (upgrade, downgrade):
             if function is not None and (not callable(function) or function in (Migration, Rename)):
                 raise TypeError(f"a migration takes functions, not {function!r:.80}")
         self.upgrade: Final = upgrade
         self.downgrade: Final = downgrade
+        self.changes: Final = None if changes is None else cast("tuple[str, ...]", names)
         self.renamed: Mapping[str, str] | None = {} if upgrade is None and downgrade is None else None
         """The new name of each renamed field. None: the migration may do more than that."""
 
@@ -69,7 +76,7 @@ class Rename(Migration):
             if old.rpartition(".")[0] != new.rpartition(".")[0]:
                 raise UsageError(f"{old!r} and {new!r} are not fields of the same object: use a function")
         for name in names:
-            if sum(_is_within(other, name) for other in names) > 1:
+            if sum(is_declared(other, [name]) for other in names) > 1:
                 raise UsageError(f"{name!r} occurs twice in one Rename: use two versions")
         back = {new: old for old, new in fields.items()}
         super().__init__(partial(_rename_all, dict(fields)), partial(_rename_all, back))
@@ -101,17 +108,26 @@ class Versions:
             raise UsageError(f"the migrations have the versions {sorted(migrations)}: {text}")
         if self.newest > 1 and codec not in FORMATS:
             raise UsageError("migrations need the codec nokv.Json or nokv.Msgpack")
-        self._steps = {to: step if isinstance(step, Migration) else Migration(step) for to, step in migrations.items()}
-        self._format = FORMATS.get(codec)
+        self.migrations: Final = {
+            to: one if isinstance(one, Migration) else Migration(one) for to, one in sorted(migrations.items())
+        }
+        self.steps: Final = {
+            to: Step(
+                one.changes if one.renamed is None else (),
+                dict(one.renamed or {}),
+                bool(one.downgrade or not one.upgrade),
+            )
+            for to, one in self.migrations.items()
+        }
+        self.format: Final = FORMATS.get(codec, FORMATS["json"])
+        self._has_headers = codec in FORMATS
         self.has_functions: Final = not self.only_rename(0)
-
-    def codes(self, *, with_variables: bool = True) -> dict[int, str]:
-        """A hash of the code of each upgrade."""
-        return {to: digest(instructions(one.upgrade, with_variables=with_variables)) for to, one in self._steps.items()}
+        self.has_undeclared_functions: Final = not self.are_declared(0)
+        self.has_declarations: Final = any(one.changes is not None for one in self.migrations.values())
 
     def of(self, raw: bytes) -> tuple[int, bytes]:
         """The version of a stored record, and its bytes without the header."""
-        header = _HEADER.match(raw) if self._format is not None else None
+        header = _HEADER.match(raw) if self._has_headers else None
         return (1, raw) if header is None else (int(header[1]), raw[header.end() :])
 
     def upgraded(self, raw: bytes) -> bytes:
@@ -129,33 +145,26 @@ class Versions:
 
     def step(self, to: int, body: bytes) -> bytes:
         """Apply one upgrade. Raises CodecError."""
-        return self._converted(body, self._steps[to].upgrade, f"the migration to version {to}")
+        return self._converted(body, self.migrations[to].upgrade, f"the migration to version {to}")
 
     def renames(self, to: int, body: bytes) -> Iterator[tuple[str, bool, bool]]:
         """Each field that one upgrade renames, whether a record has it, and whether it overwrites another value."""
-        assert self._format is not None
-        for old, new in (self._steps[to].renamed or {}).items():
-            owners, name = list(_owners(self._format.decode(body), path := old.split("."))), new.rpartition(".")[2]
+        for old, new in self.steps[to].renamed.items():
+            owners, name = list(_owners(self.format.decode(body), path := old.split("."))), new.rpartition(".")[2]
             yield old, bool(owners), any(one.get(name) not in (None, one[path[-1]]) for one in owners)
-
-    def takes_examples(self, to: int) -> bool:
-        """Whether a migration may get made-up records. One with side effects sees only stored records."""
-        step = self._steps[to]
-        return step.renamed is not None or is_self_contained((step.upgrade, step.downgrade))
 
     def is_reversible(self, version: int) -> bool:
         """Whether the program can write records of an older version."""
-        return all(step.downgrade or not step.upgrade for to, step in self._steps.items() if to > version)
+        return all(step.is_reversible for to, step in self.steps.items() if to > version)
 
     def stored(self, body: bytes, table_version: int, decode: Convert | None = None) -> bytes:
         """The bytes to store for those of the program's codec. Raises CodecError if a downgrade loses data.
         `decode` reads a stored record. With it, a declared Decimal may lose or gain trailing zeros."""
         version = self.newest
-        while version > table_version and ((step := self._steps[version]).downgrade or not step.upgrade):
-            assert self._format is not None
-            older = self._converted(body, step.downgrade, f"the downgrade from version {version}")
-            again = self.step(version, older)
-            given, read, header = self._format.decode(body), self._format.decode(again), _header(version)
+        while version > table_version and self.steps[version].is_reversible:
+            older = self._converted(body, self.migrations[version].downgrade, f"the downgrade from version {version}")
+            again, header = self.step(version, older), header_of(version)
+            given, read = (None, None) if again == body else map(self.format.decode, (body, again))
             if given != read and (
                 decode is None
                 or difference(given, read, lambda _, one, other: (_as_number(one), _as_number(other)))
@@ -164,55 +173,48 @@ class Versions:
                 text = "would lose data: correct the migration, or write such records only after migrate()"
                 raise CodecError(f"the downgrade from version {version} {text}")
             version, body = version - 1, older
-        return body if version == 1 else _header(version) + body
-
-    def changed_values(self, version: int, body: bytes, field: str, now: str) -> Iterator[tuple[object, object, bool]]:
-        """Tries `_PROBES` and the constants of the migrations in a field of a record, which is called `now` afterwards.
-        Returns each changed value, its result, and whether they are two constants that a downgrade exchanges again."""
-        assert self._format is not None
-        if not all(self.takes_examples(to) for to in self._steps if to > version):
-            return
-        form, steps = self._format, [step.upgrade for to, step in self._steps.items() if to > version]
-        texts = sorted({text for kind, text in instructions(steps) if kind == "constant"})
-        for old in (*_PROBES, *texts, *(int(text) for text in texts if re.fullmatch(r"-?\d{1,4}", text))):
-            with suppress(*DECODE_ERRORS, LookupError, TypeError, OverflowError):
-                owner, key = _place(document := form.decode(body), field)
-                if owner[key] is None or type(owner[key]) is type(old):
-                    owner[key] = old
-                    after = self.upgraded(_header(version) + form.encode(document))
-                    if (new := getitem(*_place(form.decode(after), now))) != old:
-                        back = form.decode(self.of(self.stored(after, version))[1] if new in texts else after)
-                        yield old, new, new in texts and getitem(*_place(back, field)) == old
+        return body if version == 1 else header_of(version) + body
 
     def only_rename(self, version: int) -> bool:
         """Whether the migrations above a version do nothing but rename fields."""
-        return all(step.renamed is not None for to, step in self._steps.items() if to > version)
+        return all(step.renamed is not None for to, step in self.migrations.items() if to > version)
+
+    def are_declared(self, version: int) -> bool:
+        """Whether it is known which fields the migrations above a version change."""
+        return all(step.changes is not None for to, step in self.steps.items() if to > version)
+
+    def changes(self, version: int, path: str) -> bool:
+        """Whether a migration above a version declares a change of a field, or of a part of it."""
+        names = [
+            self.name_now(to, one) for to, step in self.steps.items() if to > version for one in step.changes or ()
+        ]
+        return overlaps(path, names)
 
     def name_now(self, version: int, field: str) -> str:
         """The name in this program of a field of an older version."""
         for to in range(version + 1, self.newest + 1):
-            field = _renamed(field, self._steps[to].renamed or {})
+            field = renamed(field, self.steps[to].renamed)
         return field
 
     def name_in(self, version: int, field: str) -> str:
         """The reverse of `name_now`."""
         for to in range(self.newest, version, -1):
-            field = _renamed(field, {new: old for old, new in (self._steps[to].renamed or {}).items()})
+            field = renamed(field, {new: old for old, new in self.steps[to].renamed.items()})
         return field
 
     def _converted(self, body: bytes, function: Convert | None, subject: str) -> bytes:
-        assert self._format is not None
         if function is None:
             return body
         try:
-            result = call_program(function, document := self._format.decode(body))
+            result = call_program(function, document := self.format.decode(body))
             is_changed_in_place = isinstance(result, Constant)  # such as the result of `pop`
-            return self._format.encode(document if is_changed_in_place else result)
+            return self.format.encode(document if is_changed_in_place else result)
         except (*DECODE_ERRORS, TypeError, OverflowError) as error:
             raise CodecError(f"{subject} has failed: {error}") from error
 
 
-def _header(version: int) -> bytes:
+def header_of(version: int) -> bytes:
+    """The first bytes of a record of a version."""
     return _MARK + b"v%d:" % version
 
 
@@ -220,24 +222,32 @@ def _as_number(value: object) -> object:
     return Decimal(value) if isinstance(value, str) and re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", value) else value
 
 
-def _place(document: Any, field: str) -> tuple[Any, str | int]:
-    """The object that has a field, and its key. A list stands for its first element. Missing parts are added."""
-    owner, key = cast("tuple[Any, Any]", ([document], 0))
-    for name in field.split("."):
-        owner[key] = {} if owner[key] is None else owner[key]
-        owner, key = owner[key], name
-        if isinstance(dict.setdefault(owner, key, None), list):
-            owner[key] = owner[key] or [None]
-            owner, key = owner[key], 0
-    return owner, key
+def is_declared(path: str, names: Iterable[str]) -> bool:
+    """Whether a field is one of these fields, or lies within one."""
+    return any(fnmatchcase(f"{path}.", f"{name.replace('[', '[[]')}.*") for name in names)
 
 
-def _is_within(field: str, outer: str) -> bool:
-    return f"{field}.".startswith(f"{outer}.")
+def overlaps(path: str, names: Collection[str]) -> bool:
+    """Whether a field `is_declared`, or has one of these fields within it."""
+    return is_declared(path, names) or any(name.startswith(f"{path}.") for name in names)
 
 
-def _renamed(field: str, names: Mapping[str, str]) -> str:
-    return next((new + field[len(old) :] for old, new in names.items() if _is_within(field, old)), field)
+def renamed(field: str, names: Mapping[str, str]) -> str:
+    """The name of a field after a Rename."""
+    return next((new + field[len(old) :] for old, new in names.items() if f"{field}.".startswith(f"{old}.")), field)
+
+
+def changed_paths(before: object, after: object, prefix: str = "") -> Iterator[str]:
+    """The fields in which two documents differ."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        for key in before | after:
+            if (old := before.get(key, UNSET)) != (new := after.get(key, UNSET)):
+                yield from changed_paths(old, new, f"{prefix}{key}.")
+    elif isinstance(before, list) and isinstance(after, list) and len(before) == len(after):
+        for old, new in zip(before, after, strict=True):
+            yield from changed_paths(old, new, prefix)
+    elif ascii(before) != ascii(after):  # NaN is not equal to itself
+        yield prefix[:-1]
 
 
 def _rename_all(names: Mapping[str, str], document: object) -> None:

@@ -5,7 +5,7 @@ A different summary never refuses a program. It only makes the table compare the
 
 import dis
 import sys
-from collections.abc import Iterator, Sized
+from collections.abc import Iterator, Set, Sized
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -24,13 +24,8 @@ _CONTAINERS: Final = dict | list | tuple | set | frozenset
 _WRAPPERS: Final = partial | MethodType | property | staticmethod | classmethod
 _WALKED: Final = str | bytes | int | float | type | CodeType | FunctionType | _CONTAINERS | _WRAPPERS
 _CONSTANTS: Final = NoneType | str | bytes | int | float | MethodDescriptorType
-_PURE_MODULES: Final = {"builtins", "datetime", "decimal", "json", "math", "re", "string", "unicodedata", "uuid"}
+PURE_MODULES: Final = {"builtins", "datetime", "decimal", "json", "math", "re", "string", "unicodedata", "uuid"}
 _EFFECTS: Final = {"STORE_GLOBAL", "STORE_ATTR", "IMPORT_NAME", "print", "open", "exit", "eval", "exec", "globals"}
-
-
-def digest(*parts: object) -> str:
-    """A short hash of values that have the same `repr` in every process."""
-    return blake2b(ascii(parts).encode(), digest_size=8).hexdigest()
 
 
 def instructions(root: object, owner: type = object, *, with_variables: bool = True) -> list[tuple[str, str]]:
@@ -75,15 +70,15 @@ def instructions(root: object, owner: type = object, *, with_variables: bool = T
     return list(walk(root, 0))
 
 
-def is_self_contained(one: Any, seen: tuple[object, ...] = ()) -> bool:
-    """Whether a function reaches only its arguments, constants and such functions, so that a call leaves no trace."""
+def is_self_contained(one: Any, seen: tuple[object, ...] = (), pure: Set[str] = PURE_MODULES) -> bool:
+    """Whether a function reaches only its arguments, constants and `pure` modules, so that a call leaves no trace."""
     kind = type(one)
     if kind in (tuple, frozenset):
-        return all(is_self_contained(part, seen) for part in one)
+        return all(is_self_contained(part, seen, pure) for part in one)
     if kind is CodeType:
         used = {*one.co_names, *(step.opname for step in dis.get_instructions(one))}
         return _EFFECTS.isdisjoint(used) and is_self_contained(one.co_consts)
-    if kind is FunctionType and one.__module__ not in _PURE_MODULES:
+    if kind is FunctionType and one.__module__ not in pure:
         steps = instructions(one.__code__)
         parts = [one.__code__, one.__defaults__, *(one.__kwdefaults__ or {}).values()]
         variables = {name: one.__globals__.get(name) for operation, name in steps if operation == "LOAD_GLOBAL"}
@@ -93,11 +88,11 @@ def is_self_contained(one: Any, seen: tuple[object, ...] = ()) -> bool:
                 is_table = type(value) in (dict, list, set) and _only_looks_up(one.__code__, name)
                 parts += [value] if not is_table else value.values() if isinstance(value, dict) else value
             assigns = any(("STORE_DEREF", name) in steps for name in one.__code__.co_freevars)
-            return one in seen or (not assigns and is_self_contained(tuple(parts), (*seen, one)))
+            return one in seen or (not assigns and is_self_contained(tuple(parts), (*seen, one), pure))
         return False
     if kind in (ModuleType, type, FunctionType, BuiltinFunctionType):
-        return getattr(one, "__module__", one.__name__) in _PURE_MODULES and one.__name__ not in _EFFECTS
-    return issubclass(kind, _CONSTANTS | slice) or kind.__module__ in _PURE_MODULES - {"builtins"}
+        return getattr(one, "__module__", one.__name__) in pure and one.__name__ not in _EFFECTS
+    return issubclass(kind, _CONSTANTS | slice) or kind.__module__ in pure - {"builtins"}
 
 
 def _only_looks_up(code: CodeType, name: str) -> bool:
@@ -118,12 +113,21 @@ def _only_looks_up(code: CodeType, name: str) -> bool:
     return all(_only_looks_up(one, name) for one in code.co_consts if isinstance(one, CodeType))
 
 
-def may_change(functions: object, owner: type, field: str, *, is_scalar: bool) -> bool:
+def validators(kind: type, *, of_fields: bool = True) -> list[object]:
+    """The functions of a class that run when a record is decoded."""
+    code = getattr(kind, "__pydantic_decorators__", None)
+    groups = ["model_validators", "field_validators"] if of_fields else ["model_validators"]
+    hooks = [vars(base).get(name) for base in kind.__mro__ for name in ("__post_init__", "model_post_init")]
+    hooks += [getattr(hook, "__wrapped__", None) for hook in hooks]
+    return hooks + [one.func for group in groups for one in getattr(code, group, {}).values()]
+
+
+def may_change(owner: type, field: str, *, is_scalar: bool) -> bool:
     """Whether validators of a whole record may change a field. Code that only reads a scalar does not change it."""
     indirect = ("setattr", "__setattr__", "force_setattr", "__dict__", "vars", "model_copy")
     return any(
         name in indirect or (name == field and not (is_scalar and operation == "LOAD_ATTR"))
-        for operation, name in instructions(functions, owner)
+        for operation, name in instructions(validators(owner, of_fields=False), owner)
     )
 
 

@@ -1,0 +1,226 @@
+"""Decides whether two releases can use a table side by side. RULES has all rules, and docs/table-changes.md shows it.
+
+`obstacles` compares what the releases declare. It reads no record and runs no code of a program, so it cannot see what
+a validator or a migration does. releases.py tries these on the stored records.
+
+Each release reads what the other one writes. So the rules for fields hold in both directions, and at every level.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nokv.tables.history import Step, StoredType, TypeField
+from nokv.tables.records.versions import is_declared, renamed
+
+
+class Rule(NamedTuple):
+    """A kind of change. The first rule that `applies` decides."""
+
+    subject: type
+    applies: Callable[[Any], object]
+    change: str
+    remedy: str = ""
+    """What makes the change safe. Empty: it is safe."""
+    obstacle: str = ""
+    """The text in a plan. `{0}` is the subject."""
+    stops: bool = True
+    """False: only some records or writes suffer, so `plan` reports the obstacle, but `create` does not."""
+
+
+class KeptField(NamedTuple):
+    """A field that both releases have."""
+
+    path: str
+    before: TypeField
+    now: TypeField
+
+
+class SingleField(NamedTuple):
+    """A field that is added or removed. `siblings`: the fields of its object in the release that lacks it."""
+
+    path: str
+    field: TypeField
+    siblings: list[TypeField]
+    is_added: bool
+    containers: set[str]
+    """The kinds of containers around its object, such as "list" and "dict"."""
+
+
+class IndexChange(NamedTuple):
+    """An index that the newer release adds, or whose fields its migrations change."""
+
+    name: str
+    has_changed_field: bool = False
+    is_first_local: bool = False
+    needs_function: bool = False
+    opaque_fields: tuple[str, ...] = ()
+    """The stored paths of the fields that only the record type can read."""
+
+
+RULES: Final = (
+    Rule(
+        KeptField,
+        lambda one: one.before.types != one.now.types,
+        "A field gets another type, more or fewer enum values, `None`, or another limit such as `max_length`",
+        "Add a migration that has the field in `changes`, and a `downgrade`",
+        "the field {0.path!r} changes from {before} to {now}",
+    ),
+    Rule(
+        KeptField,
+        lambda one: one.before.position != one.now.position,
+        "A field moves in a Struct with `array_like` or in a NamedTuple",
+        "Keep the order",
+        "the field {0.path!r} changes its position in a Struct with array_like",
+    ),
+    Rule(
+        KeptField,
+        lambda one: one.before.default != one.now.default and (_is_omitted(one.before) or _is_omitted(one.now)),
+        "A default changes, comes or goes, and a release omits the field (`omit_defaults`, `UNSET`, `NotRequired`)",
+        "Keep the default",
+        "the field {0.path!r} changes its default, which one of the releases does not store",
+    ),
+    Rule(KeptField, bool, "Any other default changes, comes or goes"),
+    Rule(
+        SingleField,
+        lambda one: one.field.default is None,
+        "A field without a default is added or removed",
+        "Add it with a default. Before you remove it, roll out a release in which it has one",
+        "the field {0.path!r} has no default, and only one of the releases writes it",
+    ),
+    Rule(
+        SingleField,
+        lambda one: any(other.is_closed for other in one.siblings),
+        'A field is added or removed, and the release without it has `forbid_unknown_fields` or `extra="forbid"`',
+        "First roll out a release without that option",
+        "the field {0.path!r} is unknown to a release with forbid_unknown_fields",
+    ),
+    Rule(
+        SingleField,
+        lambda one: one.is_added and one.field.position is not None and (one.containers or _is_occupied(one)),
+        "A Struct with `array_like` gets a field, but not at its end, or inside a list or dict",
+        "Append the field to an outer Struct",
+        "the field {0.path!r} is in a Struct with array_like, where older writers erase it",
+    ),
+    Rule(
+        SingleField,
+        lambda one: one.field.is_computed,
+        "A field whose `default_factory` is a function, such as `uuid4`, is added or removed",
+        "Use a constant default, and store the values with `scan().update(...)`",
+        "the field {0.path!r} has a default_factory, so a record that lacks it may get another value in each read",
+        stops=False,
+    ),
+    Rule(
+        SingleField,
+        lambda one: one.containers - {"dict"},
+        "A field with a default is added to or removed from the elements of a list",
+        "Keep the field at its default until the release without it is retired",
+        "the field {0.path!r} is in a list, so the release that lacks it cannot change an element and keep its value",
+        stops=False,
+    ),
+    Rule(SingleField, bool, "Any other field with a default is added or removed"),
+    Rule(
+        Step,
+        lambda one: not one.is_reversible,
+        "A migration has no `downgrade`",
+        "Add one, or stop the older release first",
+        "a migration has no downgrade",
+    ),
+    Rule(Step, bool, "A `Rename`, or a migration with a `downgrade`. The rules above skip the fields in its `changes`"),
+    Rule(
+        IndexChange,
+        lambda one: one.has_changed_field,
+        "An index keeps its name, and has a field that is in `changes`",
+        "Declare the index under a new name",
+        "a migration changes a field of the index {0.name!r}, so each lookup in it reads all records until migrate()",
+    ),
+    Rule(
+        IndexChange,
+        lambda one: one.needs_function,
+        "An index with a function is added",
+        "Add `Migration(changes=())`, so that the index waits for `migrate()`",
+        "older writers lack the function of the index {0.name!r}",
+    ),
+    Rule(
+        IndexChange,
+        lambda one: one.opaque_fields,
+        "An index is added on a new field that is not plain",
+        "Add `Migration(changes=())`, so that the index waits for `migrate()`",
+        "older writers that lack the field {0.opaque_fields[0]!r} cannot maintain the index {0.name!r}",
+    ),
+    Rule(
+        IndexChange,
+        lambda one: one.is_first_local,
+        "A table gets its first local index",
+        "First upgrade all programs to NoKV 0.6",
+        "programs with NoKV 0.5 or older cannot use a table with the local index {0.name!r}",
+    ),
+    Rule(IndexChange, bool, "Any other index is added"),
+)
+
+_WORDS_OF_0_5: Final = {
+    *("int", "float", "bool", "str", "bytes", "NoneType", "object", "list", "set", "frozenset", "tuple", "dict"),
+    *("datetime", "date", "time", "timedelta", "UUID", "Decimal"),
+}
+
+
+def obstacles(
+    older: StoredType, newer: StoredType, steps: Sequence[Step], indexes: Sequence[IndexChange] = ()
+) -> dict[str, bool]:
+    """The reasons why two releases cannot run side by side, each with `Rule.stops`. `steps`: the migrations between."""
+    before = older.fields
+    for step in steps:
+        before = {renamed(path, step.renamed): field for path, field in before.items()}
+    indexes = [one._replace(opaque_fields=tuple(f for f in one.opaque_fields if f not in before)) for one in indexes]
+    found = {}
+    for subject in (*steps, *_fields(older, before, newer, steps), *indexes):
+        rule = next(one for one in RULES if isinstance(subject, one.subject) and one.applies(subject))
+        if rule.remedy:
+            types = [" | ".join(one.types) for one in subject[1:]] if isinstance(subject, KeptField) else []
+            found[rule.obstacle.format(subject, **dict(zip(("before", "now"), types, strict=False)))] = rule.stops
+    return found
+
+
+def _fields(
+    older: StoredType, before: dict[str, TypeField], newer: StoredType, steps: Sequence[Step]
+) -> Iterator[KeptField | SingleField]:
+    """The fields that no migration converts. `before` has those of `older` under their new names."""
+    now, converted, is_exact = newer.fields, list[str](), older.root and newer.root
+    if not before or not now or any(step.changes is None for step in steps):
+        return  # a type such as dict declares nothing
+    for step in steps:
+        converted = [*(renamed(path, step.renamed) for path in converted), *(step.changes or ())]
+    if is_exact and "*" not in converted:
+        yield KeptField("", TypeField(older.root, None), TypeField(newer.root, None))
+    for path in sorted(path for path in before.keys() | now.keys() if not is_declared(path, converted)):
+        if path in before and path in now:
+            is_alike = not is_exact and _may_be_alike(before[path], now[path])
+            yield KeptField(path, replace(before[path], types=now[path].types) if is_alike else before[path], now[path])
+            continue
+        having, lacking = (now, before) if path in now else (before, now)
+        owner = re.sub(r"(\.\*)*\.[^.]*$", "", f".{path}")[1:]
+        if not owner or all(owner in one and "object" in "".join(one[owner].types) for one in (before, now)):
+            siblings = [one for name, one in lacking.items() if name.rpartition(".")[0] == path.rpartition(".")[0]]
+            outer = "".join(text for name, one in having.items() if path.startswith(f"{name}.") for text in one.types)
+            yield SingleField(path, having[path], siblings, path in now, set(re.findall(r"(\w+)\[", outer)))
+
+
+def _may_be_alike(*fields: TypeField) -> bool:
+    """Whether two fields may have the same type, of which 0.5 has described one: in another order, without limits, with
+    the names of unusual classes, and by only one member of a union of objects."""
+    texts = [" ".join(field.types) for field in fields]
+    first, second = (
+        {*re.findall(r"'[^']*'|\w+", re.sub(r"\(\w+=.*?\)(?=$|[] ,(])", "", one))} - {"Any"} for one in texts
+    )
+    is_unusual = any(word[0].isalpha() and word not in _WORDS_OF_0_5 for word in first ^ second)
+    return first == second or is_unusual or "(member=" in "".join(texts)
+
+
+def _is_omitted(field: TypeField) -> bool:
+    return field.omits_default and field.default is not None
+
+
+def _is_occupied(one: SingleField) -> bool:
+    return any(other.position == one.field.position for other in one.siblings)

@@ -1,0 +1,157 @@
+"""Describes a record type for the history of a table, so that later releases can be compared with it. The facts come
+from `msgspec.inspect`, or from the core schema of pydantic."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec import NODEFAULT, UNSET, Struct, inspect, structs
+
+from nokv.client.spaces.pydantic_types import uses_pydantic
+from nokv.tables.history import TypeField, digest
+
+EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+_LEVELS_MAX: Final = 5
+"""Levels of a stored type. Classes that refer to each other have exponentially many paths."""
+_NAMES: Final = {"none": "NoneType", "any": "Any", "uuid": "UUID", "decimal": "Decimal", "vartuple": "tuple"}
+_PARTS: Final = ("key_type", "value_type", "item_type", "item_types", "keys_schema", "values_schema", "items_schema")
+_LIMITS: Final = (
+    *("gt", "ge", "lt", "le", "multiple_of", "max_digits", "decimal_places", "min_length", "max_length", "pattern"),
+    *("tz", "tz_constraint", "version", "allowed_schemes"),
+)
+"""The attributes of both libraries that hold the types of elements, and those that restrict values."""
+
+
+class _Field(NamedTuple):
+    name: str
+    node: Any
+    default: object
+    """NODEFAULT: the field is required, or has a factory. UNSET: a writer may leave the field out."""
+    factory: Any
+
+
+class _Member(NamedTuple):
+    """One member of a union. `parts` are the types of its elements, as the library describes them."""
+
+    name: str
+    limits: Mapping[str, object] = {}
+    parts: Sequence[Any] = ()
+    kind: type | None = None
+    fields: Sequence[_Field] = ()
+    is_array: bool = False
+    omits_defaults: bool = False
+    is_closed: bool = False
+
+
+class Description:
+    """The fields of a type at all levels by their stored paths, its classes, and the members of the type itself."""
+
+    def __init__(self, kind: Any) -> None:
+        self.fields: Final[dict[str, TypeField]] = {}
+        self.classes: Final[dict[type, None]] = {}
+        self._references: dict[str, Any] = {}
+        self.root: tuple[str, ...] = ()
+        with suppress(NameError, TypeError):  # a codec of the program may have any type
+            is_pydantic = uses_pydantic(kind)
+            node = import_module("pydantic").TypeAdapter(kind).core_schema if is_pydantic else inspect.type_info(kind)
+            self.root = self._texts(node, "", ())
+
+    def _texts(self, node: Any, prefix: str, outer: tuple[object, ...]) -> tuple[str, ...]:
+        """The members of a type as text, without the names of the program's classes. Adds the fields of its objects."""
+        members = list(self._of_pydantic(node) if isinstance(node, dict) else _of_msgspec(node))
+        objects, texts = [one for one in members if one.kind], set()
+        for member in members:
+            if member.kind and member.kind not in outer and sum(isinstance(one, type) for one in outer) < _LEVELS_MAX:
+                label = f"(member={member.limits.get('tag', objects.index(member))})" * (len(objects) > 1)
+                self._add_fields(member, prefix, (*outer, member.kind), label)
+            inner = prefix + "*." * (member.name == "dict")
+            parts = [self._texts(one, inner, (*outer, id(one))) for one in member.parts if id(one) not in outer]
+            elements = ", ".join(map(" | ".join, parts))
+            limits = ", ".join(f"{name}={value}" for name, value in member.limits.items())
+            texts.add(member.name + (elements and f"[{elements}]") + (limits and f"({limits})"))
+        return tuple(sorted(texts))
+
+    def _add_fields(self, owner: _Member, prefix: str, outer: tuple[object, ...], label: str) -> None:
+        self.classes[owner.kind or object] = None
+        for at, (name, node, value, factory) in enumerate(owner.fields, "tag" in owner.limits):
+            value = factory() if factory in EMPTY_FACTORIES else value
+            default = None if value is NODEFAULT and factory is None else ""
+            with suppress(TypeError):
+                default = digest(msgspec.to_builtins(value, order="deterministic"))
+            is_record = any(
+                hasattr(factory, one) for one in ("__struct_fields__", "__dataclass_fields__", "model_fields")
+            )
+            types = {text + label for text in self._texts(node, f"{prefix}{name}.", outer)}
+            if (twin := self.fields.get(prefix + name)) is not None:  # of another member of a union
+                types, default = types.union(twin.types), default if default == twin.default else default and None
+            self.fields[prefix + name] = TypeField(
+                tuple(sorted(types)),
+                default,
+                position=at if owner.is_array else None,
+                omits_default=owner.omits_defaults or value is UNSET,
+                is_closed=owner.is_closed,
+                is_computed=factory is not None and value is NODEFAULT and not is_record,
+            )
+
+    def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[_Member]:
+        self._references |= {one["ref"]: one for one in (node, *node.get("definitions", ())) if "ref" in one}
+        name, inner = node["type"], node.get("schema") or node.get("json_schema") or node.get("lax_schema")
+        if "cls" in node and (fields := node.get("schema", node).get("fields")) is not None:
+            named = fields.items() if isinstance(fields, dict) else [(one["name"], one) for one in fields]
+            is_array, extra = name == "named-tuple", node.get("config", {}).get("extra_fields_behavior")
+            found = [_pydantic_field(*one) for one in named]
+            yield _Member("object", {}, (), node["cls"], found, is_array, is_closed=is_array or extra == "forbid")
+        elif name in ("enum", "literal"):
+            yield from (_Member(repr(getattr(one, "value", one))) for one in node.get("members") or node["expected"])
+        elif name in ("union", "tagged-union"):
+            for one in node["choices"].values() if name == "tagged-union" else node["choices"]:
+                yield from self._of_pydantic(one[0] if isinstance(one, tuple) else one)
+        elif inner := inner or self._references.get(node.get("schema_ref", "")):
+            # A limit after a validator is a function with a keyword argument.
+            limits = _plain(name, getattr(node.get("function", {}).get("function"), "keywords", {})).limits
+            yield from (one._replace(limits={**one.limits, **limits}) for one in self._of_pydantic(inner))
+            yield from [_Member("NoneType")] * (name == "nullable")
+        else:
+            yield _plain(name, node)
+
+
+def _pydantic_field(name: str, field: Mapping[str, Any]) -> _Field:
+    read, written, node = field.get("validation_alias"), field.get("serialization_alias"), field["schema"]
+    may_be_missing = field.get("required") is False or field.get("serialization_exclude")
+    default = UNSET if may_be_missing else node.get("default", NODEFAULT)
+    return _Field(written if written and read == written else name, node, default, node.get("default_factory"))
+
+
+def _of_msgspec(node: Any) -> Iterator[_Member]:
+    if isinstance(node, inspect.Metadata):
+        yield from _of_msgspec(node.type)
+    elif isinstance(node, inspect.UnionType):
+        yield from (member for one in node.types for member in _of_msgspec(one))
+    elif isinstance(node, inspect.EnumType | inspect.LiteralType):
+        constants = node.values if isinstance(node, inspect.LiteralType) else [one.value for one in node.cls]
+        yield from (_Member(repr(one)) for one in constants)
+    elif hasattr(node, "fields"):
+        config = getattr(node.cls, "__struct_config__", Struct.__struct_config__)
+        is_tuple, tag = isinstance(node, inspect.NamedTupleType), {} if config.tag is None else {"tag": config.tag}
+        options = config.array_like or is_tuple, config.omit_defaults, config.forbid_unknown_fields or is_tuple
+        yield _Member("object", tag, (), node.cls, list(map(_msgspec_field, node.fields)), *options)
+    elif isinstance(node, inspect.CustomType):
+        yield _Member(node.cls.__name__)
+    else:
+        yield _plain(type(node).__name__.removesuffix("Type").lower(), structs.asdict(node))
+
+
+def _msgspec_field(field: inspect.Field) -> _Field:
+    factory = None if field.default_factory is NODEFAULT else field.default_factory
+    may_be_missing = not field.required and field.default is NODEFAULT and factory is None
+    return _Field(field.encode_name, field.type, UNSET if may_be_missing else field.default, factory)
+
+
+def _plain(name: str, attributes: Mapping[str, Any]) -> _Member:
+    """A member without fields."""
+    limits = {one: attributes[one] for one in _LIMITS if attributes.get(one) is not None}
+    groups = [attributes[one] for one in _PARTS if one in attributes]
+    parts = [part for group in groups for part in (group if isinstance(group, list | tuple) else [group])]
+    return _Member(_NAMES.get(name, name), limits, parts)

@@ -1,0 +1,263 @@
+"""Migrations that declare their changes, and the releases that a table remembers."""
+
+import re
+from dataclasses import field, make_dataclass
+from datetime import UTC, datetime
+from typing import Any, Literal
+from unittest.mock import Mock
+from uuid import UUID, uuid4
+
+import pytest
+
+import nokv
+from nokv.tables import inference
+from nokv.testing import MemoryClient
+from tests.tables.support import EMAIL, assert_correct
+
+pytestmark = pytest.mark.parametrize("db", ["one region"], indirect=True)
+
+
+def declared(db: nokv.Client, kind: Any = dict, step: Any = None, **indexes: Any) -> nokv.Table[Any, Any]:
+    return nokv.Table(db, "t", nokv.Json(kind), key="id", indexes=indexes, migrations={2: step} if step else {})
+
+
+def started(db: nokv.Client, kind: Any = dict, step: Any = None, **indexes: Any) -> nokv.Table[Any, Any]:
+    (table := declared(db, kind, step, **indexes)).create()
+    return table
+
+
+def record(*fields: Any) -> Any:
+    return make_dataclass("Record", [("id", int), *fields])
+
+
+def changing(name: str, function: Any) -> Any:
+    return lambda row: row | {name: function(row[name])}
+
+
+CENTS = nokv.Migration(changing("price", lambda n: n * 100), changing("price", lambda n: n // 100), changes=["price"])
+LOWER = nokv.Migration(changing("email", str.lower), changes=("email",))
+
+
+# ---- declared migrations ---------------------------------------------------------------------------------------------
+
+
+def test_create_calls_no_declared_migration_and_reads_no_code(db: MemoryClient, monkeypatch: Any) -> None:
+    indexes = {"email": EMAIL, "length": nokv.Index(lambda row: len(row["email"]))}
+    started(db, **indexes).put_many({"id": n, "email": str(n)} for n in range(50))
+    monkeypatch.setattr(inference, "instructions", Mock(side_effect=AssertionError))
+
+    new = started(db, dict, nokv.Migration(upgrade := Mock(return_value=None), changes=("note",)), **indexes)
+
+    assert not upgrade.called
+    assert new.find("email", "7").first()["id"] == 7 and upgrade.call_count == 1
+
+
+def test_plan_and_migrate_name_a_record_that_contradicts_the_declaration(db: MemoryClient) -> None:
+    old = started(db)
+    old.put_many({"id": n, "lines": [{"item": "a" if n != 7 else " a", "size": 1}]} for n in range(10))
+    strip = changing("lines", lambda lines: [{"item": one["item"].strip(), "size": 2} for one in lines])
+    new = started(db, dict, nokv.Migration(strip, changes=("lines.size",)))
+
+    assert not new.plan().ok and list(new.plan().failures) == [7]
+    with pytest.raises(nokv.RecordError, match=r"record 7: the migration to version 2 changes 'lines\.item'"):
+        new.migrate()
+    old.put({"id": 7, "lines": []})
+    declared(db, dict, nokv.Migration(strip, changes="lines")).migrate()
+
+
+@pytest.mark.parametrize("changes", [5, [5], [""], ["a..b"], True, b"a"])
+def test_changes_must_be_names(db: MemoryClient, changes: Any) -> None:
+    with pytest.raises(TypeError, match="changes takes the names of fields"):
+        nokv.Migration(changes=changes)
+
+
+def test_an_index_on_a_changed_field_finds_the_records_of_both_releases(db: MemoryClient) -> None:
+    (old := started(db, email=EMAIL)).put_many([{"id": 1, "email": "Ada"}, {"id": 3, "email": "Cy"}])
+    new = started(db, dict, LOWER, email=EMAIL)
+    old.put({"id": 2, "email": "Bob"})
+    new.put({"id": 3, "email": "cyd"})
+
+    assert new.plan().ok and "each lookup in it reads all records" in new.plan().obstacles[-1]
+    for _ in range(2):
+        assert [row["email"] for row in new.find("email")] == ["ada", "bob", "cyd"]
+        new.migrate()
+    assert_correct(new)
+
+
+def test_duplicates_after_a_declared_migration_refuse_migrate(db: MemoryClient) -> None:
+    (old := started(db, email=EMAIL)).put_many([{"id": 1, "email": "a"}, {"id": 2, "email": "A"}])
+    with pytest.raises(nokv.UniqueError):
+        started(db, dict, LOWER, email=EMAIL).migrate()
+    assert old.delete(2)
+
+
+def test_a_changed_field_gets_its_index_under_a_new_name(db: MemoryClient) -> None:
+    (old := started(db, price=nokv.Index("price"))).put({"id": 1, "price": 3})
+    new = declared(db, dict, CENTS, cents=nokv.Index("price"))
+    new.create(require_compatible=True)
+    new.put({"id": 2, "price": 400})
+
+    assert old.find("price", 4).count() == new.find("cents", 300).count() == 1
+    new.migrate()
+    assert new.index_states() == {"cents": "ready"} and new.find("cents", 400).count() == 1
+    assert_correct(new)
+
+
+def test_only_a_new_index_on_a_changed_field_waits_for_the_migration(db: MemoryClient) -> None:
+    kind = record(("price", int), ("email", str))
+    (old := started(db, kind)).put(kind(1, 3, "a"))
+    new = started(db, kind, CENTS, email=EMAIL, price=nokv.Index("price"))
+    old.put(kind(2, 4, "b"))
+    assert new.index_states() == {"email": "ready"} and new.find("email", "b").all() == [kind(2, 400, "b")]
+
+
+@pytest.mark.parametrize("changes", [("price",), None])
+def test_a_plan_compares_the_fields_beside_a_migration(db: MemoryClient, changes: Any) -> None:
+    before, after = (
+        record(("price", int), ("state", Literal["a"])),
+        record(("price", str), ("state", Literal["a", "b"])),
+    )
+    started(db, before).put(before(1, 3, "a"))
+    plan = declared(db, after, nokv.Migration(changing("price", str), changing("price", int), changes=changes)).plan()
+    assert plan.obstacles == ("the field 'state' changes from 'a' to 'a' | 'b'",)
+
+
+def test_a_plan_finds_records_that_lack_a_computed_default(db: MemoryClient) -> None:
+    started(db).put({"id": 1})
+    new = started(db, record(("link", UUID, field(default_factory=uuid4))))
+    assert "'link' of the record 1 differs in each read" in new.plan().obstacles[0]
+    new.scan().update(lambda one: one)
+    assert new.plan().older_can_continue and new.get(1) == new.get(1)
+
+
+# ---- stored releases -------------------------------------------------------------------------------------------------
+
+
+def test_a_canary_that_was_rolled_back_hides_nothing(db: MemoryClient) -> None:
+    started(db, running := record(("state", Literal["a"])))
+    started(db, record(("state", Literal["a", "b"])))
+    new = declared(db, record(("state", Literal["a", "b"]), ("note", str, "")))
+
+    assert "'state' changes" in new.plan().obstacles[0] and "retire_other_releases" in new.plan().obstacles[0]
+    started(db, running)
+    with pytest.raises(nokv.TableError, match="'state' changes"):
+        new.create(require_compatible=True)
+
+
+def test_a_release_is_compared_with_a_canary_of_a_later_version(db: MemoryClient) -> None:
+    started(db, record(("price", int)))
+    started(db, record(("price", str), ("size", int, 0)), CENTS)
+    assert declared(db, record(("price", int), ("size", str, ""))).plan().obstacles == (
+        "the field 'size' changes from str to int",
+    )
+
+
+@pytest.mark.parametrize("retire", [nokv.Table.retire_other_releases, nokv.Table.migrate])
+def test_a_retired_release_is_no_obstacle_until_it_starts_again(db: MemoryClient, retire: Any) -> None:
+    started(db, first := record(("old", int)))
+    second, third = started(db, record(("old", int, 0))), declared(db, record())
+    assert not third.plan().older_can_continue
+    retire(second)
+    assert third.plan().older_can_continue
+    started(db, first)
+    assert not third.plan().older_can_continue
+
+
+def test_a_program_need_not_retire_releases_to_start(db: MemoryClient) -> None:
+    for kind in (record(("old", int)), record(("old", int, 0)), record()):
+        declared(db, kind).create(require_compatible=True)
+    assert not declared(db, kind).plan().older_can_continue
+
+
+def orders(db: nokv.Client, *fields: Any) -> nokv.Table[Any, Any]:
+    return started(db, record(("lines", list[make_dataclass("Line", [("count", int), *fields])])))
+
+
+def count_more(order: Any) -> None:
+    order.lines[0].count += 1
+
+
+def test_only_a_value_that_differs_from_its_default_stops_an_older_writer(db: MemoryClient, caplog: Any) -> None:
+    old = orders(db)
+    old.put({"id": 0, "lines": []})
+    new = orders(db, ("discount", int, 0))
+    new.put_many({"id": discount, "lines": [{"count": 1, "discount": discount}]} for discount in (0, 5))
+    new.scan().update(lambda order: order)
+
+    old.update(0, count_more)
+    with pytest.raises(nokv.RecordError, match="would erase"):
+        old.update(5, count_more)
+    assert [(one.lines[0].count, one.lines[0].discount) for one in new.scan()] == [(2, 0), (1, 5)]
+    assert "erases" not in caplog.text
+
+
+def test_the_fields_of_a_type_that_starts_again_are_in_use_until_it_is_retired(db: MemoryClient, caplog: Any) -> None:
+    shop, warehouse = orders(db, ("price", int)), orders(db)
+    shop.put_many({"id": n, "lines": [{"count": 1, "price": 250}]} for n in range(2))
+    warehouse.update(0, count_more)
+    assert "erases values of fields that its record type lacks (lines.price)" in caplog.text
+
+    orders(db, ("price", int))
+    warehouse.delete(0)
+    warehouse.migrate()
+    with pytest.raises(nokv.RecordError, match="would erase"):
+        warehouse.update(1, count_more)
+    warehouse.retire_other_releases()
+    assert warehouse.update(1, count_more).lines[0].count == 2
+
+
+def test_a_table_that_drops_unknown_fields_logs_them(db: MemoryClient, caplog: Any) -> None:
+    started(db).put({"id": 1, "note": "a"})
+    nokv.Table(db, "t", nokv.Json(kind := record()), key="id", unknown_fields="drop").put(kind(1))
+    assert "erases values of fields that its record type lacks (note)" in caplog.text
+
+
+# ---- migrations without changes --------------------------------------------------------------------------------------
+
+ADDRESS = re.compile(r"([a-z0-9]+[._-]?)+@[a-z0-9.-]+")
+
+
+def count_digits(row: Any) -> None:
+    number, row["added"] = row["number"], 0
+    while number:
+        number, row["added"] = number // 10, row["added"] + 1
+
+
+@pytest.mark.parametrize("step", [count_digits, lambda row: row | {"added": bool(ADDRESS.fullmatch(row["email"]))}])
+def test_a_migration_that_never_ends_for_a_made_up_value_does_not_stop_a_start(db: MemoryClient, step: Any) -> None:
+    indexes = {"email": EMAIL, "number": nokv.Index("number")}
+    started(db, **indexes).put({"id": 1, "number": 5, "email": "ada@example.com"})
+    assert started(db, dict, step, **indexes).get(1)["added"] == 1
+
+
+def test_a_migration_may_note_the_time(db: MemoryClient) -> None:
+    started(db).put({"id": 1, "at": "2020-01-01T00:00:00"})
+    assert started(db, dict, lambda row: row | {"at": datetime.now(UTC).isoformat()}).get(1)["at"] > "2021"
+
+
+def test_an_unreadable_record_stops_only_the_lookups_that_select_it(db: MemoryClient) -> None:
+    started(db, email=EMAIL).put_many([{"id": 1, "email": "a", "age": "3"}, {"id": 2, "email": "b", "age": "?"}])
+    new = started(db, dict, lambda row: row | {"email": row["email"].strip(), "age": int(row["age"])}, email=EMAIL)
+    assert new.find("email", "a").first()["age"] == 3
+    with pytest.raises(nokv.RecordError, match="record 2"):
+        new.find("email", "b").first()
+
+
+def test_a_changed_variable_of_a_migration_is_only_logged(db: MemoryClient, caplog: Any) -> None:
+    started(db).put({"id": 1})
+    for currency in ("EUR", "USD"):
+        table = started(db, dict, lambda row, currency=currency: row | {"currency": currency})
+        table.put({"id": 2})
+    assert table.get(1)["currency"] == "USD" and "a variable has changed" in caplog.text
+
+
+def test_a_stale_entry_does_not_stop_a_start(db: MemoryClient) -> None:
+    indexes = {"email": EMAIL, "length": nokv.Index(lambda row: len(row["email"]))}
+    started(db, **indexes).put({"id": 1, "email": "new"})
+    stale = dict(db.scan(prefix=b"_table/t/i/"))
+    declared(db, **indexes).put({"id": 1, "email": "restored"})
+    db.put_many(stale)
+
+    started(db, dict, lambda row: row | {"note": ""}, **indexes).put({"id": 2, "email": "b"})
+
+    assert {one.kind for one in declared(db, **indexes).check().differences} == {"stale"}

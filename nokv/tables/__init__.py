@@ -26,9 +26,11 @@ definition   the keys of a table, and the definition that is stored in the clust
 placement    where the records and the entries of global and local indexes lie
 schema       what a program declares, and how it reads and writes records under the stored definition
 declaration  the next definition, from what a program declares
-compatibility  the rules that decide which changes of a table are safe
+compatibility
+             the rules that decide which changes of a table are safe
 history      the releases that a table remembers
-releases     the trial of a release on all records
+releases     the trial of a release
+rehearsal    what a release does with the stored records
 inference/   what is derived from the code of a program that does not declare its changes
 indexes      a declared index, the types of its keys, and the entries of a record
 records/     the stored form of records: types of fields, versions, and fields that a program does not know

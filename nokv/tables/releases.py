@@ -1,7 +1,7 @@
 """The trial of a release: whether it may use a table, from the table's history and from all its records.
 
 - compatibility.py compares the release with each stored release that may still run.
-- The records verify the `changes` of its migrations, and show what its code does.
+- rehearsal.py tries it on the records.
 - An index is *doubtful* unless the annex shows that the release computes the stored entries.
 - `create` needs the records once if a migration has no `changes`, or if no migration has them and an index is
   doubtful. The history remembers the releases that have passed.
@@ -14,27 +14,21 @@ from typing import Any, Final, Generic, TypeVar
 
 from msgspec import structs
 
-from nokv.client.errors import CodecError, NokvError
-from nokv.client.spaces.round_trip import difference, place
+from nokv.client.errors import NokvError
 from nokv.tables import compatibility
-from nokv.tables.comparison import DIFFERENCES_MAX, SeenEntries
 from nokv.tables.compatibility import IndexChange
 from nokv.tables.declaration import missing_indexes, raised, with_indexes
 from nokv.tables.definition import Annex, Definition, StoredField
-from nokv.tables.errors import RecordError, TableError, call_program, subject
+from nokv.tables.errors import RecordError, TableError, subject
 from nokv.tables.history import RELEASES_MAX, History, StoredType
-from nokv.tables.indexes import BAD_RECORD, Indexer, Record
 from nokv.tables.inference import Inference
-from nokv.tables.records.unknown_fields import may_lose_fields
-from nokv.tables.records.versions import changed_paths, header_of, is_declared, overlaps
+from nokv.tables.rehearsal import Rehearsal
 from nokv.tables.results import Difference, TablePlan
 from nokv.tables.schema import Schema, log
-from nokv.tables.values import are_same, shown, type_name
+from nokv.tables.values import type_name
 
 R = TypeVar("R")
 
-PATHS_MAX: Final = 1000
-"""Changed fields that a trial notes for each migration. Their paths may contain keys of dicts."""
 EARLIER: Final = "beside an earlier release; call retire_other_releases() if it runs no longer"
 
 
@@ -46,58 +40,27 @@ class Trial(Generic[R]):
     ) -> None:
         self.schema, self.definition, self.annex, self.history = schema, definition, annex, history
         self.added = missing_indexes(schema, definition, annex, restored)
-        self.searched = schema.searched(definition, history)
         self._doubtful = schema.doubtful(definition, annex, history)
         after = raised(schema, definition, annex)
         self._missing = missing_indexes(schema, *after, restored)
-        self._final, self._final_annex = with_indexes(schema, *after, self._missing, "building")
-        self.indexers: list[Indexer[R]] = []
-        """Those of the table after `migrate`."""
-        for name in self._final.indexes:
+        final, final_annex = with_indexes(schema, *after, self._missing, "building")
+        indexers = []
+        for name in final.indexes:
             with suppress(TableError):  # a program that only reads needs no functions
-                self.indexers.append(schema.indexer(self._final, self._final_annex, name))
-        by_type = schema.doubtful_by_type(definition, annex)
-        self._tried = [one for one in self.indexers if one.is_building or one.name in self.searched | by_type]
-        """The indexers for which a record may fail. `indexes_to_compare` covers the effects of other migrations."""
-        is_unproved = {one.name: one.is_building or one.name in self.searched for one in self._tried}
-        self.seen = {one.name: SeenEntries() for one in self._tried if one.index.unique and is_unproved[one.name]}
-        """The entries of the unique indexes that may have duplicates."""
-        self.failures: dict[object, NokvError] = {}
+                indexers.append(schema.indexer(final, final_annex, name))
+        self._inference = Inference(schema.versions, definition, history)
+        self._by_type, searched = schema.doubtful_by_type(definition, annex), schema.searched(definition, history)
+        self.rehearsal = Rehearsal(schema, (definition, final), indexers, self._by_type, searched, self._inference)
         self.mismatches: list[Difference] = []
         self.duplicates: list[NokvError] = []
-        self._records = self._older = self._failed = self._unstable = 0
-        self._unwritable: list[str] = []
-        self._moved: list[NokvError] = []
-        """The error of a record whose primary key a migration changes."""
-        self._renamed: dict[str, bool] = {}
-        """For each field that a Rename names, whether a record has it."""
-        self._overwriting: dict[str, object] = {}
-        """The fields whose new name is in use, each with the primary key of such a record."""
-        self._highest = definition.version
-        self._unknown: set[str] | None = None
-        """The stored fields that all converted records have, and the record type lacks."""
-        self._paths: dict[int, set[str]] = {}
-        """For each migration that has converted a record, the fields that it has changed."""
-        self._has_computed = any(one.is_computed for one in schema.stored_type.fields.values())
-        is_opaque = any(one.is_building or one.name in by_type for one in self._tried)
-        self._may_vary = self._has_computed or is_opaque
-        """Whether a second read of a record may show a fault."""
-        self._is_reversible = definition.version < schema.versions.newest and schema.versions.is_reversible(
-            definition.version
-        )
-        self._computed: dict[str, bool] = {}
-        """The obstacle of a record whose default differs in each read."""
-        self._inference = Inference(schema.versions, definition, history)
 
     @property
     def is_needed(self) -> bool:
         """Whether only the records can show that the release fits."""
         versions = self.schema.versions
-        pending = [one for to, one in versions.migrations.items() if to > self.definition.oldest]
-        has_doubts = any(one.changes is None for one in pending) or bool(
-            self._doubtful and not versions.has_declarations
-        )
-        return has_doubts and self.schema.fingerprint(self.definition) not in self.history.passed
+        infers = any(one.changes is None for to, one in versions.migrations.items() if to > self.definition.oldest)
+        has_doubts = infers or (self._doubtful and not versions.has_declarations)
+        return bool(has_doubts) and self.schema.fingerprint(self.definition) not in self.history.passed
 
     @property
     def is_new(self) -> bool:
@@ -115,7 +78,7 @@ class Trial(Generic[R]):
         """The indexed values that a migration without `changes` changes, and an older program may still write: the
         index, a description, and whether the migration renames the value. REQUIRES: all records were added."""
         schema, definition, found = self.schema, self.definition, []
-        if schema.versions.are_declared(definition.version) or not (self.is_new or self._older):
+        if schema.versions.are_declared(definition.version) or not (self.is_new or self.rehearsal.older):
             return []
         for name, index in definition.indexes.items():
             if index.state == "dropping" or name in schema.replaced(definition):
@@ -125,14 +88,13 @@ class Trial(Generic[R]):
                 stored = self.annex.fields.get(field, StoredField())
                 for old, new, is_renamed in self._inference.changed_values(stored.path or field, now):
                     if not stored.types or type_name(old) in stored.types:
-                        found.append(
-                            (name, f"would have {old!r:.40} where the migration gives {new!r:.40}", is_renamed)
-                        )
+                        text = f"would have {old!r:.40} where the migration gives {new!r:.40}"
+                        found.append((name, text, is_renamed))
         return found
 
     def admit(self, *, is_strict: bool) -> None:
         """Raises the first refusal. Failed records and obstacles are logged, or with `is_strict` refused."""
-        for error in (*self.refusals(), *(self.failures.values() if is_strict else ())):
+        for error in (*self.refusals(), *(self.rehearsal.failures.values() if is_strict else ())):
             raise error
         if self.is_new and (obstacles := [text for text, stops in self._obstacles().items() if stops]):
             text = f"cannot serve this release beside the previous release: {'; '.join(obstacles)}"
@@ -140,100 +102,13 @@ class Trial(Generic[R]):
                 raise TableError(text, table=self.schema.layout.name)
             log.warning("%s %s", subject(self.schema.layout.name), text)
         for to in sorted(self._inference.reconfigured):
-            log.warning(
-                "the migration to version %d gives other results than before, because a variable has changed", to
-            )
-        for error in list(self.failures.values())[:1]:
-            log.warning("%d records fail in this release, such as: %s", self._failed, error)
-
-    def add(self, primary: bytes, raw: bytes) -> None:
-        """Try a stored record."""
-        schema, (version, body) = self.schema, self.schema.versions.of(raw)
-        self._records += 1
-        self._older += version < schema.versions.newest
-        self._highest = max(self._highest, version)
-        try:
-            is_older = schema.versions.oldest <= version < schema.versions.newest
-            record = self._converted(primary, version, body) if is_older else schema.decoded(primary, raw)
-            again = schema.decoded(primary, raw) if self._may_vary else None
-            if again and self._has_computed and not self._computed and (found := difference(record.typed, again.typed)):
-                text = f"{place(found.path)} of the record {shown(primary)!r:.80} differs in each read"
-                self._computed[f"{text}: write the records again, which stores their defaults"] = False
-            for indexer in self._tried:
-                entries = indexer.entries(record)
-                if again:
-                    indexer.check_stable(entries, again)
-                if indexer.name in self.seen:
-                    self.seen[indexer.name].add(entries)
-        except BAD_RECORD as error:
-            self._failed += 1
-            if len(self.failures) < DIFFERENCES_MAX:
-                self.failures[shown(primary)] = error
-
-    def _converted(self, primary: bytes, version: int, stored: bytes) -> Record[R]:
-        """Convert an older record, and try to write it. Raises BAD_RECORD."""
-        schema, versions, body = self.schema, self.schema.versions, stored
-        try:
-            for to in range(version + 1, versions.newest + 1):
-                body, document = self._upgraded(primary, to, body)
-            record = Record(primary, header_of(versions.newest) + body, call_program(schema.codec.decode, body))
-        except CodecError as error:
-            raise schema.layout.record_error(primary, str(error)) from error
-        unknown = schema.unknown_fields(record.raw) if self._unknown != set() else set()
-        self._unknown = unknown if self._unknown is None else self._unknown & unknown
-        is_plain = self._is_plainly_written(record, document)
-        if not (is_plain and self._is_reversible):  # or else the downgrade has shown that the result is repeatable
-            self._unstable += body != versions.upgraded(header_of(version) + stored)
-        if not is_plain:
-            self._try_writes(record)
-        return record
-
-    def _upgraded(self, primary: bytes, to: int, body: bytes) -> tuple[bytes, object]:
-        """The bytes and the document after one migration. Raises CodecError, also if its `changes` are wrong."""
-        versions, step, paths = self.schema.versions, self.schema.versions.steps[to], self._paths.setdefault(to, set())
-        document = versions.format.decode(converted := versions.step(to, body))
-        for field, is_stored, overwrites in versions.renames(to, body) if step.renamed else ():
-            self._renamed[field] = is_stored or self._renamed.get(field, False)
-            if overwrites:
-                self._overwriting.setdefault(field, shown(primary))
-        for path in () if step.renamed else changed_paths(versions.format.decode(body), document):
-            if path not in paths:
-                if step.changes is not None and not is_declared(path, step.changes):
-                    raise CodecError(f"the migration to version {to} changes {path or '*'!r}, which its changes lack")
-                paths.add(path if len(paths) < PATHS_MAX else "*")
-        self._inference.add(to, body, converted)
-        return converted, document
-
-    def _is_plainly_written(self, record: Record[R], document: object) -> bool:
-        """Whether `_try_writes` would find nothing. A shortcut: see ops/bench/table_changes.py."""
-        schema, versions = self.schema, self.schema.versions
-        try:
-            versions.stored(body := schema.codec.encode(record.typed), self.definition.version)
-            has_key = schema.key.encode(schema.key_of(record.typed)) == record.primary
-        except (*BAD_RECORD, TypeError):
-            return False
-        return has_key and not may_lose_fields(document, versions.format.decode(body))
-
-    def _try_writes(self, record: Record[R]) -> None:
-        """Try what `migrate` does with a record, and what a write does before that. Raises BAD_RECORD."""
-        schema, primary = self.schema, record.primary
-        if not are_same([(key := schema.key_of(record.typed),)], [(shown(primary),)]):
-            self._moved = [schema.layout.record_error(primary, f"the migration changes its key to {key!r:.80}")]
-        schema.to_store(converted := schema.converted(primary, record.raw), record.raw, self._final)
-        try:
-            schema.to_store(converted, record.raw, self.definition)
-        except RecordError as error:
-            self._unwritable = [f"writes fail until migrate(): {error}"]
+            log.warning("the migration to version %d gives other results, because a variable has changed", to)
+        for error in list(self.rehearsal.failures.values())[:1]:
+            log.warning("%d records fail in this release, such as: %s", self.rehearsal.failed, error)
 
     def indexes_to_compare(self) -> set[str]:
         """The doubtful indexes whose entries the records have not proved. REQUIRES: all records were added."""
-        schema, definition = self.schema, self.definition
-        changed = {schema.versions.name_now(to, path) or "*" for to, paths in self._paths.items() for path in paths}
-        return self._doubtful & schema.doubtful_by_type(definition, self.annex).union(
-            name
-            for name, stored in definition.indexes.items()
-            if any(overlaps(path, changed) for path in schema.stored_paths(schema.in_own_names(stored, definition)))
-        )
+        return self._doubtful & self._by_type.union(one.name for one in self.rehearsal.tried)
 
     def add_differences(self, differences: Iterable[Difference]) -> None:
         """Note the wrong entries. A second entry of a record is only stale: a restore of 0.4 may have left it."""
@@ -244,17 +119,17 @@ class Trial(Generic[R]):
     def refusals(self, *, beside_older: bool = True) -> list[NokvError]:
         """The reasons why the release would give wrong results."""
         table, is_newer = self.schema.layout.name, self.definition.version < self.schema.versions.newest
-        found: list[NokvError] = self._moved.copy()
-        if is_newer and self._older and self._unknown is None:
-            found += [error for error in self.failures.values() if isinstance(error, RecordError)][:1]
-        if is_newer and self._unknown:
-            names = ", ".join(sorted(self._unknown))
+        found: list[NokvError] = self.rehearsal.moved.copy()
+        if is_newer and self.rehearsal.older and self.rehearsal.unknown is None:
+            found += [error for error in self.rehearsal.failures.values() if isinstance(error, RecordError)][:1]
+        if is_newer and self.rehearsal.unknown:
+            names = ", ".join(sorted(self.rehearsal.unknown))
             text = f"has stored fields that the record type lacks after the migrations ({names}): rename or remove them"
             found.append(TableError(f"{text} in a migration, by their stored names", table=table))
-        for to in sorted(to for to in self._inference.edited if to <= self._highest):
+        for to in sorted(to for to in self._inference.edited if to <= self.rehearsal.highest):
             text = f"has run a migration to version {to} with other results: restore it, and add a new version"
             found.append(TableError(text, table=table, code="version"))
-        used = self._doubtful if self._older else self._doubtful & self.schema.indexes.keys()
+        used = self._doubtful if self.rehearsal.older else self._doubtful & self.schema.indexes.keys()
         for name, one in {one.index: one for one in self.mismatches[::-1] if one.index in used}.items():
             text = (
                 f"disagrees with this program about the record {one.key!r} under the value {one.detail}, because a "
@@ -269,22 +144,18 @@ class Trial(Generic[R]):
 
     def _obstacles(self) -> dict[str, bool]:
         """Why the stored releases cannot run beside this release, each with whether `create` reports it."""
-        found = self._unwritable.copy()
-        for name, is_stored in self._renamed.items():
+        rehearsal, found = self.rehearsal, dict(self.rehearsal.obstacles.values())
+        for name, is_stored in rehearsal.renamed.items():
             if not is_stored and not any(name in one.fields for one in self.history.types):
-                found.append(f"no record has the field {name!r} of a Rename, so the name may be mistyped")
-        for name, key in self._overwriting.items():
-            found.append(f"the Rename of {name!r} overwrites another value in the record {key!r:.80}")
-        by_rules = self._by_rules()
+                found[f"no record has the field {name!r} of a Rename, so the name may be mistyped"] = True
+        found |= self._by_rules()
         for name, text in {name: text for name, text, _ in self._changed}.items():
-            by_rules[f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"] = True
+            found[f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"] = True
         for name in sorted({one.index for one in self.mismatches} - self.schema.indexes.keys()):
-            by_rules[f"this release computes other entries for the index {name!r}, which it does not declare"] = True
-        if self._unstable:
-            by_rules[
-                f"a migration gives {self._unstable:,} records other values in each read, so they need migrate()"
-            ] = True
-        return dict.fromkeys(found, True) | self._computed | by_rules
+            found[f"this release computes other entries for the index {name!r}, which it does not declare"] = True
+        if count := rehearsal.unstable:
+            found[f"a migration gives {count:,} records other values in each read, so they need migrate()"] = True
+        return found
 
     def _by_rules(self) -> dict[str, bool]:
         """The obstacles of all stored releases that may still run. Those of a release that has only started before
@@ -297,8 +168,7 @@ class Trial(Generic[R]):
         earlier: dict[str, bool] = {}
         for one in releases:
             is_earlier = one.state == "started" and one in stored[:-1] and one.fields
-            obstacles = self._beside(one)
-            (earlier if is_earlier else found).update(obstacles)
+            (earlier if is_earlier else found).update(self._beside(one))
         return found | {f"{text} ({EARLIER})": False for text in earlier if text not in found}
 
     def _beside(self, other: StoredType) -> dict[str, bool]:
@@ -309,10 +179,10 @@ class Trial(Generic[R]):
         between = {to: step for to, step in own.steps.items() if to > other.version}
         indexes = list(self._index_changes(is_typed=bool(other.fields) or not self.history.types))
         found = compatibility.obstacles(other, own, list(between.values()), indexes)
-        if any(step.changes is None for step in between.values()) and between.keys() <= self._paths.keys():
+        if any(step.changes is None for step in between.values()) and between.keys() <= self.rehearsal.paths.keys():
             # The records show only a part of what such a migration changes, so a field of only one type proves nothing.
             single = [self.schema.versions.name_now(other.version, path) for path in other.fields] ^ own.fields.keys()
-            seen = [structs.replace(one, changes=(*self._paths[to], *single)) for to, one in between.items()]
+            seen = [structs.replace(one, changes=(*self.rehearsal.paths[to], *single)) for to, one in between.items()]
             found = dict.fromkeys(compatibility.obstacles(other, own, seen), False) | found
         return found
 
@@ -337,12 +207,12 @@ class Trial(Generic[R]):
         """The result for a program."""
         return TablePlan(
             self.schema.layout.name,
-            records=self._records,
-            to_convert=self._older,
+            records=self.rehearsal.records,
+            to_convert=self.rehearsal.older,
             builds=tuple(self.added),
             waiting=tuple(name for name in self._missing if name not in self.added),
-            failed=self._failed,
-            failures={key: str(error) for key, error in self.failures.items()},
+            failed=self.rehearsal.failed,
+            failures={key: str(error) for key, error in self.rehearsal.failures.items()},
             refusals=tuple(map(str, self.refusals())),
             obstacles=tuple(self._obstacles()),
         )

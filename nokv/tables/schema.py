@@ -5,7 +5,6 @@ its record type lacks a field that the annex describes. It cannot write if it la
 """
 
 import logging
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
@@ -58,7 +57,7 @@ from nokv.tables.records.fields import (
     where_reader,
 )
 from nokv.tables.records.stored_types import Description
-from nokv.tables.records.unknown_fields import canonical, may_lose_fields, unknown_values, with_unknown_fields
+from nokv.tables.records.unknown_fields import erased, may_lose_fields, unknown_values, with_unknown_fields
 from nokv.tables.records.versions import Migrations, Versions, header_of
 from nokv.tables.values import shown
 
@@ -665,15 +664,8 @@ class Schema(Generic[K, R]):
             return any(fnmatchcase(path, one) for one in removed) or history.is_default(path, value)
 
         document = with_unknown_fields(stored, known, new, (typed, plain), may_erase) if self._keeps_unknown else new
-        before, after = (
-            Counter(
-                (path, canonical(one)) for path, one in values if not (one is None or history.is_default(path, one))
-            )
-            for values in (unknown_values(stored, known), unknown_values(document, new))
-        )
-        self._log_once(
-            "%s erases values of fields that its record type lacks (%s)", {path for path, _ in before - after}
-        )
+        lost = {path for path, value in erased(stored, known, document, new) if not history.is_default(path, value)}
+        self._log_once("%s erases values of fields that its record type lacks (%s)", lost)
         if document == new:
             return body
         try:

@@ -230,6 +230,15 @@ def test_a_migration_that_never_ends_for_a_made_up_value_does_not_stop_a_start(d
     assert started(db, dict, step, **indexes).get(1)["added"] == 1
 
 
+def test_a_value_that_an_index_does_not_support_refuses_migrate(db: MemoryClient) -> None:
+    (old := started(db, email=EMAIL)).put_many([{"id": 1, "email": "a"}, {"id": 2, "email": "b"}])
+    with pytest.raises(nokv.LimitError):
+        declared(
+            db, dict, changing("email", lambda email: email * 9000 if email == "b" else email), email=EMAIL
+        ).migrate()
+    assert old.delete(2)
+
+
 def test_a_migration_may_note_the_time(db: MemoryClient) -> None:
     started(db).put({"id": 1, "at": "2020-01-01T00:00:00"})
     assert started(db, dict, lambda row: row | {"at": datetime.now(UTC).isoformat()}).get(1)["at"] > "2021"

@@ -29,8 +29,8 @@ async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgre
     trial = await try_release(db, schema, set(), in_full=is_older)  # nothing can undo the next step
     if not is_older:  # the conversion corrects the entries, and names the records that fail
         trial.mismatches.clear()
-        trial.failures.clear()
-    for error in (*trial.failures.values(), *trial.refusals(beside_older=False)):
+        trial.rehearsal.failures.clear()
+    for error in (*trial.rehearsal.failures.values(), *trial.refusals(beside_older=False)):
         raise error
     await run_step(db, _raise_version, schema)
     definition = await define_and_build(db, trial, on_progress, ())

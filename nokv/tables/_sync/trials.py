@@ -33,12 +33,12 @@ def try_release(
         with db.snapshot() as snapshot:
             trial = Trial(schema, *stored_or_new(schema, snapshot.get_many(keys)), restored)
             for key, raw in Walk(snapshot, layout.record_place, page=PAGE):
-                trial.add(key[len(layout.records) :], raw)
+                trial.rehearsal.add(key[len(layout.records) :], raw)
             if names := trial.indexes_to_compare():
                 (check := Check(snapshot, schema, trial.definition, trial.annex, has_type=True)).run(names)
                 trial.add_differences(check.wrong_entries)
-        for indexer in [one for one in trial.indexers if in_full and one.name in trial.seen]:
-            if error := find_duplicates(db, schema, indexer, trial.seen[indexer.name]):
+        for indexer, seen in trial.rehearsal.seen.items() if in_full else ():
+            if error := find_duplicates(db, schema, indexer, seen):
                 trial.duplicates.append(error)
     return trial
 

@@ -41,6 +41,15 @@ def unknown_values(stored: object, known: object, path: str = "") -> Iterator[tu
             yield from unknown_values(value, seen, path)
 
 
+def erased(stored: object, known: object, merged: object, new: object) -> Iterator[tuple[str, object]]:
+    """The unknown values of `stored` that `merged` lacks. None counts as no value."""
+    kept = Counter((path, canonical(value)) for path, value in unknown_values(merged, new))
+    for path, value in unknown_values(stored, known):
+        kept[identity := (path, canonical(value))] -= 1
+        if kept[identity] < 0 and value is not None:
+            yield path, value
+
+
 def canonical(document: object) -> str:
     """A text that does not depend on the order of the fields."""
     if isinstance(document, dict):

@@ -4,6 +4,7 @@
 a validator or a migration does. releases.py tries these on the stored records.
 
 Each release reads what the other one writes. So the rules for fields hold in both directions, and at every level.
+The primary key and the codec cannot change at all: `Schema.definition` refuses that.
 """
 
 import re
@@ -13,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from nokv.tables.history import Step, StoredType, TypeField
-from nokv.tables.records.versions import is_declared, renamed
+from nokv.tables.records.versions import is_declared, overlaps, renamed
 
 
 class Rule(NamedTuple):
@@ -49,6 +50,12 @@ class SingleField(NamedTuple):
     """The kinds of containers around its object, such as "list" and "dict"."""
 
 
+class RivalStep(NamedTuple):
+    """A version for which the releases declare different migrations."""
+
+    version: int
+
+
 class IndexChange(NamedTuple):
     """An index that the newer release adds, or whose fields its migrations change."""
 
@@ -65,7 +72,7 @@ RULES: Final = (
         KeptField,
         lambda one: one.before.types != one.now.types,
         "A field gets another type, more or fewer enum values, `None`, or another limit such as `max_length`",
-        "Add a migration that has the field in `changes`, and a `downgrade`",
+        "Add a migration with a `downgrade` and the field in `changes`. Write new values only after `migrate()`",
         "the field {0.path!r} changes from {before} to {now}",
     ),
     Rule(
@@ -128,13 +135,20 @@ RULES: Final = (
         "Add one, or stop the older release first",
         "a migration has no downgrade",
     ),
+    Rule(
+        RivalStep,
+        bool,
+        "Two releases have migrations of different fields to the same version",
+        "Give all programs of a table the same migrations",
+        "another release has a migration to version {0.version} that changes other fields",
+    ),
     Rule(Step, bool, "A `Rename`, or a migration with a `downgrade`. The rules above skip the fields in its `changes`"),
     Rule(
         IndexChange,
         lambda one: one.has_changed_field,
         "An index keeps its name, and has a field that is in `changes`",
-        "Declare the index under a new name",
-        "a migration changes a field of the index {0.name!r}, so each lookup in it reads all records until migrate()",
+        "Declare the index under a new name. If its field goes away, drop the index first",
+        "a migration changes a field of the index {0.name!r}: drop it, or each lookup in it reads all records",
     ),
     Rule(
         IndexChange,
@@ -174,8 +188,9 @@ def obstacles(
     for step in steps:
         before = {renamed(path, step.renamed): field for path, field in before.items()}
     indexes = [one._replace(opaque_fields=tuple(f for f in one.opaque_fields if f not in before)) for one in indexes]
+    rivals = [RivalStep(to) for to, one in older.steps.items() if _are_unrelated(one, newer.steps.get(to, one))]
     found = {}
-    for subject in (*steps, *_fields(older, before, newer, steps), *indexes):
+    for subject in (*steps, *rivals, *_fields(older, before, newer, steps), *indexes):
         rule = next(one for one in RULES if isinstance(subject, one.subject) and one.applies(subject))
         if rule.remedy:
             types = [" | ".join(one.types) for one in subject[1:]] if isinstance(subject, KeptField) else []
@@ -212,10 +227,16 @@ def _may_be_alike(*fields: TypeField) -> bool:
     the names of unusual classes, and by only one member of a union of objects."""
     texts = [" ".join(field.types) for field in fields]
     first, second = (
-        {*re.findall(r"'[^']*'|\w+", re.sub(r"\(\w+=.*?\)(?=$|[] ,(])", "", one))} - {"Any"} for one in texts
+        {*re.findall(r"'[^']*'|\w+", re.sub(r"\(\w+=.*?\)(?=$|[] ,(])", "", one))} - {"Any", "object"} for one in texts
     )
     is_unusual = any(word[0].isalpha() and word not in _WORDS_OF_0_5 for word in first ^ second)
     return first == second or is_unusual or "(member=" in "".join(texts)
+
+
+def _are_unrelated(one: Step, other: Step) -> bool:
+    """Whether two migrations name no common field. A corrected declaration keeps some of its names."""
+    names, others = ({*(step.changes or ()), *step.renamed} for step in (one, other))
+    return bool(names and others) and not any(overlaps(name, others) for name in names)
 
 
 def _is_omitted(field: TypeField) -> bool:

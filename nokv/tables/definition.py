@@ -273,7 +273,7 @@ class Layout:
     def decoded_history(self, raw: bytes | None) -> History:
         """The history in stored bytes. Tables of 0.3 and 0.4 have none. Raises TableError."""
         try:
-            return msgspec.json.decode(raw or b"{}", type=History)
+            return History.decode(raw or b"{}")
         except msgspec.DecodeError as error:
             raise TableError(f"has a damaged history ({error})", table=self.name) from error
 

@@ -23,6 +23,7 @@ class TypeField(Struct, frozen=True, array_like=True):
 
     types: tuple[str, ...]
     default: str | None
+    """None: the field is required."""
     position: int | None = None
     omits_default: bool = False
     is_closed: bool = False
@@ -130,5 +131,12 @@ class History(Struct, frozen=True, omit_defaults=True):
                 yield path
 
     def encode(self) -> bytes:
-        """The stored bytes."""
-        return msgspec.json.encode(self)
+        """The stored bytes. A client of 0.5 compares its type with the last one, and would misread the newer texts. So
+        an empty type of version 0 follows."""
+        return msgspec.json.encode(structs.replace(self, types=[*self.types, StoredType(0, {})]))
+
+    @classmethod
+    def decode(cls, raw: bytes) -> Self:
+        """The history in stored bytes. Raises msgspec.DecodeError."""
+        stored = msgspec.json.decode(raw, type=cls)
+        return structs.replace(stored, types=[one for one in stored.types if one.version])

@@ -148,7 +148,7 @@ class Rehearsal(Generic[R]):
         """Whether `_try_writes` would find nothing. A shortcut: see ops/bench/table_changes.py."""
         schema = self._schema
         try:
-            self._versions.stored(body := schema.codec.encode(record.typed), self._definition.version)
+            self._versions.stored(body := schema.codec.encode(record.typed), self._definition.version, schema.decode)
             has_key = schema.key.encode(schema.key_of(record.typed)) == record.primary
         except (*BAD_RECORD, TypeError):
             return False

@@ -8,7 +8,6 @@
 """
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, Generic, TypeVar
 
@@ -44,10 +43,12 @@ class Trial(Generic[R]):
         after = raised(schema, definition, annex)
         self._missing = missing_indexes(schema, *after, restored)
         final, final_annex = with_indexes(schema, *after, self._missing, "building")
-        indexers = []
-        for name in final.indexes:
-            with suppress(TableError):  # a program that only reads needs no functions
+        indexers, self._read_only = [], dict[str, bool]()
+        for name in (name for name, index in final.indexes.items() if index.state != "dropping"):
+            try:
                 indexers.append(schema.indexer(final, final_annex, name))
+            except TableError as error:  # a program that only reads needs no functions
+                self._read_only[f"this release cannot write, because {error}"] = False
         self._inference = Inference(schema.versions, definition, history)
         self._by_type, searched = schema.doubtful_by_type(definition, annex), schema.searched(definition, history)
         self.rehearsal = Rehearsal(schema, (definition, final), indexers, self._by_type, searched, self._inference)
@@ -148,7 +149,7 @@ class Trial(Generic[R]):
         for name, is_stored in rehearsal.renamed.items():
             if not is_stored and not any(name in one.fields for one in self.history.types):
                 found[f"no record has the field {name!r} of a Rename, so the name may be mistyped"] = True
-        found |= self._by_rules()
+        found |= self._read_only | self._by_rules()
         for name, text in {name: text for name, text, _ in self._changed}.items():
             found[f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"] = True
         for name in sorted({one.index for one in self.mismatches} - self.schema.indexes.keys()):

@@ -627,7 +627,7 @@ class Schema(Generic[K, R]):
                 raw = FORMATS[self.codec_name].encode(document)
             # The function of an index may tell equal values apart.
             is_exact = not self.versions.has_functions or any(one.needs_function for one in definition.indexes.values())
-            raw = self.versions.stored(raw, definition.version, None if is_exact else self.decode)
+            raw = self.versions.stored(raw, definition.version, self.decode, is_exact=is_exact)
         except CodecError as error:
             raise self.layout.record_error(primary, str(error)) from error
         if raw is body:

@@ -60,6 +60,15 @@ def test_the_names_of_classes_and_the_library_do_not_matter() -> None:
     assert not found(as_dataclass, model(state=enum.Enum("State", {"A": "a"}), **fields))
 
 
+def test_the_forms_and_limits_that_only_pydantic_has_count() -> None:
+    short = pydantic.create_model("Record", __config__={"str_max_length": 3}, value=(str, ...))
+    assert found(plain(value=bytes), model(value=bytes))
+    assert found(model(value=pydantic.PastDatetime), model(value=datetime))
+    assert found(short, model(value=str))
+    assert found(model(value=tuple[int]), model(value=tuple[int, ...]))
+    assert not found(plain(value=tuple[int, ...]), model(value=tuple[int, ...]))
+
+
 def test_a_limit_after_a_validator_counts() -> None:
     older, newer = (
         model(name=Annotated[str, pydantic.AfterValidator(str.lower), pydantic.Field(max_length=length)])
@@ -141,9 +150,11 @@ def test_a_type_that_0_5_has_stored_is_compared_as_far_as_it_is_known() -> None:
         name: Annotated[str, msgspec.Meta(max_length=3)]
         counts: dict[str, int]
         sizes: tuple[int, ...]
+        extra: Any
         id: int
         age: float
 
     stored = {"name": "str", "counts": "dict[int, str]", "sizes": "tuple[..., int]", "id": "UserId", "age": "int"}
+    stored["extra"] = "object"
     older = StoredType(1, {name: TypeField((text,), None) for name, text in stored.items()})
     assert list(obstacles(older, described(Record), ())) == ["the field 'age' changes from int to float"]

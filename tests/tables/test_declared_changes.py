@@ -10,7 +10,7 @@ from uuid import UUID, uuid4
 import pytest
 
 import nokv
-from nokv.tables import inference
+from nokv.tables import inference, values
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, assert_correct
 
@@ -130,6 +130,27 @@ def test_a_plan_finds_records_that_lack_a_computed_default(db: MemoryClient) -> 
     assert new.plan().older_can_continue and new.get(1) == new.get(1)
 
 
+def test_a_downgrade_whose_result_cannot_be_read_again_is_refused(db: MemoryClient) -> None:
+    started(db, kind := record(("price", int))).put(kind(1, 2))
+    new = declared(db, kind, nokv.Migration(CENTS.upgrade, changing("price", lambda n: n / 100), changes="price"))
+    assert "writes fail until migrate()" in new.plan().obstacles[0]
+    with pytest.raises(nokv.RecordError, match="got `float`"):
+        new.put(kind(2, 300))
+
+
+def test_two_migrations_to_one_version_are_an_obstacle(db: MemoryClient) -> None:
+    started(db)
+    started(db, dict, CENTS)
+    with pytest.raises(nokv.TableError, match="version 2 that changes other fields"):
+        declared(db, dict, nokv.Migration(id, id, changes="size")).create(require_compatible=True)
+
+
+def test_a_plan_reports_that_the_release_cannot_write(db: MemoryClient) -> None:
+    started(db, length=nokv.Index(len))
+    assert "this release cannot write" in declared(db).plan().obstacles[0]
+    declared(db).create(require_compatible=True)
+
+
 # ---- stored releases -------------------------------------------------------------------------------------------------
 
 
@@ -167,6 +188,17 @@ def test_a_program_need_not_retire_releases_to_start(db: MemoryClient) -> None:
     for kind in (record(("old", int)), record(("old", int, 0)), record()):
         declared(db, kind).create(require_compatible=True)
     assert not declared(db, kind).plan().older_can_continue
+
+
+def test_the_release_of_a_history_of_0_5_starts_and_is_compared(db: MemoryClient) -> None:
+    kind = record(("counts", dict[str, int]))
+    started(db, kind).put({"id": 1, "counts": {}})
+    fields = b'{"id":[["int"],null,null,false,false],"counts":[["dict[int, str]"],null,null,false,false]}'
+    db.put(b"_table/t/H", b'{"types":[{"version":1,"fields":%s}],"passed":["0"],"is_complete":true}' % fields)
+
+    assert "'counts' changes" in declared(db, record(("counts", list[int]))).plan().obstacles[0]
+    db.put(b"_table/t/r/" + values.encode((2,)), b"a record that fails")
+    declared(db, kind).create(require_compatible=True)
 
 
 def orders(db: nokv.Client, *fields: Any) -> nokv.Table[Any, Any]:

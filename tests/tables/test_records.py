@@ -29,10 +29,11 @@ def test_entries_follow_their_record(users: Users, db: MemoryClient) -> None:
 def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient) -> None:
     users.put(User(1, "a", "Oslo", None))
     assert re.sub(rb'"[0-9a-f]{16}"', b"HASH", db.get(b"_table/users/H", b"")) == (
-        b'{"types":[{"version":1,"fields":{"id":[["int"],null,null,false,false],'
-        b'"email":[["NoneType","str"],HASH,null,false,false],'
-        b'"city":[["str"],HASH,null,false,false],'
-        b'"age":[["NoneType","int"],HASH,null,false,false]}}],"passed":[HASH],"is_complete":true}'
+        b'{"types":[{"version":1,"fields":{"id":[["int"],null,null,false,false,false],'
+        b'"email":[["NoneType","str"],HASH,null,false,false,false],'
+        b'"city":[["str"],HASH,null,false,false,false],'
+        b'"age":[["NoneType","int"],HASH,null,false,false,false]},"root":["object"]},'
+        b'{"version":0,"fields":{}}],"passed":[HASH],"is_complete":true}'
     )
     db.delete(b"_table/users/H")
     one = b"\x13\x80\x00\x20"

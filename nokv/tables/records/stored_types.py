@@ -19,7 +19,8 @@ _NAMES: Final = {"none": "NoneType", "any": "Any", "uuid": "UUID", "decimal": "D
 _PARTS: Final = ("key_type", "value_type", "item_type", "item_types", "keys_schema", "values_schema", "items_schema")
 _LIMITS: Final = (
     *("gt", "ge", "lt", "le", "multiple_of", "max_digits", "decimal_places", "min_length", "max_length", "pattern"),
-    *("tz", "tz_constraint", "version", "allowed_schemes"),
+    *("tz", "tz_constraint", "now_op", "allow_inf_nan", "version", "allowed_schemes"),
+    *("str_min_length", "str_max_length", "val_json_bytes", "ser_json_bytes"),
 )
 """The attributes of both libraries that hold the types of elements, and those that restrict values."""
 
@@ -100,9 +101,10 @@ class Description:
         name, inner = node["type"], node.get("schema") or node.get("json_schema") or node.get("lax_schema")
         if "cls" in node and (fields := node.get("schema", node).get("fields")) is not None:
             named = fields.items() if isinstance(fields, dict) else [(one["name"], one) for one in fields]
-            is_array, extra = name == "named-tuple", node.get("config", {}).get("extra_fields_behavior")
-            found = [_pydantic_field(*one) for one in named]
-            yield _Member("object", {}, (), node["cls"], found, is_array, is_closed=is_array or extra == "forbid")
+            is_array, config = name == "named-tuple", node.get("config", {})
+            is_closed = is_array or config.get("extra_fields_behavior") == "forbid"
+            found, limits = [_pydantic_field(*one) for one in named], _plain(name, config).limits
+            yield _Member("object", limits, (), node["cls"], found, is_array, is_closed=is_closed)
         elif name in ("enum", "literal"):
             yield from (_Member(repr(getattr(one, "value", one))) for one in node.get("members") or node["expected"])
         elif name in ("union", "tagged-union"):
@@ -113,6 +115,8 @@ class Description:
             limits = _plain(name, getattr(node.get("function", {}).get("function"), "keywords", {})).limits
             yield from (one._replace(limits={**one.limits, **limits}) for one in self._of_pydantic(inner))
             yield from [_Member("NoneType")] * (name == "nullable")
+        elif name == "bytes":  # msgspec stores them in another form
+            yield _Member(name, {**_plain(name, node).limits, "form": "pydantic"})
         else:
             yield _plain(name, node)
 
@@ -154,4 +158,6 @@ def _plain(name: str, attributes: Mapping[str, Any]) -> _Member:
     limits = {one: attributes[one] for one in _LIMITS if attributes.get(one) is not None}
     groups = [attributes[one] for one in _PARTS if one in attributes]
     parts = [part for group in groups for part in (group if isinstance(group, list | tuple) else [group])]
+    if name == "tuple" and "variadic_item_index" not in attributes:
+        limits["length"] = len(parts)
     return _Member(_NAMES.get(name, name), limits, parts)

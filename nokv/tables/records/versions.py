@@ -157,21 +157,22 @@ class Versions:
         """Whether the program can write records of an older version."""
         return all(step.is_reversible for to, step in self.steps.items() if to > version)
 
-    def stored(self, body: bytes, table_version: int, decode: Convert | None = None) -> bytes:
+    def stored(self, body: bytes, table_version: int, decode: Convert = bytes, *, is_exact: bool = True) -> bytes:
         """The bytes to store for those of the program's codec. Raises CodecError if a downgrade loses data.
-        `decode` reads a stored record. With it, a declared Decimal may lose or gain trailing zeros."""
+        `decode` reads a stored record. Unless `is_exact`, a declared Decimal may lose or gain trailing zeros."""
         version = self.newest
         while version > table_version and self.steps[version].is_reversible:
             older = self._converted(body, self.migrations[version].downgrade, f"the downgrade from version {version}")
-            again, header = self.step(version, older), header_of(version)
-            given, read = (None, None) if again == body else map(self.format.decode, (body, again))
-            if given != read and (
-                decode is None
-                or difference(given, read, lambda _, one, other: (_as_number(one), _as_number(other)))
-                or difference(decode(header + body), decode(header + again))
-            ):
-                text = "would lose data: correct the migration, or write such records only after migrate()"
-                raise CodecError(f"the downgrade from version {version} {text}")
+            if (again := self.step(version, older)) != body:
+                given, read, header = self.format.decode(body), self.format.decode(again), header_of(version)
+                typed = decode(header + again)  # 1.0 is equal to 1, but it is no int
+                if given != read and (
+                    is_exact
+                    or difference(given, read, lambda _, one, other: (_as_number(one), _as_number(other)))
+                    or difference(decode(header + body), typed)
+                ):
+                    text = "would lose data: correct the migration, or write such records only after migrate()"
+                    raise CodecError(f"the downgrade from version {version} {text}")
             version, body = version - 1, older
         return body if version == 1 else header_of(version) + body
 

@@ -64,18 +64,6 @@ class Standing(Enum):
 class Gate:
     """The accepted keys, from the node's files and from the manifest."""
 
-    __slots__ = (
-        "_files",
-        "_merged",
-        "_own",
-        "_pushed",
-        "_users",
-        "_with_members",
-        "former",
-        "is_complete",
-        "names_senders",
-    )
-
     def __init__(self, own_public: bytes | None) -> None:
         """`own_public` (Z85): the node's own key, with which its tools and supervisor connect as clients. None: no
         CURVE."""

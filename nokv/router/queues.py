@@ -160,19 +160,6 @@ class SlowClients:
     together. At the second limit the longest queues lose their newest replies, so that clients that have stalled do not
     displace the replies of clients that are only briefly behind."""
 
-    __slots__ = (
-        "_bytes_max",
-        "_clients",
-        "_due",
-        "_each_bytes_max",
-        "_flush_bytes",
-        "_routers",
-        "_wait_ms",
-        "_wait_ms_max",
-        "bytes",
-        "identities",
-    )
-
     def __init__(self, limits: RouterSection, routers: int = 1) -> None:
         """Create the queues of one of `routers` routers. At the beginning no client is slow."""
         self._routers: Final = routers

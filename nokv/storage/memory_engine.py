@@ -102,28 +102,6 @@ class MemoryEngine(_Tables):
             a checkpoint ends before `begin_checkpoint` returns.
     """
 
-    __slots__ = (
-        "_before",
-        "_checkpoints",
-        "_dirty_bytes",
-        "_failure",
-        "_live_tables",
-        "_on_done",
-        "_on_written",
-        "_result",
-        "_running",
-        "_tally",
-        "_tracker",
-        "_transaction",
-        "_unsynced",
-        "_used_bytes",
-        "_watched",
-        "_watcher",
-        "_written",
-        "capacity_bytes",
-        "manual_checkpoints",
-    )
-
     def __init__(self, *, capacity_bytes: int | None = None, manual_checkpoints: bool = False) -> None:
         super().__init__(tuple(SortedDict() for _ in ColumnFamily))
         self._live_tables = self.tables

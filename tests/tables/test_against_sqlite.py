@@ -25,6 +25,7 @@ from nokv.tables import bounds, declaration
 from nokv.tables._sync import batches, catalog, writes
 from nokv.tables._sync.check import check
 from nokv.tables.definition import Annex, Layout
+from nokv.tables.inference import Inference
 from nokv.tables.releases import Trial
 from nokv.tables.schema import Schema
 from nokv.testing import ManualClock, MemoryClient
@@ -384,6 +385,7 @@ class Release(NamedTuple):
     default: str | None
     conversion: str = ""
     index_name: str = "state"
+    changes: str | None = None
 
     def started(self, db: nokv.Client) -> tuple[nokv.Table[int, Any], Any]:
         up = CONVERSIONS[self.conversion or "same"]
@@ -393,7 +395,7 @@ class Release(NamedTuple):
         def convert(values: dict[Any, Any]) -> Any:
             return lambda row: row | {"state": values[row["state"]]} if "state" in row else row
 
-        step = nokv.Migration(convert(up), convert({new: old for old, new in up.items()}))
+        step = nokv.Migration(convert(up), convert({new: old for old, new in up.items()}), changes=self.changes)
         indexes = {self.index_name: nokv.Index("state")} if fields else {}
         table = nokv.Table(
             db, "t", nokv.Json(kind), key="id", indexes=indexes, migrations={2: step} if self.conversion else {}
@@ -402,15 +404,18 @@ class Release(NamedTuple):
         return table, kind
 
 
-def roll_out_and_back(seed: int) -> None:
+def roll_out_and_back(seed: int, changes: str | None = None) -> None:
     """Releases start in any order. Each is refused, or finds the records of SQLite as long as it runs."""
     random = Random(seed)
     with MemoryClient(regions=1) as db, closing(sqlite3.connect(":memory:")) as sql:
         sql.execute("CREATE TABLE records (id PRIMARY KEY, state)")
         running = {one: one.started(db) for one in (Release(None), Release("1"))}
         for step in range(12):
-            conversion = random.choice(list(CONVERSIONS))
-            new = [Release(random.choice(STATES)), Release("1", conversion), Release("1", conversion, "renamed")]
+            conversion = (Random(seed) if changes else random).choice(list(CONVERSIONS))  # nothing guards an edit
+            new = [
+                Release(random.choice(STATES)),
+                *(Release("1", conversion, one, changes) for one in ("state", "renamed")),
+            ]
             release = random.choice([*new, random.choice(list(running))])
             try:
                 running[release] = release.started(db)
@@ -418,8 +423,12 @@ def roll_out_and_back(seed: int) -> None:
                 assert release not in running
             release, key, state = random.choice(list(running)), random.randrange(4), random.choice(STATES)
             table, kind = running[release]
-            if release.default:
-                table.put(kind(key, CONVERSIONS[release.conversion or "same"][state]))
+            value = CONVERSIONS[release.conversion or "same"][state]
+            if release.changes and release.index_name == "state" and value != state:
+                with pytest.raises(nokv.RecordError, match="declare the index under a new name"):
+                    table.put(kind(key, value))
+            elif release.default:
+                table.put(kind(key, value))
                 sql.execute("REPLACE INTO records VALUES (?, ?)", (key, state))
             else:
                 table.put(kind(key))
@@ -434,12 +443,13 @@ def roll_out_and_back(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seeds", [12, pytest.param(300, marks=pytest.mark.soak)])
-def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: int) -> None:
+@pytest.mark.parametrize("changes", [None, "state"])
+def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: int, changes: str | None) -> None:
     for seed in range(seeds):
-        roll_out_and_back(seed)
+        roll_out_and_back(seed, changes)
 
 
-@pytest.mark.parametrize("guard", [(Trial, "refusals"), (Schema, "changed_defaults"), (Schema, "changed_values")])
+@pytest.mark.parametrize("guard", [(Trial, "refusals"), (Schema, "changed_defaults"), (Inference, "changed_values")])
 def test_the_rollouts_find_a_missing_guard(guard: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*guard, lambda *_, **__: [])
     with pytest.raises((AssertionError, nokv.NokvError)):

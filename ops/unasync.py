@@ -100,12 +100,10 @@ WORDS: Final = (
     (r"async_oracle", "blocking_oracle"),
     (r"async_space", "blocking_space"),
     (r"async_watch", "blocking_watch"),
-    (r"A client for one event loop, that of its first call. It connects with the first call.",
+    (r"A client for one event loop at a time. It connects with its first call, and again after that loop is closed.",
      "A client for any number of threads. Each thread has its own connections, made with its first call."),
     (r"The iterator belongs to one task.", "The iterator belongs to one thread."),
-    (r"It belongs to the first task that uses it.", "It belongs to the first thread that uses it."),
     (r"used by another event loop", "used by the child of a fork"),
-    (r"in the task of the transaction", "in the thread of the transaction"),
 )  # fmt: skip
 
 # Longest first, so that a sentence is replaced before a word inside it. Only whole words match.

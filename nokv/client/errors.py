@@ -115,8 +115,8 @@ class TxnClosedError(UsageError):
 
 
 class WrongThreadError(UsageError):
-    """A transaction or an iterator is used by another thread or task than the one that began it, or a client by
-    another event loop. The child of a fork cannot use the transactions and iterators of its parent either."""
+    """Two threads or tasks use a transaction or an iterator at the same time, or two event loops use a client. The
+    child of a fork cannot use the transactions and iterators of its parent either."""
 
     default_code = "wrong_thread"
 

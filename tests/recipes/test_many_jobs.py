@@ -301,3 +301,10 @@ def test_a_job_has_the_id_that_put_has_returned_in_all_attempts() -> None:
         assert len(set(ids)) == 3 and seen == ids * 2 and [dead.job_id for dead in queue.dead()] == ids
         queue.requeue(queue.dead()[0])
         assert finish(jobs := queue.get_many(1)) == [0] and jobs[0].id == ids[0]
+
+
+def test_the_jobs_of_a_transaction_keep_their_order_through_several_objects(db: MemoryClient) -> None:
+    with db.begin() as tx:
+        for number in range(20):
+            Queue(db, b"queue:", nokv.Int()).put(number, tx=tx)
+    assert finish(Queue(db, b"queue:", nokv.Int()).get_many(20)) == list(range(20))

@@ -35,7 +35,7 @@ from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.connection import Dial
-from nokv.client.deadline import block_deadline
+from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import AsyncCommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, elapsed_s
 from nokv.client.hooks import Hooks, with_call_log
@@ -79,7 +79,7 @@ Args = TypeVarTuple("Args")
 
 
 class AsyncClient:
-    """A client for one event loop, that of its first call. It connects with the first call.
+    """A client for one event loop at a time. It connects with its first call, and again after that loop is closed.
 
     In the child of a fork, it connects again by itself. Only the parent can continue transactions and scans that were
     begun before the fork.
@@ -863,8 +863,7 @@ class AsyncClient:
         now = self._net.check()
         if until is None:
             until = now + (self._timeout_s if timeout is None else checked_seconds("timeout", timeout))
-        block_until = block_deadline()
-        deadline = block_until if block_until < until else until
+        deadline = until if innermost_block() is None else min(until, block_deadline())
         trace = next(self._trace_ids.ids) | priority_bits()
         return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace)
 

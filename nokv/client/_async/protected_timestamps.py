@@ -18,7 +18,7 @@ import msgspec
 
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.connections.async_background import AsyncBackgroundTask
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.errors import ACCESS_ERRORS, LimitError, NokvError, SnapshotTooOldError
 from nokv.client.routing.retry import txn_log
 from nokv.proto.control import HoldSafePointReply, HoldSafePointRequest
@@ -60,7 +60,7 @@ class ProtectedTimestamps(Forkable):
         self._random = sender.random
 
         self.begin_anew()
-        restart_after_fork(self)
+        sender.net.restart_with(self)
         sender.net.on_close(self._close)
         self._task = AsyncBackgroundTask(sender.net, self._update)
 

@@ -7,6 +7,7 @@ A range may be larger than memory, and the first pair should not wait for the la
 - The scan of a transaction merges the transaction's own writes into the stored pairs.
 """
 
+import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from copy import copy
@@ -27,7 +28,7 @@ from nokv.proto.kv import Mutation
 
 
 class AsyncScan(AsyncIterator[KV]):
-    """The result of `scan`, for `async for`. It belongs to the first task that uses it."""
+    """The result of `scan`, for `async for`. Several tasks or threads may use it in turn."""
 
     def __init__(
         self,
@@ -57,18 +58,24 @@ class AsyncScan(AsyncIterator[KV]):
         self._left = limit
         self._cursor = Cursor(wanted, reverse=reverse)
         self._buffer: deque[KV] = deque()
-        self._owner: object = None
+        self._pid = 0
+        self._fetching: dict[None, object] = {}
+        """Has the task or thread that waits for a page. `setdefault` is atomic."""
 
     async def __anext__(self) -> KV:
-        owner = current_owner()
-        if owner is not self._owner:
-            if self._owner is not None:
-                raise WrongThreadError("another task or thread uses this scan: start a separate scan")
-            self._owner = owner
+        if self._pid != (pid := os.getpid()):
+            if self._pid:
+                raise WrongThreadError("this scan was begun before the fork: start a separate scan")
+            self._pid = pid
         while not self._buffer:
-            if self._cursor.done or self._left == 0:
-                raise StopAsyncIteration
-            await self._fetch()
+            if self._fetching.setdefault(None, owner := current_owner()) is not owner:
+                raise WrongThreadError("another task or thread uses this scan at the same time: start a separate scan")
+            try:
+                if self._cursor.done or self._left == 0:
+                    raise StopAsyncIteration
+                await self._fetch()
+            finally:
+                self._fetching.clear()
         return self._buffer.popleft()
 
     async def _fetch(self) -> None:
@@ -97,7 +104,7 @@ class AsyncScan(AsyncIterator[KV]):
 
 
 class AsyncTxnScan(AsyncIterator[KV]):
-    """The result of a transaction's `scan`, for `async for` in the task of the transaction, while that is open.
+    """The result of a transaction's `scan`, for `async for` while the transaction is open.
 
     Each key appears once, in order. A put of the transaction replaces the stored pair, and a delete hides the pair.
     """
@@ -117,7 +124,7 @@ class AsyncTxnScan(AsyncIterator[KV]):
         own_value: Callable[[Mutation], Awaitable[bytes | None]],
         reads_of_txn: ReadSet | None,
     ) -> None:
-        """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
+        """`use` raises an error if the transaction has ended, or another task uses it. `own_value` returns the value
         after a write of the transaction. The scan adds what it has passed to `reads_of_txn`."""
         # Constant
         self._buffer = buffer

@@ -33,7 +33,7 @@ from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.connection import BlockingDial
-from nokv.client.deadline import block_deadline
+from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import CommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, elapsed_s
 from nokv.client.hooks import Hooks, with_call_log
@@ -861,8 +861,7 @@ class Client:
         now = self._net.check()
         if until is None:
             until = now + (self._timeout_s if timeout is None else checked_seconds("timeout", timeout))
-        block_until = block_deadline()
-        deadline = block_until if block_until < until else until
+        deadline = until if innermost_block() is None else min(until, block_deadline())
         trace = next(self._trace_ids.ids) | priority_bits()
         return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace)
 

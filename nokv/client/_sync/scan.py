@@ -2,6 +2,7 @@
 # fmt: off
 # ruff: noqa
 
+import os
 from collections import deque
 from collections.abc import Iterator, Awaitable, Callable
 from copy import copy
@@ -22,7 +23,7 @@ from nokv.proto.kv import Mutation
 
 
 class Scan(Iterator[KV]):
-    """The result of `scan`, for `for`. It belongs to the first thread that uses it."""
+    """The result of `scan`, for `for`. Several tasks or threads may use it in turn."""
 
     def __init__(
         self,
@@ -52,18 +53,24 @@ class Scan(Iterator[KV]):
         self._left = limit
         self._cursor = Cursor(wanted, reverse=reverse)
         self._buffer: deque[KV] = deque()
-        self._owner: object = None
+        self._pid = 0
+        self._fetching: dict[None, object] = {}
+        """Has the task or thread that waits for a page. `setdefault` is atomic."""
 
     def __next__(self) -> KV:
-        owner = current_owner()
-        if owner is not self._owner:
-            if self._owner is not None:
-                raise WrongThreadError("another task or thread uses this scan: start a separate scan")
-            self._owner = owner
+        if self._pid != (pid := os.getpid()):
+            if self._pid:
+                raise WrongThreadError("this scan was begun before the fork: start a separate scan")
+            self._pid = pid
         while not self._buffer:
-            if self._cursor.done or self._left == 0:
-                raise StopIteration
-            self._fetch()
+            if self._fetching.setdefault(None, owner := current_owner()) is not owner:
+                raise WrongThreadError("another task or thread uses this scan at the same time: start a separate scan")
+            try:
+                if self._cursor.done or self._left == 0:
+                    raise StopIteration
+                self._fetch()
+            finally:
+                self._fetching.clear()
         return self._buffer.popleft()
 
     def _fetch(self) -> None:
@@ -92,7 +99,7 @@ class Scan(Iterator[KV]):
 
 
 class TxnScan(Iterator[KV]):
-    """The result of a transaction's `scan`, for `for` in the thread of the transaction, while that is open.
+    """The result of a transaction's `scan`, for `for` while the transaction is open.
 
     Each key appears once, in order. A put of the transaction replaces the stored pair, and a delete hides the pair.
     """
@@ -112,7 +119,7 @@ class TxnScan(Iterator[KV]):
         own_value: Callable[[Mutation], bytes | None],
         reads_of_txn: ReadSet | None,
     ) -> None:
-        """`use` raises an error if the transaction has ended or belongs to another task. `own_value` returns the value
+        """`use` raises an error if the transaction has ended, or another task uses it. `own_value` returns the value
         after a write of the transaction. The scan adds what it has passed to `reads_of_txn`."""
         # Constant
         self._buffer = buffer

@@ -30,7 +30,7 @@ from typing import Final, Generic, TypeVar
 
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_net import AsyncNet, fail, settle
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
 from nokv.client.routing.key_range import ManyRegionsError
@@ -202,7 +202,7 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         self._send_one = send_one
         self._writes = writes
         self.begin_anew()
-        restart_after_fork(self)
+        net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable. The parent sends the calls that have begun there."""

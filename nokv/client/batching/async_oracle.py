@@ -14,7 +14,7 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.write_ids import BLOCK_SIZE, WriteIds
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import fail, settle
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.errors import ClientClosedError, NokvError, TimeoutError, UnavailableError
 from nokv.proto.control import TsoReply, TsoRequest
 from nokv.proto.frame import Kind, encode_body
@@ -36,7 +36,7 @@ class AsyncOracle(Forkable):
         """The last origin that the oracle has named. See TsoReply."""
         self.write_ids: Final = WriteIds(sender.session, None if sender.dial is None else sender.net.now)
         self.begin_anew()
-        restart_after_fork(self)
+        sender.net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable."""

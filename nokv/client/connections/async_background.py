@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 
 
 class AsyncBackgroundTask(Forkable):
@@ -21,7 +21,7 @@ class AsyncBackgroundTask(Forkable):
         self._net = net
         self._step = step
         self.begin_anew()
-        restart_after_fork(self)
+        net.restart_with(self)
         net.on_close(self._finish)
 
     def begin_anew(self) -> None:

@@ -14,8 +14,10 @@ in flight.
 
 import asyncio
 import math
+import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -47,17 +49,34 @@ class AsyncNet(Forkable):
         self._max_inflight = settings.max_inflight
         self._dial = dial
         self._close_callbacks: list[Callable[[float], Awaitable[None]]] = []
+        self._users: list[Forkable] = []
 
         # Volatile
         self.is_closing = False
         self._closed = False
+        self._binding = threading.Lock()
+        """Loops in several threads may want the client at the same time."""
         self._reset()
         restart_after_fork(self)
 
     def begin_anew(self) -> None:
         """See Forkable. A client that the parent has closed stays closed."""
         self._settings.random.seed()  # the parent has the same generator
+        self._binding = threading.Lock()
         self._reset()
+
+    def restart_with(self, user: Forkable) -> None:
+        """Call `user.begin_anew()` after a fork, and when a new event loop follows one that is closed."""
+        restart_after_fork(user)
+        self._users.append(user)
+
+    def _leave_closed_loop(self) -> None:
+        if self._loop is not None and self._loop.is_closed():
+            with suppress(RuntimeError):  # the loop has left tasks waiting, which cannot be woken
+                self._links.close()
+            self._reset()
+            for user in self._users:
+                user.begin_anew()
 
     def _reset(self) -> None:
         # Set by the first call
@@ -84,7 +103,7 @@ class AsyncNet(Forkable):
 
         Raises:
             ClientClosedError: the client is closed.
-            WrongThreadError: the client belongs to another event loop.
+            WrongThreadError: the client belongs to another event loop, which is not closed.
         """
         notice_fork()
         loop = asyncio.get_running_loop()
@@ -92,10 +111,12 @@ class AsyncNet(Forkable):
             return loop.time()
         if self.is_closing:
             raise ClientClosedError("the client is closed")
-        if self._loop is not None:
-            raise WrongThreadError("this AsyncClient is used by another event loop: create a client for each loop")
-        self._curve = self._settings.curve_key() if self._dial is None else None
-        self._loop = loop
+        with self._binding:
+            self._leave_closed_loop()
+            if self._loop is not None:
+                raise WrongThreadError("this AsyncClient is used by another event loop: create a client for each loop")
+            self._curve = self._settings.curve_key() if self._dial is None else None
+            self._loop = loop
         return loop.time()
 
     def now(self) -> float:
@@ -305,6 +326,7 @@ class AsyncNet(Forkable):
         if self.is_closing:
             return
         self.is_closing = True
+        self._leave_closed_loop()
         if self._loop is None:
             self._closed = True
             return

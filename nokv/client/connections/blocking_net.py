@@ -108,6 +108,9 @@ class BlockingNet(Forkable):
         self._settings.random.seed()  # the parent has the same generator
         self._reset()
 
+    restart_with = staticmethod(restart_after_fork)
+    """See AsyncNet."""
+
     def _reset(self) -> None:
         # Shared by all threads
         self._closed = Latch()

@@ -56,6 +56,8 @@ class TxnContent:
         self._commit_ts = 0
         self._outcome: TxnState = "open"
         self._owner: object = None
+        """The task or thread of its last call."""
+        self._pid = 0
         self._is_committing = False
         self._write_calls = 0
         self._failure: BaseException | None = None

@@ -39,7 +39,8 @@ class Delivery(Generic[T]):
         self._decode: Final = decode
         self._commits: deque[Commit] = deque()
         self._returned = 0
-        """Number of changes of the first commit that were returned."""
+        """Number of changes of the first commit that were returned, or with `batches` were tried."""
+        self._decoded: list[Change[Any, Any] | None] = []
 
     def decoded(self, decode: Decode) -> "Delivery[Any]":
         """The same for a space."""
@@ -63,15 +64,19 @@ class Delivery(Generic[T]):
         """The next result, or None if more must be read first.
 
         Raises:
-            CodecError: a change cannot be decoded. The next call continues after the change, or after its batch.
+            CodecError: a change cannot be decoded. The next call continues with the other changes, also of its batch.
         """
         commits, decode = self._commits, self._decode
         while commits:
             changes = commits[0].changes
             found: Any
             if self._batches:
+                while decode is not None and self._returned < len(changes):
+                    self._returned += 1
+                    self._decoded.append(decode(changes[self._returned - 1]))
+                found = changes if decode is None else tuple(filter(None, self._decoded))
                 commits.popleft()
-                found = changes if decode is None else tuple(filter(None, map(decode, changes)))
+                self._returned, self._decoded = 0, []
             else:
                 found = changes[self._returned]
                 self._returned += 1

@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 from nokv.client.connections.async_net import fail, settle
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.errors import ClientClosedError, HistoryChangedError, NokvError
 from nokv.client.results import Change
 from nokv.client.routing.backoff import Backoff
@@ -333,7 +333,7 @@ class Feeds(Forkable):
     def __init__(self, parts: ReaderParts) -> None:
         self.parts = parts
         self.begin_anew()
-        restart_after_fork(self)
+        parts.sender.net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable. The feeds belong to the parent."""

@@ -32,6 +32,9 @@ NO_JOB: Final = "the queue had no free job within the timeout"
 
 V = TypeVar("V")
 
+_numbers: Final = count()
+"""Numbers the jobs of all queues, because a transaction may use several objects for one queue."""
+
 
 @observed(lambda self, call: (self._db, "queue", self._prefix, call), __anext__="get")
 class AsyncQueue(AsyncIterator[AsyncJob[V]]):
@@ -90,7 +93,6 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         self._policy = RetryPolicy(ttl if backoff is None else checked_delay("backoff", backoff), max_attempts)
 
         # Volatile
-        self._numbers = count()
         self._may_write_receipts = True
         self._hints = Hints()
 
@@ -142,8 +144,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             await self._enqueue(jobs)
 
     def _new_suffix(self) -> bytes:
-        # The number keeps the order within a transaction, and random bytes tell apart the jobs of several objects.
-        return b"%08x%s" % (next(self._numbers) & 0xFFFFFFFF, os.urandom(8).hex().encode())
+        # The number keeps the order within a transaction, and random bytes tell apart the jobs of several processes.
+        return b"%08x%s" % (next(_numbers) & 0xFFFFFFFF, os.urandom(8).hex().encode())
 
     async def size(self) -> int:
         """The number of jobs that are neither finished nor dead, including delayed ones. This reads all their keys.

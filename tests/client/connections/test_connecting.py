@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 import zmq
 from msgspec.structs import replace
 
@@ -296,16 +297,16 @@ def test_an_async_client_belongs_to_one_loop(nodes: FakeNodes) -> None:
         runner.run(use_and_close())
 
 
-def test_a_scan_belongs_to_one_task(nodes: FakeNodes) -> None:
+def test_tasks_use_a_scan_in_turn_but_not_at_once(nodes: FakeNodes) -> None:
     async def scenario() -> None:
         async with nokv.AsyncClient(nodes.url) as db:
             for i in range(3):
                 await db.put(b"%d" % i, b"v")
             scan = db.scan()
-            await anext(scan)
-            with pytest.raises(nokv.WrongThreadError):
-                await asyncio.ensure_future(anext(scan))
-            assert len([pair async for pair in scan]) == 2
+            first, second = await asyncio.gather(anext(scan), anext(scan), return_exceptions=True)
+            assert first == (b"0", b"v") and isinstance(second, nokv.WrongThreadError)
+            assert (await asyncio.ensure_future(anext(scan))).key == b"1"
+            assert len([pair async for pair in scan]) == 1
 
     asyncio.run(scenario())
 
@@ -345,25 +346,34 @@ def test_connections_of_foreign_threads_end_with_the_thread(nodes: FakeNodes) ->
         wait_until(lambda: len(os.listdir("/proc/self/fd")) <= before + 6, "their sockets closed")
 
 
-def test_a_scan_belongs_to_one_thread(nodes: FakeNodes) -> None:
+def test_threads_use_a_scan_in_turn(nodes: FakeNodes) -> None:
     with nokv.Client(nodes.url) as db:
-        for i in range(3):
-            db.put(b"%d" % i, b"v")
-        scan = db.scan()
-        next(scan)
-        caught: list[BaseException] = []
+        db.put_many({b"%d" % i: b"v" for i in range(3)})
+        scan, keys = db.scan(page=1), []
+        for _ in range(3):
+            thread = threading.Thread(target=lambda: keys.append(next(scan).key))
+            thread.start()
+            thread.join()
+        assert keys == [b"0", b"1", b"2"]
 
-        def other() -> None:
-            try:
-                next(scan)
-            except nokv.NokvError as error:
-                caught.append(error)
 
-        thread = threading.Thread(target=other)
-        thread.start()
-        thread.join()
-        assert [type(error) for error in caught] == [nokv.WrongThreadError]
-        assert len(list(scan)) == 2
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_a_client_continues_in_the_next_loop_and_leaves_no_connections(nodes: FakeNodes, new_loop) -> None:
+    db, descriptors = nokv.AsyncClient(nodes.url), []
+
+    async def add(tx: nokv.AsyncTxn) -> None:
+        await tx.put_many({key: await tx.get(key, b"") + b"x" for key in (b"a", b"z")})
+
+    async def use() -> None:
+        await asyncio.gather(db.run(add), db.get(b"a"), db.get(b"b"))
+        descriptors.append(len(os.listdir("/proc/self/fd")))
+
+    for _ in range(20):
+        with asyncio.Runner(loop_factory=new_loop) as runner:
+            runner.run(use())
+    assert asyncio.run(db.get(b"z")) == b"x" * 20
+    asyncio.run(db.close())
+    assert min(descriptors[-5:]) <= max(descriptors[:5])
 
 
 def test_many_threads_can_share_a_client(nodes: FakeNodes, cluster: FakeCluster) -> None:

@@ -240,23 +240,14 @@ def test_run_refuses_generators(nodes: FakeNodes) -> None:
 # ---- threads --------------------------------------------------------------------------------------------------------
 
 
-def test_a_transaction_cannot_be_used_by_another_thread(nodes: FakeNodes) -> None:
-    caught: list[BaseException] = []
-
-    with nokv.Client(nodes.url) as db, db.begin() as tx:
-
-        def use() -> None:
-            for call in (lambda: tx.get(b"a"), lambda: tx.put(b"a", b"v"), tx.commit):
-                try:
-                    call()
-                except nokv.WrongThreadError as error:
-                    caught.append(error)
-
-        thread = threading.Thread(target=use)
-        thread.start()
-        thread.join(10)
-        tx.rollback()
-    assert len(caught) == 3
+def test_threads_use_a_transaction_in_turn(nodes: FakeNodes) -> None:
+    with nokv.Client(nodes.url) as db:
+        with db.begin() as tx:
+            for call in (lambda: tx.put(b"a", b"v"), lambda: tx.put(b"b", tx.get(b"c", b"") + tx.get(b"a", b""))):
+                thread = threading.Thread(target=call)
+                thread.start()
+                thread.join(10)
+        assert db.get(b"b") == b"v"
 
 
 def test_threads_share_the_background_threads_of_a_client(

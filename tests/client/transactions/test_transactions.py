@@ -915,7 +915,7 @@ def _is_commit(received: ReceivedRequest) -> bool:
 # ---- rules for programs ---------------------------------------------------------------------------------------------
 
 
-def test_a_transaction_belongs_to_its_task_and_ends_once() -> None:
+def test_a_transaction_has_one_call_at_a_time_and_ends_once() -> None:
     sim = three_regions()
 
     async def scenario() -> None:
@@ -928,8 +928,8 @@ def test_a_transaction_belongs_to_its_task_and_ends_once() -> None:
             async with tx:
                 assert physical_ms(Ts(tx.start_ts)) > 0
                 calls = (tx.get(b"a"), tx.put(b"a", b"v"), tx.commit(), tx.get_many([b"a"]), tx.lock(b"a"))
-                for error in await asyncio.gather(*calls, return_exceptions=True):
-                    assert isinstance(error, nokv.WrongThreadError)
+                first, *others = await asyncio.gather(*calls, return_exceptions=True)
+                assert first is None and all(isinstance(error, nokv.WrongThreadError) for error in others)
                 scan = tx.scan()
                 await tx.put(b"a", b"v")
                 await tx.commit()

@@ -102,6 +102,22 @@ def test_the_position_is_below_a_commit_of_which_a_change_is_left() -> None:
     assert positions == [6, 8, 12]
 
 
+def test_a_batch_keeps_its_readable_changes_after_errors() -> None:
+    def decode(given: Change[bytes, bytes]) -> Change[bytes, bytes]:
+        if given.key == b"bad":
+            raise CodecError("no")
+        return given
+
+    delivery: Delivery[tuple[Change[bytes, bytes], ...]] = Delivery(batches=True, decode=decode)
+    delivery.add([Commit(5, tuple(Change("put", key, b"", 5) for key in (b"a", b"bad", b"b", b"bad")))])
+    for _ in range(2):
+        with pytest.raises(CodecError):
+            delivery.take()
+        assert delivery.position(9) == 4
+    assert [change.key for change in delivery.take()] == [b"a", b"b"]
+    assert delivery.take() is None
+
+
 def test_after_a_change_that_cannot_be_decoded_comes_the_next_one() -> None:
     def decode(given: Change[bytes, bytes]) -> Change[bytes, bytes] | None:
         if given.key == b"bad":

@@ -14,7 +14,7 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.call_context import CLOCK_S, CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.errors import NokvError
 from nokv.client.routing.backoff import BACKOFF_S_MIN
 from nokv.client.routing.retry import Exchange, is_temporary, txn_log
@@ -43,7 +43,7 @@ class BackgroundCommits(Forkable):
         self._cleanup_task = AsyncBackgroundTask(sender.net, self._run_cleanup)
         self._heartbeat_task = AsyncBackgroundTask(sender.net, self._run_heartbeats)
         self.begin_anew()
-        restart_after_fork(self)
+        sender.net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable. The parent completes the commits that it has begun."""

@@ -23,7 +23,7 @@ from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.async_net import RenewTimestamp
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import BusyError, ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
@@ -69,7 +69,7 @@ class Reservations(Forkable):
         self._renewal_task = AsyncBackgroundTask(sender.net, self._renew)
         self.hot_keys = HotKeys()
         self.begin_anew()
-        restart_after_fork(self)
+        sender.net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable. The parent releases its reservations."""

@@ -10,7 +10,7 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client.call_context import CLOCK_S, CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.errors import NokvError
 from nokv.client.routing.backoff import BACKOFF_S_MIN
 from nokv.client.routing.retry import Exchange, is_temporary, txn_log
@@ -39,7 +39,7 @@ class BackgroundCommits(Forkable):
         self._cleanup_task = BlockingBackgroundTask(sender.net, self._run_cleanup)
         self._heartbeat_task = BlockingBackgroundTask(sender.net, self._run_heartbeats)
         self.begin_anew()
-        restart_after_fork(self)
+        sender.net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable. The parent completes the commits that it has begun."""

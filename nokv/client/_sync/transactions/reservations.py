@@ -15,7 +15,7 @@ from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import ATTEMPT_S, CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import RenewTimestamp
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.connections.forks import Forkable
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import BusyError, ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
@@ -61,7 +61,7 @@ class Reservations(Forkable):
         self._renewal_task = BlockingBackgroundTask(sender.net, self._renew)
         self.hot_keys = HotKeys()
         self.begin_anew()
-        restart_after_fork(self)
+        sender.net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable. The parent releases its reservations."""

@@ -2,6 +2,8 @@
 # fmt: off
 # ruff: noqa
 
+import os
+import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 from types import TracebackType
@@ -31,9 +33,7 @@ D = TypeVar("D")
 class Txn(TxnContent):
     """A transaction for a `with` block. It commits at the end of the block, and rolls back if the block raises.
 
-    It belongs to the thread or task that enters the block. Some frameworks run the parts of one request in several
-    threads (FastAPI does this with a dependency that yields and is not a coroutine). Begin the transaction in the
-    function that uses it.
+    Several threads or tasks may use it in turn. A call raises WrongThreadError while another one waits for an answer.
 
     This is one attempt. If another transaction writes one of the keys first, the commit raises ConflictError, or
     LockedError if the other transaction is still committing. Both are TransientErrors, after which `client.run` and
@@ -91,7 +91,7 @@ class Txn(TxnContent):
     def __enter__(self) -> "Txn":
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
-        self._owner = current_owner()
+        self._owner, self._pid = current_owner(), os.getpid()
         self._begin()
         return self
 
@@ -296,8 +296,9 @@ class Txn(TxnContent):
     def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int, *, kept: bool = False) -> None:
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
-        If the time has passed, the value expires after 1 ms. Below data format 5, the time is exact only in one region
-        that nobody else uses. Otherwise the value expires later, by up to the commit's duration (`expiry_delay_ms`).
+        If the time has passed, the value expires after 1 ms. A time in 1970, such as 0 or a time in seconds, also
+        causes a RuntimeWarning. Below data format 5, the time is exact only in one region that nobody else uses.
+        Otherwise the value expires later, by up to the commit's duration (`expiry_delay_ms`).
 
         Args:
             kept: the key has this expiry already. Below format 5, the value may then also expire a little earlier, so
@@ -310,6 +311,11 @@ class Txn(TxnContent):
         if not hasattr(expire_ms, "__int__"):
             raise TypeError(f"expire_ms must be a number of milliseconds since 1970, not {type(expire_ms).__name__}")
         self.start()
+        if expire_ms < physical_ms(self._view.ts) // 100:
+            text = "put_until got a time in 1970, so the value expires at once. Pass milliseconds, not seconds"
+            warnings.warn(
+                f"{text}; for the expire_ms 0 of a pair without expiry, use put", RuntimeWarning, stacklevel=2
+            )
         limits = self._session.limits
         key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
         checked_ttl(max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
@@ -525,16 +531,18 @@ class Txn(TxnContent):
         self._buffer.update(key, step, limits)
 
     def _check_usable(self) -> None:
-        """Raises an error unless the transaction is open and belongs to the current task or thread."""
+        """Raises an error unless the transaction is open, and no other task or thread is using it."""
         if self._outcome != "open" or self._is_committing:
             raise TxnClosedError(f"the transaction is {'committing' if self._is_committing else self._outcome}")
-        if current_owner() is not self._owner:
+        if (owner := current_owner()) is not self._owner:
             if self._owner is None:
                 raise UsageError("the transaction is not open: enter its with block first")
-            raise WrongThreadError(
-                "another task or thread entered this transaction: begin a separate transaction. "
-                "gather() starts other tasks, and so does wait_for() in Python 3.11: use get_many() or nokv.deadline()"
-            )
+            if self._pid != os.getpid():
+                raise WrongThreadError("this transaction was begun before the fork: begin a separate transaction")
+            if self._view.is_reading:
+                text = "another task or thread uses this transaction at the same time, for example with gather()"
+                raise WrongThreadError(f"{text}: use get_many(), or begin a separate transaction")
+            self._owner = owner
 
     def _commit(self, *, is_repeated: bool = False) -> None:
         self._check_usable()

@@ -56,11 +56,18 @@ class TxnView:
         self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
         """Key -> its value and expiry."""
         self._known_bytes = 0
+        self._last_call: CallContext | None = None
+
+    @property
+    def is_reading(self) -> bool:
+        """Whether a call waits for an answer."""
+        return self._last_call in self._net.calls
 
     def begin_call(self, name: str) -> CallContext:
         """Begin one call of the transaction."""
         until = self._deadline if self.is_large else self._net.now() + self._parts.sender.config.timeout
-        return self._parts.begin(name, min(self._deadline, until))
+        self._last_call = self._parts.begin(name, min(self._deadline, until))
+        return self._last_call
 
     def start(self) -> None:
         """Take the snapshot now, unless there is one.
@@ -69,7 +76,8 @@ class TxnView:
             NokvError: the oracle does not answer.
         """
         if not self.ts:
-            with self._parts.begin("begin", self._deadline) as ctx:
+            self._last_call = self._parts.begin("begin", self._deadline)
+            with self._last_call as ctx:
                 self.adopt(self._parts.oracle.get_timestamp(ctx))
 
     def adopt(self, ts: Ts) -> None:

@@ -9,7 +9,8 @@ Two clients written by hand would drift apart, and a blocking wrapper around an 
 µs per call. Only the words in WORDS are replaced. Some modules cannot be derived. They have twins with equal
 interfaces, which are written by hand: `async_net` and `blocking_net`, `async_background` and `blocking_background`,
 `async_oracle` and `blocking_oracle`, `async_coalescer` and `blocking_coalescer`, `async_space` and `blocking_space`,
-`async_watch` and `blocking_watch`, `async_helper` and `blocking_helper`.
+`async_watch` and `blocking_watch`, `async_helper` and `blocking_helper`,
+`async_admission` and `blocking_admission`.
 """
 
 import re
@@ -49,6 +50,7 @@ WORDS: Final = (
     (r"check_async", "check_blocking"),
     (r"AbstractAsyncContextManager", "AbstractContextManager"),
     (r"AsyncAccess", "Access"),
+    (r"AsyncAdmission", "BlockingAdmission"),
     (r"AsyncAttempt", "Attempt"),
     (r"AsyncAttempts", "Attempts"),
     (r"AsyncClient", "Client"),
@@ -93,6 +95,7 @@ WORDS: Final = (
     (r"__aiter__", "__iter__"),
     (r"__anext__", "__next__"),
     (r"_async", "_sync"),
+    (r"async_admission", "blocking_admission"),
     (r"async_coalescer", "blocking_coalescer"),
     (r"async_background", "blocking_background"),
     (r"async_helper", "blocking_helper"),

@@ -170,6 +170,7 @@ class CallContext:
         "attempts",
         "before_cleanup",
         "deadline",
+        "is_of_transaction",
         "last",
         "maybe_applied",
         "met_leader",
@@ -224,6 +225,7 @@ class CallContext:
         """None until an attempt fails, which is the usual case."""
         self.reservation: Reservation | None = None
         """None until the call has met a conflict, a lock or a reserved key."""
+        self.is_of_transaction = False
         self.before_cleanup: Callable[[], None] | None = None
         """See TxnContent."""
         self._variables: Context | None = None

@@ -34,6 +34,7 @@ from nokv.client._async.writes import Writes
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
+from nokv.client.connections.async_admission import AsyncAdmission
 from nokv.client.connections.connection import Dial
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import AsyncCommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
@@ -163,8 +164,9 @@ class AsyncClient:
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
+        admission = AsyncAdmission(sender.net)
         self._txn_parts = TxnParts(
-            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups
+            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
         )
         self.cluster = AsyncCluster(self._begin, sender)
         self.access = AsyncAccess(self._begin, sender)
@@ -868,5 +870,7 @@ class AsyncClient:
         return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace)
 
     def _begin_until(self, name: str, until: float) -> CallContext:
-        """Begin a call that must end at `until`. Raises as `_begin`."""
-        return self._begin(name, None, until)
+        """Begin a call of a transaction that must end at `until`. Raises as `_begin`."""
+        ctx = self._begin(name, None, until)
+        ctx.is_of_transaction = True
+        return ctx

@@ -32,6 +32,7 @@ from nokv.client._sync.writes import Writes
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
+from nokv.client.connections.blocking_admission import BlockingAdmission
 from nokv.client.connections.connection import BlockingDial
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import CommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
@@ -161,8 +162,9 @@ class Client:
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
+        admission = BlockingAdmission(sender.net)
         self._txn_parts = TxnParts(
-            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups
+            self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
         )
         self.cluster = Cluster(self._begin, sender)
         self.access = Access(self._begin, sender)
@@ -866,5 +868,7 @@ class Client:
         return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace)
 
     def _begin_until(self, name: str, until: float) -> CallContext:
-        """Begin a call that must end at `until`. Raises as `_begin`."""
-        return self._begin(name, None, until)
+        """Begin a call of a transaction that must end at `until`. Raises as `_begin`."""
+        ctx = self._begin(name, None, until)
+        ctx.is_of_transaction = True
+        return ctx

@@ -66,25 +66,46 @@ class _ThreadState:
 
     __slots__ = ("__weakref__", "free", "takes_slot")
 
-    def __init__(self) -> None:
+    def __init__(self, pool: "weakref.ref[_Pool]") -> None:
         self.free: list[tuple[ThreadLoop, Links]] = []
         """The connections that no request uses. There are several if signal handlers use the client. `pop` is
         atomic, so connections need no lock."""
         self.takes_slot = False
         """Whether a request of this thread has a slot or waits for one."""
-        weakref.finalize(self, _close_all, self.free).atexit = False  # at the end of the thread
+        weakref.finalize(self, _pass_on, self.free, pool).atexit = False  # at the end of the thread
 
 
-def _close_all(free: list[tuple[ThreadLoop, Links]]) -> None:
-    """Close the free connections of a thread. Any thread may call this."""
+class _Pool:
+    """The threads that have connections, and the connections of threads that have ended. Django under ASGI has a new
+    thread for each request."""
+
+    def __init__(self, closed: Latch) -> None:
+        self.closed = closed
+        self.threads: weakref.WeakSet[_ThreadState] = weakref.WeakSet()
+        """The set is weak, because a thread may end without notice."""
+        self.spare: list[tuple[ThreadLoop, Links]] = []
+        weakref.finalize(self, _close_all, self.spare).atexit = False
+
+
+def _pass_on(free: list[tuple[ThreadLoop, Links]], reference: "weakref.ref[_Pool]") -> None:
+    """Keep the connections of a thread that has ended: one set for each thread that still runs, and at least one."""
+    if (pool := reference()) is not None:
+        with suppress(IndexError):
+            pool.spare.append(free.pop())
+        _close_all(pool.spare, 0 if pool.closed.is_set() else max(1, len(pool.threads)))
+    _close_all(free)
+
+
+def _close_all(free: list[tuple[ThreadLoop, Links]], kept: int = 0) -> None:
+    """Close free connections. Any thread may call this."""
     with suppress(IndexError):
-        while True:
-            free.pop()[1].close()
+        while len(free) > kept:
+            free.pop(0)[1].close()
 
 
 class _Local(threading.local):
-    def __init__(self) -> None:
-        self.state = _ThreadState()
+    def __init__(self, pool: "weakref.ref[_Pool]") -> None:
+        self.state = _ThreadState(pool)
 
 
 class BlockingNet(Forkable):
@@ -120,12 +141,10 @@ class BlockingNet(Forkable):
         self._guard = Guard()
         self._idle = self._guard.condition()
         self.calls: dict[object, int] = {}
-        self._connected: weakref.WeakSet[_ThreadState] = weakref.WeakSet()
-        """The threads that have connections. The set is weak, because connections end with their thread, and a thread
-        may end without notice."""
+        self._pool = _Pool(self._closed)
         self._running: dict[str, threading.RLock] = {}
 
-        self._local = _Local()
+        self._local = _Local(weakref.ref(self._pool))
 
     @property
     def is_direct(self) -> bool:
@@ -243,7 +262,9 @@ class BlockingNet(Forkable):
         with self._guard:
             if self._closed.is_set():
                 raise ClientClosedError("the client was closed") from None
-            self._connected.add(thread)
+            self._pool.threads.add(thread)
+        with suppress(IndexError):
+            return self._pool.spare.pop()
         loop = ThreadLoop(self._closed)
         dial: Dial = partial(ZmqConnection, loop, self._settings.connect_timeout_s, self._curve)
         if self._dial is not None:
@@ -303,13 +324,13 @@ class BlockingNet(Forkable):
             with self._guard:
                 self._closed.set()
                 # Connections in use are closed by their threads, which check `_closed` while they wait.
-                for thread in list(self._connected):
-                    _close_all(thread.free)
+                for free in (*[thread.free for thread in list(self._pool.threads)], self._pool.spare):
+                    _close_all(free)
 
     @property
     def is_open(self) -> bool:
         """Whether connections were made and not closed."""
-        return not self.is_closing and bool(self._connected)
+        return not self.is_closing and bool(self._pool.threads or self._pool.spare)
 
 
 class _Owners(threading.local):

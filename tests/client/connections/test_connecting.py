@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 import nokv
 from nokv.client._sync import scan as sync_scan
+from nokv.client.connections import zmq_socket
 from nokv.client.connections.link import Link, Session
 from nokv.proto.control import HelloReply
 from nokv.proto.errors import ClusterMismatch, ProtocolMismatch, ServerIsBusy, encode_error
@@ -346,6 +348,18 @@ def test_connections_of_foreign_threads_end_with_the_thread(nodes: FakeNodes) ->
         wait_until(lambda: len(os.listdir("/proc/self/fd")) <= before + 6, "their sockets closed")
 
 
+def test_a_thread_that_ends_passes_its_connections_on(nodes: FakeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(zmq_socket, "open_socket", opened := Mock(wraps=zmq_socket.open_socket))
+    with nokv.Client(nodes.url) as db:
+        counts = []
+        for _ in range(10):
+            thread = threading.Thread(target=db.get, args=(b"k",))
+            thread.start()
+            thread.join()
+            counts.append(opened.call_count)
+    assert counts[0] == counts[-1]
+
+
 def test_threads_use_a_scan_in_turn(nodes: FakeNodes) -> None:
     with nokv.Client(nodes.url) as db:
         db.put_many({b"%d" % i: b"v" for i in range(3)})
@@ -482,7 +496,7 @@ def sockets_of(links: Any) -> list[Any]:
     return [(link._connection._dealer, link._connection._monitor) for link in links.by_address.values()]
 
 
-def test_sockets_are_closed_when_their_thread_has_ended(nodes: FakeNodes) -> None:
+def test_the_sockets_of_an_ended_thread_are_closed_with_the_client(nodes: FakeNodes) -> None:
     """If the monitor is closed first, libzmq's thread can hang, and with it all clients of the process."""
     sockets: list[Any] = []
 
@@ -495,7 +509,7 @@ def test_sockets_are_closed_when_their_thread_has_ended(nodes: FakeNodes) -> Non
         thread = threading.Thread(target=use, args=(db,))
         thread.start()
         thread.join()
-        assert sockets and all(dealer.closed and monitor.closed for dealer, monitor in sockets)
+    assert sockets and all(dealer.closed and monitor.closed for dealer, monitor in sockets)
 
 
 def test_sockets_are_closed_when_their_loop_is_garbage_collected(nodes: FakeNodes) -> None:
@@ -515,9 +529,15 @@ def test_sockets_are_closed_when_their_loop_is_garbage_collected(nodes: FakeNode
 
 
 def test_the_sockets_of_ended_threads_do_not_accumulate(nodes: FakeNodes) -> None:
+    def use(barrier: threading.Barrier) -> None:
+        db.get(b"k")
+        barrier.wait()
+
     with nokv.Client(nodes.url) as db:
-        for _ in range(20):
-            thread = threading.Thread(target=db.get, args=(b"k",))
+        barrier = threading.Barrier(20)
+        threads = [threading.Thread(target=use, args=(barrier,)) for _ in range(20)]
+        for thread in threads:
             thread.start()
+        for thread in threads:
             thread.join()
-        assert len(db._net._connected) <= 2
+        assert len(db._net._pool.threads) + len(db._net._pool.spare) <= 2

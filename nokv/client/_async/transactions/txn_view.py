@@ -16,6 +16,7 @@ from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client.batching.async_oracle import AsyncOracle
 from nokv.client.call_context import CallContext
+from nokv.client.connections.async_admission import AsyncAdmission
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
@@ -38,6 +39,7 @@ class TxnParts(NamedTuple):
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
     lookups: Lookups
+    admission: AsyncAdmission
 
 
 class TxnView:

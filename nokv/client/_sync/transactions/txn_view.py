@@ -14,6 +14,7 @@ from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.reservations import Reservations
 from nokv.client.batching.blocking_oracle import BlockingOracle
 from nokv.client.call_context import CallContext
+from nokv.client.connections.blocking_admission import BlockingAdmission
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
@@ -36,6 +37,7 @@ class TxnParts(NamedTuple):
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
     lookups: Lookups
+    admission: BlockingAdmission
 
 
 class TxnView:

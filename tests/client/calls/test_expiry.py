@@ -44,7 +44,8 @@ def test_put_until_expires_at_its_time_however_long_the_transaction_takes() -> N
             for key in (b"a", b"replaced"):
                 tx.put_until(key, b"1", end_ms)
             tx.put(b"replaced", b"2")
-            tx.put_until(b"past", b"3", 1)
+            with pytest.warns(RuntimeWarning, match="1970"):
+                tx.put_until(b"past", b"3", 1)
             clock.advance(0.5)
         clock.advance(0.001)
         assert tx.expiry_delay_ms == 0

@@ -272,7 +272,7 @@ class ModelClient:
 
     def __init__(self, model: CommitModel, write: Write) -> None:
         self.model, self.write, self.steps, self.finishing, self.decided = model, write, 0, set(), []
-        self.net = SimpleNamespace(now=lambda: 0.0, on_close=lambda _finish: None)
+        self.net = SimpleNamespace(now=lambda: 0.0, restart_with=lambda _user: None, on_close=lambda _finish: None)
         self.cache, self.session = SimpleNamespace(lookup=None), SimpleNamespace(limits=Limits())
         self.write_ids = SimpleNamespace(drop=lambda: None)
         self.older_nodes = OlderNodes(self.net.now)

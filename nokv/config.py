@@ -185,6 +185,8 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     """HOST:PORT that Sentinel clients get for this gateway. "": the IP address at which their connection arrives."""
     sentinels: str = ""
     """HOST:PORT of all gateways that Sentinel clients use, separated by commas."""
+    finish_abandoned: bool = False
+    """Commit a running command whose client has given up. A client that repeats the command then applies it twice."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):

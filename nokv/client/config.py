@@ -7,7 +7,7 @@ Grammar::
     host    := name [":" port] | "[" IPv6 "]" [":" port]         port defaults to 6658
     option  := "timeout=" span | "txn_timeout=" span | "connect_timeout=" span | "max_inflight=" n
              | "client_name=" text | "cluster_id=" n | "read=leader" | "topology=" path
-             | "isolation=" ("snapshot" | "serializable") | "zone=" text
+             | "isolation=" ("snapshot" | "serializable") | "zone=" text | "reserve_timeout=" span
              | "server_key=" Z85 | "key=" path                   with nokv+curve
     span    := a duration of nokv.settings.units                 seconds if no unit is given
 
@@ -30,6 +30,7 @@ from nokv.client.limits import checked_seconds
 from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.config import ConfigError, parse_address
 from nokv.proto.labels import label_fault
+from nokv.proto.waiting.reservations import HOLD_MS_MAX
 from nokv.settings.units import UnitError, parse_duration
 
 URL_DEFAULT: Final = "nokv://127.0.0.1:6658"
@@ -71,6 +72,8 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """The zone in which the program runs. Follower reads go to a replica in this zone."""
     seed_keys: tuple[str, ...] = ()
     """CURVE public key of each seed, if their keys differ."""
+    reserve_timeout: float | None = None
+    """Seconds for which one attempt of a transaction may make writers of its keys wait. None: until it ends."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that a bad value is reported where it is given."""
@@ -78,6 +81,8 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
         _require(0 < self.timeout < 1e6, f"timeout is {self.timeout}: pass 0 < seconds < 1e6")
         _require(0 < self.txn_timeout < 1e6, f"txn_timeout is {self.txn_timeout}: pass 0 < seconds < 1e6")
         _require(0 < self.connect_timeout < 1e6, f"connect_timeout is {self.connect_timeout}: pass 0 < seconds < 1e6")
+        too_short = self.reserve_timeout is not None and not 1000 * self.reserve_timeout >= HOLD_MS_MAX
+        _require(not too_short, f"reserve_timeout is {self.reserve_timeout}: pass {HOLD_MS_MAX // 1000} s or more")
         _require(self.max_inflight > 0, f"max_inflight must be above 0, not {self.max_inflight}")
         _require(self.cluster_id >= 0, f"cluster_id must be 0 or more, not {self.cluster_id}")
         _require(self.read == "leader", f"read must be 'leader', not {self.read!r}")
@@ -108,7 +113,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
         return f"{'nokv+curve' if self.curve else 'nokv'}://{','.join(self.seeds)}"
 
 
-_SPANS: Final = ("timeout", "txn_timeout", "connect_timeout")
+_SPANS: Final = ("timeout", "txn_timeout", "connect_timeout", "reserve_timeout")
 _COUNTS: Final = ("max_inflight", "cluster_id")
 _TEXTS: Final = ("client_name", "read", "topology", "isolation", "zone")
 _CURVE: Final = {"server_key": "server_key", "key": "key_file"}

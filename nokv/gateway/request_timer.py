@@ -37,16 +37,18 @@ class RequestTimer:
 
     Args:
         now: the clock of the event loop, in seconds.
+        finishes_abandoned: a request that has started commits even if its client gives up.
     """
 
-    def __init__(self, now: Callable[[], float]) -> None:
+    def __init__(self, now: Callable[[], float], *, finishes_abandoned: bool = False) -> None:
         self._now: Final = now
+        self._finishes_abandoned: Final = finishes_abandoned
         self.limit_s = REQUEST_S
         self._active_s = now()
         """When bytes have last arrived, or requests have last made progress."""
         self._prolonged_s = 0.0
         self.is_closed = False
-        self._has_left = False
+        self._is_lost = self._has_left = False
         self.must_finish = False
         """Whether the current request continues without its client, because it cannot be undone."""
         self.on_close: Final[list[Callable[[], None]]] = []
@@ -88,10 +90,16 @@ class RequestTimer:
         due_s = max(self._prolonged_s, self._now() + self.limit_s + extra_s)
         self._prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
 
-    def closed(self, *, has_left: bool = False) -> None:
-        """Record that the client sends no more data. `has_left`: it certainly reads no more replies either."""
-        self.is_closed = True
-        self._has_left |= has_left or self._now() - self._active_s > CLOSED_S
+    def closed(self, *, has_left: bool = False, is_lost: bool = False) -> None:
+        """Record that the client sends no more data. Only the first call decides whether the client has given up.
+
+        Args:
+            has_left: the client's library closes a connection only to give up.
+            is_lost: no further reply can be sent.
+        """
+        if not self.is_closed and not self._finishes_abandoned:
+            self._has_left = has_left or self._now() - self._active_s > CLOSED_S
+        self.is_closed, self._is_lost = True, is_lost
         for function in filter(None, (self._wake, *self.on_close)):
             function()
 
@@ -125,5 +133,5 @@ class RequestTimer:
         if self._wake is not None and not self._may_block:
             raise ConnectionError("the gateway stops")
         is_late = self.is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)
-        if (self._has_left or is_late) and not self.must_finish:
+        if (self._has_left or self._is_lost or is_late) and not self.must_finish:
             raise ConnectionError("the client has disconnected")

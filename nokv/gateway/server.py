@@ -90,6 +90,7 @@ class Server:
         idle_s: close connections that are silent for this long. None: never.
         tls: None: connections are not encrypted.
         users: None: there are no users.
+        finishes_abandoned: see RequestTimer.
     """
 
     def __init__(
@@ -102,7 +103,9 @@ class Server:
         idle_s: float | None = None,
         tls: Tls | None = None,
         users: Users | None = None,
+        finishes_abandoned: bool = False,
     ) -> None:
+        self.finishes_abandoned: Final = finishes_abandoned
         self._host: Final = host
         self._port: Final = port
         self._commands: Final = commands
@@ -179,7 +182,7 @@ class Connection(asyncio.Protocol):
         self._idle_s: Final = idle_s
         self._requests: Final = Requests()
         self._loop: Final = asyncio.get_running_loop()
-        self._timer: Final = RequestTimer(self._loop.time)
+        self._timer: Final = RequestTimer(self._loop.time, finishes_abandoned=server.finishes_abandoned)
 
         # These attributes are set when the connection is made
         self._transport: asyncio.Transport
@@ -253,7 +256,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Let the task end after its current request."""
         self._is_lost = True
-        self._timer.closed(has_left=True)
+        self._timer.closed(has_left=self._session.library.startswith(b"redis-py"), is_lost=True)
         self._wake()
 
     def pause_writing(self) -> None:

@@ -12,7 +12,6 @@ from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.resp import Reply, Requests
 from nokv.gateway.security.login import Login, Logins
-from nokv.gateway.security.tls import Tls
 from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
 from nokv.gateway.session import Session
@@ -75,14 +74,12 @@ def words_of(line: str) -> list[bytes]:
 
 
 @asynccontextmanager
-async def serving(
-    *, idle_s: float | None = None, tls: Tls | None = None, users: Users | None = None, identity: Identity | None = None
-) -> AsyncIterator[tuple[int, GatewayMetrics]]:
+async def serving(*, identity: Identity | None = None, **options) -> AsyncIterator[tuple[int, GatewayMetrics]]:
     """A server for a store in memory: its port and its counters."""
     metrics = GatewayMetrics()
     async with AsyncMemoryClient(MemoryStore(regions=3)) as db:
         commands = Commands(db, metrics, lambda: 1_000_000, identity=identity)
-        server = Server("127.0.0.1", 0, commands, metrics, idle_s=idle_s, tls=tls, users=users)
+        server = Server("127.0.0.1", 0, commands, metrics, **options)
         yield await server.start(), metrics
         await server.close()
         assert metrics.active == 0

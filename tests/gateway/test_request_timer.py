@@ -54,6 +54,6 @@ def test_nothing_starts_after_the_client_has_disconnected(clock: ManualClock) ->
     with pytest.raises(ConnectionError):
         timer.check()
     lost = RequestTimer(clock)
-    lost.closed(has_left=True)
+    lost.closed(is_lost=True)
     with pytest.raises(ConnectionError):
         lost.check()

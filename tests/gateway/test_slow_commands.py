@@ -1,6 +1,8 @@
 """Slow commands take effect once: their clients keep waiting, or their work is dropped when the clients give up."""
 
 import asyncio
+import socket
+import struct
 from contextlib import asynccontextmanager
 
 import pytest
@@ -8,6 +10,7 @@ import redis
 import redis.asyncio
 
 from nokv.client._async.transactions.background_commits import BackgroundCommits
+from nokv.gateway import request_timer
 from nokv.gateway import server as server_module
 from nokv.gateway.commands import keys
 from nokv.gateway.commands.table import COMMANDS
@@ -102,6 +105,33 @@ async def test_a_client_that_has_closed_only_its_side_gets_the_reply_to_a_slow_c
         writer.write_eof()
         assert await reader.read() == b":1\r\n"
         writer.close()
+
+
+@pytest.mark.parametrize(
+    ("library", "finishes_abandoned", "length"),
+    [("redis-py", False, 0), ("redis-py", True, 1), ("script", False, 1)],
+    ids=["given up", "given up with the option", "sent without waiting"],
+)
+async def test_the_running_command_of_a_lost_connection_is_dropped_only_if_its_client_gave_up(
+    gate, monkeypatch, library, finishes_abandoned, length
+):
+    monkeypatch.setattr(request_timer, "CLOSED_S", 60)
+    async with serving(finishes_abandoned=finishes_abandoned) as (port, metrics):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(f"CLIENT SETINFO LIB-NAME {library}\r\n".encode())
+        await reader.readline()
+        writer.write(b"RPUSH q a\r\n")
+        await gate.reached.wait()
+
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.close()
+        async with redis.asyncio.Redis(port=port) as db:
+            await db.ping()
+            gate.opened.set()
+            while metrics.active > 1:
+                await db.ping()
+
+            assert await db.llen("q") == length
 
 
 async def test_a_pipeline_is_read_completely_while_its_client_reads_no_replies(monkeypatch):

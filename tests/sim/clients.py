@@ -74,7 +74,7 @@ class Clients:
         tasks = [self._task(one) for one in [*work, self._check_oracle(client)]]
         self._seats[seat] = client, tasks
 
-    def connect(self, seat: int, timeout_s: float = TIMEOUT_S) -> AsyncClient:
+    def connect(self, seat: int, timeout_s: float = TIMEOUT_S, **options) -> AsyncClient:
         """Create a client at a place of the network. Every third one sends only what nodes of version 0.3 know."""
         addresses = self._cluster.addresses
         self._numbers += 1
@@ -84,6 +84,7 @@ class Clients:
             random=self._random("client"),
             timeout=timeout_s,
             txn_timeout=max(timeout_s, TXN_TIMEOUT_S),
+            **options,
         )
         if seat % 3 == 1:
             client._sender.older_nodes._avoided_until.update(dict.fromkeys(NEW_KINDS, math.inf))

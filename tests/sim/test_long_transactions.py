@@ -157,6 +157,32 @@ def test_others_wait_only_for_the_keys_of_a_long_attempt_and_only_while_its_clie
     run(scenario, keys)
 
 
+@pytest.mark.parametrize("limit_s", [3, 8])
+def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(limit_s) -> None:
+    keys = keys_of(10)
+
+    async def scenario(world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
+        is_repeated = asyncio.Event()
+
+        async def slow(tx: nokv.AsyncTxn) -> None:
+            await tx.put_many(dict.fromkeys(keys, b"slow"))
+            if tx.attempt == 1:
+                await other.put(keys[0], b"first")
+            else:
+                is_repeated.set()
+            await asyncio.sleep(4 if tx.attempt == 1 else 100)
+
+        limited = world.clients.connect(6, 20, reserve_timeout=limit_s)
+        holder = asyncio.create_task(limited.attempts(timeout=200).run(slow))
+        await is_repeated.wait()
+        began_s = world.loop.time()
+        await other.run(lambda tx: tx.put(keys[2], b"other"))
+        assert limit_s - 1 < world.loop.time() - began_s < limit_s + 0.3
+        holder.cancel()
+
+    run(scenario, keys)
+
+
 @pytest.mark.parametrize("isolation", ["snapshot", "serializable"])
 def test_readers_pass_the_locks_of_a_slow_commit_and_do_not_stop_it(
     isolation: Any, monkeypatch: pytest.MonkeyPatch

@@ -90,6 +90,7 @@ class Client:
         timeout: seconds that a call may take, with all retries.
         txn_timeout: seconds that a transaction may take, with all attempts and the commit.
         connect_timeout: seconds within which a first node must answer.
+        reserve_timeout: seconds for which one attempt of a transaction may make writers of its keys wait; at least 3.
         max_inflight: requests in flight at the same time. Further ones wait until their deadline.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
         isolation: "snapshot" (the default) or "serializable", for transactions that name no level.
@@ -126,6 +127,7 @@ class Client:
         random: Random | None = None,
         isolation: Isolation | None = None,
         zone: str | None = None,
+        reserve_timeout: float | str | None = None,
     ) -> None:
         given = {
             "timeout": timeout,
@@ -141,6 +143,7 @@ class Client:
             "curve": curve,
             "isolation": isolation,
             "zone": zone,
+            "reserve_timeout": reserve_timeout,
         }
         self.config = config_of(url, given)
         self._timeout_s = self.config.timeout

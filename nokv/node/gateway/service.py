@@ -58,6 +58,7 @@ class GatewayService:
             raise _unprotected(self._host, f"{self._name('tls_cert')} and {self._name('tls_key')}")
         needs_login = settings.require_auth or (is_exposed and not settings.tls_client_ca)
         self._users: Final = Users(lambda: clocks.boot_ms() / 1000, always_required=needs_login)
+        self._finishes_abandoned: Final = settings.finish_abandoned
         self._identity: Final = self._identity_of(settings)
         self.metrics: Final = GatewayMetrics()
         self._page: Final = self._page_of(settings, insecure_bind=insecure_bind) if settings.metrics_addr else None
@@ -87,7 +88,15 @@ class GatewayService:
         self, db: "nokv.AsyncClient", bulk_db: "nokv.AsyncClient", on_listening: Callable[[str], Awaitable[None]]
     ) -> None:
         commands = Commands(db, self.metrics, clocks.wall_ms, bulk_db=bulk_db, identity=self._identity)
-        server = Server(self._host, self._port, commands, self.metrics, tls=self._tls, users=self._users)
+        server = Server(
+            self._host,
+            self._port,
+            commands,
+            self.metrics,
+            tls=self._tls,
+            users=self._users,
+            finishes_abandoned=self._finishes_abandoned,
+        )
 
         async def serve(stack: AsyncExitStack) -> None:
             await self._connect(db)

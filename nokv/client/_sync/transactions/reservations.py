@@ -93,7 +93,8 @@ class Reservations(Forkable):
             raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
         if reservation.is_renewed and reservation.trace:  # a leader that was missing may come in time
             parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
-            self._begin_renewals(reservation, Renewal(ctx.deadline, parts_sent))
+            last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000
+            self._begin_renewals(reservation, Renewal(min(ctx.deadline, last_s), parts_sent))
         return outcome is WaitOutcome.GRANTED
 
     def keep(self, reservation: Reservation) -> None:

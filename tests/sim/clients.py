@@ -74,7 +74,7 @@ class Clients:
         tasks = [self._task(one) for one in [*work, self._check_oracle(client)]]
         self._seats[seat] = client, tasks
 
-    def connect(self, seat: int, timeout_s: float = TIMEOUT_S, **options) -> AsyncClient:
+    def connect(self, seat: int, timeout_s: float = TIMEOUT_S, **options: Any) -> AsyncClient:
         """Create a client at a place of the network. Every third one sends only what nodes of version 0.3 know."""
         addresses = self._cluster.addresses
         self._numbers += 1

@@ -158,7 +158,7 @@ def test_others_wait_only_for_the_keys_of_a_long_attempt_and_only_while_its_clie
 
 
 @pytest.mark.parametrize("limit_s", [3, 8])
-def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(limit_s) -> None:
+def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(limit_s: int) -> None:
     keys = keys_of(10)
 
     async def scenario(world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.testing.checkers.history import (
+from ops.consistency.checkers.history import (
     FOREVER,
     Event,
     History,
@@ -15,7 +15,7 @@ from nokv.testing.checkers.history import (
     merge,
     tally,
 )
-from nokv.testing.checkers.operations import AppendTo, Cas, Get, ListTransaction, Put, ReadList, ScanKeys
+from ops.consistency.checkers.operations import AppendTo, Cas, Get, ListTransaction, Put, ReadList, ScanKeys
 
 
 def recorded() -> History:

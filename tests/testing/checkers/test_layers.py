@@ -3,8 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from nokv.testing.checkers.history import Call
-from nokv.testing.checkers.operations import (
+from ops.cluster_tests.checks.locks import check_locks
+from ops.cluster_tests.checks.queues import check_queue
+from ops.cluster_tests.checks.tables import check_table
+from ops.consistency.checkers.history import Call
+from ops.consistency.checkers.operations import (
     CheckTable,
     CountJobs,
     DeleteRow,
@@ -17,9 +20,6 @@ from nokv.testing.checkers.operations import (
     UseLock,
     WriteRow,
 )
-from ops.cluster_tests.checks.locks import check_locks
-from ops.cluster_tests.checks.queues import check_queue
-from ops.cluster_tests.checks.tables import check_table
 from tests.testing.checkers.making import call, in_sequence
 
 Cases = dict[str, tuple[str | None, list[Call]]]

@@ -9,12 +9,24 @@ The primary key and the codec cannot change at all: `Schema.definition` refuses 
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from nokv.tables.history import Step, StoredType, TypeField
 from nokv.tables.records.versions import is_declared, overlaps, renamed
+
+
+class Severity(IntEnum):
+    """How an obstacle is reported. Each level includes those before it."""
+
+    RISK = 0
+    """By `plan`. Only some records or writes suffer, or the other release has probably ended."""
+    WARNING = 1
+    """By the log of `create`."""
+    STOPS = 2
+    """By an error of `create(require_compatible=True)`."""
 
 
 class Rule(NamedTuple):
@@ -27,8 +39,7 @@ class Rule(NamedTuple):
     """What makes the change safe. Empty: it is safe."""
     obstacle: str = ""
     """The text in a plan. `{0}` is the subject."""
-    stops: bool = True
-    """False: only some records or writes suffer, so `plan` reports the obstacle, but `create` does not."""
+    severity: Severity = Severity.STOPS
 
 
 class KeptField(NamedTuple):
@@ -50,7 +61,7 @@ class SingleField(NamedTuple):
     """The kinds of containers around its object, such as "list" and "dict"."""
 
 
-class RivalStep(NamedTuple):
+class ConflictingStep(NamedTuple):
     """A version for which the releases declare different migrations."""
 
     version: int
@@ -117,7 +128,7 @@ RULES: Final = (
         "A field whose `default_factory` is a function, such as `uuid4`, is added or removed",
         "Use a constant default, and store the values with `scan().update(...)`",
         "the field {0.path!r} has a default_factory, so a record that lacks it may get another value in each read",
-        stops=False,
+        severity=Severity.RISK,
     ),
     Rule(
         SingleField,
@@ -125,7 +136,7 @@ RULES: Final = (
         "A field with a default is added to or removed from the elements of a list",
         "Keep the field at its default until the release without it is retired",
         "the field {0.path!r} is in a list, so the release that lacks it cannot change an element and keep its value",
-        stops=False,
+        severity=Severity.RISK,
     ),
     Rule(SingleField, bool, "Any other field with a default is added or removed"),
     Rule(
@@ -136,7 +147,7 @@ RULES: Final = (
         "a migration has no downgrade",
     ),
     Rule(
-        RivalStep,
+        ConflictingStep,
         bool,
         "Two releases have migrations of different fields to the same version",
         "Give all programs of a table the same migrations",
@@ -182,19 +193,21 @@ _WORDS_OF_0_5: Final = {
 
 def obstacles(
     older: StoredType, newer: StoredType, steps: Sequence[Step], indexes: Sequence[IndexChange] = ()
-) -> dict[str, bool]:
-    """The reasons why two releases cannot run side by side, each with `Rule.stops`. `steps`: the migrations between."""
+) -> dict[str, Severity]:
+    """The reasons why two releases cannot run side by side. `steps`: the migrations between."""
     before = older.fields
     for step in steps:
         before = {renamed(path, step.renamed): field for path, field in before.items()}
     indexes = [one._replace(opaque_fields=tuple(f for f in one.opaque_fields if f not in before)) for one in indexes]
-    rivals = [RivalStep(to) for to, one in older.steps.items() if _are_unrelated(one, newer.steps.get(to, one))]
+    conflicts = [
+        ConflictingStep(to) for to, one in older.steps.items() if _are_unrelated(one, newer.steps.get(to, one))
+    ]
     found = {}
-    for subject in (*steps, *rivals, *_fields(older, before, newer, steps), *indexes):
+    for subject in (*steps, *conflicts, *_fields(older, before, newer, steps), *indexes):
         rule = next(one for one in RULES if isinstance(subject, one.subject) and one.applies(subject))
         if rule.remedy:
             types = [" | ".join(one.types) for one in subject[1:]] if isinstance(subject, KeptField) else []
-            found[rule.obstacle.format(subject, **dict(zip(("before", "now"), types, strict=False)))] = rule.stops
+            found[rule.obstacle.format(subject, **dict(zip(("before", "now"), types, strict=False)))] = rule.severity
     return found
 
 

@@ -78,6 +78,8 @@ class History(Struct, frozen=True, omit_defaults=True):
     """For each version, the indexes in which its programs may compute other entries than older writers."""
     is_complete: bool = False
     """Whether `types` begins with the type that has created the table."""
+    latest: int = -1
+    """The position of the release that has called `create` last, counted from the end of `types`."""
 
     def position(self, own: StoredType) -> int | None:
         """The position of a type in `types`."""
@@ -94,9 +96,8 @@ class History(Struct, frozen=True, omit_defaults=True):
             types[at] = structs.replace(own, state="restarted", in_use=tuple(sorted(lacking)))
         else:
             types[at] = own
-        return structs.replace(
-            self, types=types[-RELEASES_MAX:], is_complete=self.is_complete and len(types) < RELEASES_MAX
-        )
+        is_complete, latest = self.is_complete and len(types) < RELEASES_MAX, -1 if at is None else at - len(types)
+        return structs.replace(self, types=types[-RELEASES_MAX:], is_complete=is_complete, latest=latest)
 
     def after_retirement(self, own: StoredType, *, of_all: bool) -> Self:
         """The history in which all other releases are retired, or the earlier ones that have not restarted."""

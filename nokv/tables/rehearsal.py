@@ -7,6 +7,7 @@ from typing import Any, Final, Generic, TypeVar
 from nokv.client.errors import CodecError, NokvError
 from nokv.client.spaces.round_trip import difference, place
 from nokv.tables.comparison import DIFFERENCES_MAX, SeenEntries
+from nokv.tables.compatibility import Severity
 from nokv.tables.definition import Definition
 from nokv.tables.errors import RecordError, call_program
 from nokv.tables.indexes import BAD_RECORD, Indexer, Record
@@ -67,8 +68,8 @@ class Rehearsal(Generic[R]):
         """For each migration that has converted a record, the fields that it has changed."""
         self.renamed: Final[dict[str, bool]] = {}
         """For each field that a Rename names, whether a record has it."""
-        self.obstacles: Final[dict[str, tuple[str, bool]]] = {}
-        """For each kind of obstacle, the text for its first record, and whether it stops a release."""
+        self.obstacles: Final[dict[str, tuple[str, Severity]]] = {}
+        """For each kind of obstacle, the text for its first record."""
 
     def add(self, primary: bytes, raw: bytes) -> None:
         """Try a stored record."""
@@ -86,7 +87,10 @@ class Rehearsal(Generic[R]):
                 and (found := difference(record.typed, again.typed))
             ):
                 text = f"{place(found.path)} of the record {shown(primary)!r:.80} differs in each read"
-                self.obstacles["default"] = f"{text}: write the records again, which stores their defaults", False
+                self.obstacles["default"] = (
+                    f"{text}: write the records again, which stores their defaults",
+                    Severity.RISK,
+                )
             for indexer in self.tried:
                 entries = indexer.entries(record)
                 if indexer in self._may_vary:
@@ -125,7 +129,7 @@ class Rehearsal(Generic[R]):
             self.renamed[field] = is_stored or self.renamed.get(field, False)
             if overwrites:
                 text = f"the Rename of {field!r} overwrites another value in the record {shown(primary)!r:.80}"
-                self.obstacles.setdefault(f"Rename of {field}", (text, True))
+                self.obstacles.setdefault(f"Rename of {field}", (text, Severity.STOPS))
         for path in () if step.renamed else changed_paths(versions.format.decode(body), document):
             if path not in paths:
                 self._note_change(to, path)
@@ -163,4 +167,4 @@ class Rehearsal(Generic[R]):
         try:
             schema.to_store(converted, record.raw, self._definition)
         except RecordError as error:
-            self.obstacles.setdefault("downgrade", (f"writes fail until migrate(): {error}", True))
+            self.obstacles.setdefault("downgrade", (f"writes fail until migrate(): {error}", Severity.STOPS))

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from nokv.client.errors import NokvError
 from nokv.tables import compatibility
-from nokv.tables.compatibility import IndexChange
+from nokv.tables.compatibility import IndexChange, Severity
 from nokv.tables.declaration import missing_indexes, raised, with_indexes
 from nokv.tables.definition import Annex, Definition, StoredField
 from nokv.tables.errors import RecordError, TableError, subject
@@ -43,12 +43,12 @@ class Trial(Generic[R]):
         after = raised(schema, definition, annex)
         self._missing = missing_indexes(schema, *after, restored)
         final, final_annex = with_indexes(schema, *after, self._missing, "building")
-        indexers, self._read_only = [], dict[str, bool]()
+        indexers, self._read_only = [], dict[str, Severity]()
         for name in (name for name, index in final.indexes.items() if index.state != "dropping"):
             try:
                 indexers.append(schema.indexer(final, final_annex, name))
             except TableError as error:  # a program that only reads needs no functions
-                self._read_only[f"this release cannot write, because {error}"] = False
+                self._read_only[f"this release cannot write, because {error}"] = Severity.RISK
         self._inference = Inference(schema.versions, definition, history)
         self._by_type, searched = schema.doubtful_by_type(definition, annex), schema.searched(definition, history)
         self.rehearsal = Rehearsal(schema, (definition, final), indexers, self._by_type, searched, self._inference)
@@ -97,9 +97,10 @@ class Trial(Generic[R]):
         """Raises the first refusal. Failed records and obstacles are logged, or with `is_strict` refused."""
         for error in (*self.refusals(), *(self.rehearsal.failures.values() if is_strict else ())):
             raise error
-        if self.is_new and (obstacles := [text for text, stops in self._obstacles().items() if stops]):
+        found = self._obstacles() if self.is_new else {}
+        if obstacles := [text for text, severity in found.items() if severity >= Severity.WARNING]:
             text = f"cannot serve this release beside the previous release: {'; '.join(obstacles)}"
-            if is_strict:
+            if is_strict and Severity.STOPS in found.values():
                 raise TableError(text, table=self.schema.layout.name)
             log.warning("%s %s", subject(self.schema.layout.name), text)
         for to in sorted(self._inference.reconfigured):
@@ -143,36 +144,43 @@ class Trial(Generic[R]):
                 found.append(TableError(f"{text}: declare the index under a new name", table=table, index=name))
         return found + self.duplicates
 
-    def _obstacles(self) -> dict[str, bool]:
-        """Why the stored releases cannot run beside this release, each with whether `create` reports it."""
-        rehearsal, found = self.rehearsal, dict(self.rehearsal.obstacles.values())
+    def _obstacles(self) -> dict[str, Severity]:
+        """Why the stored releases cannot run beside this release."""
+        rehearsal, found = self.rehearsal, []
         for name, is_stored in rehearsal.renamed.items():
             if not is_stored and not any(name in one.fields for one in self.history.types):
-                found[f"no record has the field {name!r} of a Rename, so the name may be mistyped"] = True
-        found |= self._read_only | self._by_rules()
+                found.append(f"no record has the field {name!r} of a Rename, so the name may be mistyped")
         for name, text in {name: text for name, text, _ in self._changed}.items():
-            found[f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"] = True
-        for name in sorted({one.index for one in self.mismatches} - self.schema.indexes.keys()):
-            found[f"this release computes other entries for the index {name!r}, which it does not declare"] = True
+            found.append(f"the index {name!r} {text}, so each lookup in it reads all records until migrate()")
+        found += [
+            f"this release computes other entries for the index {name!r}, which it does not declare"
+            for name in sorted({one.index for one in self.mismatches} - self.schema.indexes.keys())
+        ]
         if count := rehearsal.unstable:
-            found[f"a migration gives {count:,} records other values in each read, so they need migrate()"] = True
-        return found
+            found.append(f"a migration gives {count:,} records other values in each read, so they need migrate()")
+        by_records = dict(rehearsal.obstacles.values()) | self._read_only
+        return by_records | self._by_rules() | dict.fromkeys(found, Severity.STOPS)
 
-    def _by_rules(self) -> dict[str, bool]:
-        """The obstacles of all stored releases that may still run. Those of a release that has only started before
-        the previous one stop nothing, because a program need not retire it."""
+    def _by_rules(self) -> dict[str, Severity]:
+        """The obstacles of all stored releases that may still run. A program need not retire a release, so only the
+        release that has called `create` last can stop this one."""
         stored, version = self.history.types, self.definition.version
         releases = [one for one in stored if one.state != "retired" and one.version >= version]
         if self.definition.created_ts and not any(one.version <= version for one in stored):
             releases.append(StoredType(version, {}))  # a release with NoKV 0.4
-        found: dict[str, bool] = {}
-        earlier: dict[str, bool] = {}
+        found: dict[str, Severity] = {}
+        earlier: dict[str, Severity] = {}
         for one in releases:
-            is_earlier = one.state == "started" and one in stored[:-1] and one.fields
-            (earlier if is_earlier else found).update(self._beside(one))
-        return found | {f"{text} ({EARLIER})": False for text in earlier if text not in found}
+            obstacles = self._obstacles_with(one)
+            if not one.fields or one is stored[self.history.latest]:
+                found |= obstacles
+            elif one.state == "restarted" or one is stored[-1]:
+                found = {text: min(severity, Severity.WARNING) for text, severity in obstacles.items()} | found
+            else:
+                earlier |= obstacles
+        return found | {f"{text} ({EARLIER})": Severity.RISK for text in earlier if text not in found}
 
-    def _beside(self, other: StoredType) -> dict[str, bool]:
+    def _obstacles_with(self, other: StoredType) -> dict[str, Severity]:
         own = self.schema.stored_type
         if other.version > own.version:
             steps = [other.steps.get(to) for to in range(own.version + 1, other.version + 1)]
@@ -184,7 +192,7 @@ class Trial(Generic[R]):
             # The records show only a part of what such a migration changes, so a field of only one type proves nothing.
             single = [self.schema.versions.name_now(other.version, path) for path in other.fields] ^ own.fields.keys()
             seen = [structs.replace(one, changes=(*self.rehearsal.paths[to], *single)) for to, one in between.items()]
-            found = dict.fromkeys(compatibility.obstacles(other, own, seen), False) | found
+            found = dict.fromkeys(compatibility.obstacles(other, own, seen), Severity.RISK) | found
         return found
 
     def _index_changes(self, *, is_typed: bool) -> Iterator[IndexChange]:

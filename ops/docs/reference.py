@@ -284,7 +284,7 @@ def changes_page() -> str:
     """The page on changes of tables, with the current rules."""
     rows = ""
     for rule in RULES:
-        verdict = "safe" if not rule.remedy else "obstacle" if rule.stops else "risk"
+        verdict = "safe" if not rule.remedy else "obstacle" if rule.severity else "risk"
         rows += f"| {rule.change} | {verdict} | {rule.remedy} |\n"
     head = "| change | result | what to do instead |\n|---|---|---|\n"
     return re.sub(re.escape(head) + r"(\|.*\n)*", head + rows, CHANGES_PAGE.read_text(encoding="utf-8"))

@@ -190,6 +190,26 @@ def test_a_program_need_not_retire_releases_to_start(db: MemoryClient) -> None:
     assert not declared(db, kind).plan().older_can_continue
 
 
+def test_a_release_that_restarted_during_a_rollout_gives_a_warning_and_stops_no_later_release(db, caplog):
+    first, second = record(("old", int)), record(("old", int, 0))
+    for kind in (first, second, first, second):
+        started(db, kind)
+
+    declared(db, record()).create(require_compatible=True)
+
+    assert "'old' has no default" in caplog.text
+
+
+def test_a_canary_that_was_rolled_back_gives_a_warning_and_stops_no_later_release(db, caplog):
+    for kind in (running := record(("size", int, 0)), record(("size", str, "")), running):
+        started(db, kind)
+    caplog.clear()
+
+    declared(db, record(("size", int, 0), ("note", str, ""))).create(require_compatible=True)
+
+    assert "'size' changes from str to int" in caplog.text
+
+
 def test_the_release_of_a_history_of_0_5_starts_and_is_compared(db: MemoryClient) -> None:
     kind = record(("counts", dict[str, int]))
     started(db, kind).put({"id": 1, "counts": {}})

@@ -90,7 +90,7 @@ class Comparison(RuleBasedStateMachine):
         self.servers.switch_gateway()
         self.one_by_one(requests)
 
-    @rule(requests=REQUESTS, patience=st.integers(1, 6), form=st.sampled_from(["pipeline", "transaction", "script"]))
+    @rule(requests=REQUESTS, patience=st.integers(0, 30), form=st.sampled_from(["pipeline", "transaction", "script"]))
     def time_out_and_repeat(self, requests: list[Request], patience: int, form: str) -> None:
         joined = [[b"INCR", b"repeated"], *filter(is_joined, requests)]
         if form == "pipeline":

@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
 from io import BufferedIOBase
 
 import pytest
@@ -47,29 +48,20 @@ class Client:
 async def time_out_and_repeat(
     gateway: MemoryGateway, server: Server, port: int, requests: Sequence[Request], patience: int
 ) -> tuple[bool, list[list[Parsed]]]:
-    """Send requests, and disconnect when the store gets its message number `patience`. At that moment, two other
+    """Send requests, and disconnect after `patience` iterations of the event loop. At that moment, two other
     connections send the same requests.
 
-    Returns whether the store had decided the first commit when the event loop reported the disconnect, and the replies
-    of the two other connections.
+    Returns whether the gateway had sent the request that decides the first commit when it noticed the disconnect, and
+    the replies of the two other connections.
     """
-    receive, messages, is_decided = gateway.store.receive, 0, False
+    receive, is_decided = gateway.store.receive, False
     first, *others = clients = [Client(port, gateway) for _ in range(3)]
-    timed_out = asyncio.Event()
+    noticed = asyncio.Event()
 
-    def time_out() -> None:
-        if not timed_out.is_set():
-            timed_out.set()
-            first.close()
-            for other in others:
-                other.send(requests)
-
-    def receive_and_count(message: bytes) -> bytes:
-        nonlocal messages, is_decided
-        reply, messages = receive(message), messages + 1
-        is_decided |= not timer.is_closed and any(map(_decides, split(message), split(reply)))
-        if messages == patience or is_decided:
-            time_out()
+    def receive_and_note(message: bytes) -> bytes:
+        nonlocal is_decided
+        reply = receive(message)
+        is_decided |= not noticed.is_set() and any(map(_decides, split(message), split(reply)))
         return reply
 
     with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
@@ -77,12 +69,18 @@ async def time_out_and_repeat(
             stack.callback(client.close)
             await client.replies()
         timer = server.sessions[max(server.sessions) - len(others)].timer
-        patch.setattr(gateway.store, "receive", receive_and_count)
+        # A request takes one iteration in the client's send buffer, and one on its way to the store.
+        call_soon = asyncio.get_running_loop().call_soon
+        timer.on_close.append(partial(call_soon, call_soon, noticed.set))
+        patch.setattr(gateway.store, "receive", receive_and_note)
         counted = gateway.metrics.commands.total()
         first.send(requests)
-        while not timed_out.is_set() and gateway.metrics.commands.total() < counted + len(requests):
-            await asyncio.sleep(0)
-        time_out()  # requests without an effect may end sooner
+        for _ in range(patience):
+            if not is_decided and gateway.metrics.commands.total() < counted + len(requests):
+                await asyncio.sleep(0)
+        first.close()
+        for other in others:
+            other.send(requests)
         replies = [await other.replies() for other in others]
     return is_decided, replies
 

@@ -16,8 +16,6 @@ pytestmark = pytest.mark.xdist_group("layers")  # all tests use the same syntax 
 
 ROOT = Path(__file__).parents[1]
 SOURCE = ROOT / "nokv"
-CONSISTENCY = ROOT / "ops" / "consistency"
-"""The workloads and checkers are not installed, but follow the same rules as the package."""
 
 LEAVES = frozenset({"nokv"})
 """`from nokv import __version__` imports nothing else."""
@@ -108,7 +106,6 @@ ALLOWED: dict[str, frozenset[str]] = {
     "tables": frozenset({"access.rights", "client", "proto"}),
     "node": OUTSIDE | {"storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
-    "consistency": OUTSIDE,
     "gateway": frozenset({"client", "proto", "access", "router.refusals", "runtime.ports", "status"}),
     "cli.doctor": OUTSIDE | {"storage", "mvcc.records", "manifest.catalog", "manifest.identity"},
     "cli.recover": OUTSIDE | {"recovery", "storage", "manifest.identity", "control.tso"},
@@ -343,10 +340,12 @@ PURE = [
     "status.survival",
     "status.view",
     "status.events",
+    "testing.checkers",
+    "testing.checkers.history",
     "testing.lost_writes.ledger",
     "testing.memory.clock",
     "testing.memory.leader",
-    "consistency.checkers",
+    "testing.checkers.operations",
 ]
 """Packages and modules whose results depend only on their arguments."""
 
@@ -355,10 +354,10 @@ pytestmark = pytest.mark.xdist_group("layers")  # one process parses the sources
 
 
 def modules() -> dict[str, Path]:
-    """Dotted name below nokv or ops -> file, for every module of ours."""
+    """Dotted name below nokv -> file, for every module of ours."""
     found = {}
-    for path in sorted([*walk(SOURCE), *walk(CONSISTENCY)]):
-        parts = path.relative_to(ROOT).with_suffix("").parts[1:]
+    for path in sorted(walk(SOURCE)):
+        parts = path.relative_to(SOURCE).with_suffix("").parts
         name = ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
         found[name] = path
     return found
@@ -400,11 +399,11 @@ def imports(name: str) -> Iterator[tuple[str, str, int]]:
 
 
 def imported_modules(name: str) -> Iterator[tuple[str, int]]:
-    """Modules of ours that a module imports, as names below nokv or ops."""
+    """Modules of ours that a module imports, as names below nokv."""
     for module, attribute, line in imports(name):
-        top, _, dotted = (f"{module}.{attribute}" if attribute else module).partition(".")
-        if top not in ("nokv", "ops"):
+        if module != "nokv" and not module.startswith("nokv."):
             continue
+        dotted = f"{module}.{attribute}".removeprefix("nokv.") if attribute else module.removeprefix("nokv.")
         while dotted and dotted not in MODULES:
             dotted = dotted.rpartition(".")[0]
         yield dotted, line

@@ -8,6 +8,7 @@
 | `harness`, `faults` | kill, pause and partition these nodes |
 | `slow_network`, `node_clock` | delay the connections of these nodes, and set their clocks wrong |
 | `lost_writes` | clients that write, and the check that every acknowledged write is there |
+| `workloads`, `checkers` | clients that record their operations, and the checks of their consistency |
 | `left_locks` | finds the locks of dead transactions |
 
 Names are imported on first use, so a unit test in memory loads neither processes nor sockets.

@@ -25,13 +25,9 @@ from redis.asyncio import Connection
 import nokv
 from nokv.gateway.resp import MAY_BE_APPLIED
 from nokv.proto.gateway_keys import MARK
-from nokv.testing.cluster import ClusterError, LocalCluster
-from nokv.testing.ports import PortLease
-from ops.cluster_tests.checks.queues import check_queue
-from ops.cluster_tests.program import Log, Program
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, History, Outcome
-from ops.consistency.checkers.operations import (
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, History, Outcome
+from nokv.testing.checkers.operations import (
     AppendTo,
     CountJobs,
     FinishJob,
@@ -42,7 +38,11 @@ from ops.consistency.checkers.operations import (
     Step,
     TakeJob,
 )
-from ops.consistency.checkers.serializability.lists import check_serial_lists
+from nokv.testing.checkers.serializability.lists import check_serial_lists
+from nokv.testing.cluster import ClusterError, LocalCluster
+from nokv.testing.ports import PortLease
+from ops.cluster_tests.checks.queues import check_queue
+from ops.cluster_tests.program import Log, Program
 
 GATEWAYS: Final = 2
 WRITERS: Final = 3

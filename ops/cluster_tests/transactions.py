@@ -1,10 +1,10 @@
 """Runs transactions while servers and clients are killed, and checks every one of them.
 
-Client processes run the workloads of ops.consistency.workloads (banks, lists, registers, counters, a ring, scans,
-watches, serializable transactions) on a real cluster. A random server process is killed every 3 s, and a random client
-every 5 s. A new client replaces each killed one, so other clients must resolve its locks. `--hurt node` kills whole
-nodes and starts them again, `--hurt pause` suspends server processes, and `--hurt mix` does all three. At the end,
-every second client is killed, the others stop, and all data are read once more. The run passes if:
+Client processes run the workloads of nokv.testing.workloads (banks, lists, registers, counters, a ring, scans, watches,
+serializable transactions) on a real cluster. A random server process is killed every 3 s, and a random client every
+5 s. A new client replaces each killed one, so other clients must resolve its locks. `--hurt node` kills whole nodes and
+starts them again, `--hurt pause` suspends server processes, and `--hurt mix` does all three. At the end, every second
+client is killed, the others stop, and all data are read once more. The run passes if:
 
 - all histories are valid: registers are linearizable; lists have no anomaly that snapshot isolation in real time
   forbids (G0, G1a, G1b, G1c, lost update and all other cycles); serializable transactions have no cycle at all; every
@@ -32,19 +32,19 @@ from msgspec import Struct
 import nokv
 from nokv.proto.ids import StoreId, Ts
 from nokv.proto.region import printable
+from nokv.testing.checkers.history import PROCESSES_MAX, Call, Event, History, Outcome, Phase, calls_of, merge, tally
+from nokv.testing.checkers.operations import Audit, ListTransaction, Rotate, Transfer, Walk, WriteTogether
 from nokv.testing.cluster import ClusterError, LocalCluster
 from nokv.testing.faults import pick_child, suspended
 from nokv.testing.left_locks import left_locks
 from nokv.testing.local_node import kill_processes
+from nokv.testing.workloads.catalog import WORKLOADS
+from nokv.testing.workloads.client_process import ClientProcess, ClientSettings
+from nokv.testing.workloads.site import Site, Workload
 from ops.cluster_tests.checks.counter_sum import Options as SumOptions
 from ops.cluster_tests.checks.counter_sum import Sum, add_up
 from ops.cluster_tests.load import SHOWN, unequal_regions
 from ops.cluster_tests.program import Log, Program
-from ops.consistency.checkers.history import PROCESSES_MAX, Call, Event, History, Outcome, Phase, calls_of, merge, tally
-from ops.consistency.checkers.operations import Audit, ListTransaction, Rotate, Transfer, Walk, WriteTogether
-from ops.consistency.workloads.catalog import WORKLOADS
-from ops.consistency.workloads.client_process import ClientProcess, ClientSettings
-from ops.consistency.workloads.site import Site, Workload
 
 MIXED: Final = "mixed"
 COUNTER: Final = "counter"

@@ -19,7 +19,7 @@ TOOLS = {"node", "cli", "testing"}
 @cache
 def source() -> str:
     """All Python code that the pages describe."""
-    files = [path for top in ("nokv", "ops/consistency", "tests/sim") for path in sorted((ROOT / top).rglob("*.py"))]
+    files = [path for top in ("nokv", "tests/sim") for path in sorted((ROOT / top).rglob("*.py"))]
     return "\n".join(path.read_text() for path in files)
 
 

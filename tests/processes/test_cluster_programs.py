@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from nokv.testing.workloads.catalog import WORKLOADS
 from ops.cluster_tests import (
     crashes,
     hot_region,
@@ -16,7 +17,6 @@ from ops.cluster_tests import (
 )
 from ops.cluster_tests.checks.counter_sum import Options as SumOptions
 from ops.cluster_tests.checks.counter_sum import add_up
-from ops.consistency.workloads.catalog import WORKLOADS
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(300)]
 

@@ -10,5 +10,5 @@ can also crash between two steps of the code (sites.py).
   generator, which is derived from the seed.
 - Nothing depends on the order of hashes or addresses, so a seed has the same fingerprint on every machine.
 
-The operations of clients are in ops.consistency.workloads, and the checks of their results in ops.consistency.checkers.
+The operations of clients are in nokv.testing.workloads, and the checks of their results in nokv.testing.checkers.
 """

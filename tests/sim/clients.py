@@ -5,7 +5,7 @@
   send anything to the cluster.
 - Timestamps must rise in real time, whichever client requests them.
 
-ops.consistency.workloads has the operations of each workload and the checks of its history.
+nokv.testing.workloads has the operations of each workload and the checks of its history.
 """
 
 import asyncio
@@ -19,8 +19,8 @@ from nokv import AsyncClient, NokvError
 from nokv.client.connections.connection import Dial
 from nokv.config import GcSection
 from nokv.proto.frame import Kind
-from ops.consistency.checkers.history import History
-from ops.consistency.workloads.site import Site, Workload
+from nokv.testing.checkers.history import History
+from nokv.testing.workloads.site import Site, Workload
 from tests.sim.cluster import Cluster
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.environment.network import FIRST_CLIENT

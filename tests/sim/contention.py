@@ -13,13 +13,13 @@ from functools import partial
 from typing import ClassVar, Final
 
 import nokv
-from ops.consistency.checkers.counter import check_counters
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call
-from ops.consistency.checkers.operations import Add, Get, Put
-from ops.consistency.workloads.naming import key_of, of_value, to_value
-from ops.consistency.workloads.registers import add, read
-from ops.consistency.workloads.site import Actor, Site, until_answered
+from nokv.testing.checkers.counter import check_counters
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.operations import Add, Get, Put
+from nokv.testing.workloads.naming import key_of, of_value, to_value
+from nokv.testing.workloads.registers import add, read
+from nokv.testing.workloads.site import Actor, Site, until_answered
 
 COUNTED: Final = "counted"
 EQUAL: Final = tuple(key_of(f"equal{at}") for at in range(3))

@@ -20,10 +20,10 @@ from nokv.client.connections.connection import Connection, Dial, Endpoint, Liste
 from nokv.config import ScheduleSection
 from nokv.proto.frame import Frame, Kind, split
 from nokv.proto.kv import WRITE_KINDS
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, Phase
-from ops.consistency.workloads.serializable.running import split_at
-from ops.consistency.workloads.site import Site, Workload, until_done
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, Phase
+from nokv.testing.workloads.serializable.running import split_at
+from nokv.testing.workloads.site import Site, Workload, until_done
 from tests.sim.clients import OPERATOR
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.layers.table import NAME, Records

@@ -29,17 +29,17 @@ from nokv.config import (
     router_count,
 )
 from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
-from ops.consistency.workloads.bank import Bank
-from ops.consistency.workloads.catalog import WORKLOADS
-from ops.consistency.workloads.counter import Counter
-from ops.consistency.workloads.lists import Lists
-from ops.consistency.workloads.registers import Registers
-from ops.consistency.workloads.ring import Ring
-from ops.consistency.workloads.scans import Scans
-from ops.consistency.workloads.serializable.lists import SerialLists, StrictLists
-from ops.consistency.workloads.serializable.ranges import SerialRanges, StrictRanges
-from ops.consistency.workloads.site import Workload
-from ops.consistency.workloads.watch import Watching
+from nokv.testing.workloads.bank import Bank
+from nokv.testing.workloads.catalog import WORKLOADS
+from nokv.testing.workloads.counter import Counter
+from nokv.testing.workloads.lists import Lists
+from nokv.testing.workloads.registers import Registers
+from nokv.testing.workloads.ring import Ring
+from nokv.testing.workloads.scans import Scans
+from nokv.testing.workloads.serializable.lists import SerialLists, StrictLists
+from nokv.testing.workloads.serializable.ranges import SerialRanges, StrictRanges
+from nokv.testing.workloads.site import Workload
+from nokv.testing.workloads.watch import Watching
 from tests.sim.contention import Contention
 from tests.sim.layers.lock import Locking
 from tests.sim.layers.queue import Queueing

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import ClassVar, Final
 
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, Outcome
-from ops.consistency.checkers.operations import Audit, Include
-from ops.consistency.workloads.naming import key_of
-from ops.consistency.workloads.site import Actor, Site, until_answered
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, Outcome
+from nokv.testing.checkers.operations import Audit, Include
+from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.site import Actor, Site, until_answered
 
 WATCHED: Final = 32
 """Number of the latest writes that a snapshot looks at."""

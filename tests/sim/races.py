@@ -14,14 +14,14 @@ from collections.abc import Sequence
 from functools import partial
 from typing import ClassVar, Final
 
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call
-from ops.consistency.checkers.operations import AppendTo, ListTransaction, ReadList, Step
-from ops.consistency.checkers.serializability.lists import check_serial_lists
-from ops.consistency.workloads.lists import decode_list
-from ops.consistency.workloads.naming import key_of
-from ops.consistency.workloads.serializable.running import use_once
-from ops.consistency.workloads.site import Actor, Site
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.operations import AppendTo, ListTransaction, ReadList, Step
+from nokv.testing.checkers.serializability.lists import check_serial_lists
+from nokv.testing.workloads.lists import decode_list
+from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.serializable.running import use_once
+from nokv.testing.workloads.site import Actor, Site
 
 STEP_S: Final = 0.01
 """The unit of delays and pauses: a few round trips of most simulated clusters."""

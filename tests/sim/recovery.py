@@ -40,10 +40,10 @@ from nokv.storage.engine import Reader
 from nokv.storage.keys import encode_key
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.wal.log import Wal
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call
+from nokv.testing.workloads.site import Site
 from ops.cluster_tests.checks.transfers import Balances, Told, TransferBank, amounts_of
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call
-from ops.consistency.workloads.site import Site
 from tests.sim.environment.disk import Part
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.environment.memory_disk import MemoryDisk

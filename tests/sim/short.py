@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig
-from ops.consistency.checkers.history import Phase
+from nokv.testing.checkers.history import Phase
 from tests.sim.options import MS, STRICT, Options, draw, log_uniform
 from tests.sim.world import SERVES_WITHIN_US, World
 

@@ -5,7 +5,7 @@
 
 import pytest
 
-from ops.consistency.checkers.operations import ListTransaction
+from nokv.testing.checkers.operations import ListTransaction
 from tests.sim.__main__ import replay
 from tests.sim.options import LAYERS, STRICT
 from tests.sim.runner import Job, many, one

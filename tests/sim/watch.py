@@ -7,7 +7,7 @@
 - Regions cover all keys, without overlaps.
 - After healing, all replicas reach the same applied index, and no lock is left.
 
-ops.consistency.checkers checks the results that clients have seen.
+nokv.testing.checkers checks the results that clients have seen.
 """
 
 from collections.abc import Iterable

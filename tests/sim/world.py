@@ -26,8 +26,8 @@ from nokv.config import NodeConfig, ScheduleSection, StorageSection, election_ti
 from nokv.manifest.processes import MERGED_AFTER_MS
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.runtime import fault_sites
-from ops.consistency.checkers.history import History, Outcome, tally
-from ops.consistency.workloads.site import Workload
+from nokv.testing.checkers.history import History, Outcome, tally
+from nokv.testing.workloads.site import Workload
 from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster
 from tests.sim.contention import Contention

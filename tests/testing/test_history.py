@@ -2,7 +2,7 @@
 
 import pytest
 
-from ops.consistency.checkers.history import (
+from nokv.testing.checkers.history import (
     FOREVER,
     Event,
     History,
@@ -15,7 +15,7 @@ from ops.consistency.checkers.history import (
     merge,
     tally,
 )
-from ops.consistency.checkers.operations import AppendTo, Cas, Get, ListTransaction, Put, ReadList, ScanKeys
+from nokv.testing.checkers.operations import AppendTo, Cas, Get, ListTransaction, Put, ReadList, ScanKeys
 
 
 def recorded() -> History:

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import nokv
 from nokv.testing.lost_writes.ledger import Ledger, encode_version
+from nokv.testing.workloads.naming import in_form
 
-ALPHANUMERICS = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 VALUE_BYTES = 128
 PAUSE_AFTER_ERROR_S = 0.01
 
@@ -20,15 +20,6 @@ PAUSE_AFTER_ERROR_S = 0.01
 def key_of(number: int) -> bytes:
     """The key with this number: hexadecimal text, alphanumeric text or plain bytes, evenly distributed."""
     return in_form(hashlib.blake2b(b"%d" % number, digest_size=12).digest(), number)
-
-
-def in_form(digest: bytes, choice: int) -> bytes:
-    """A hash as hexadecimal text, alphanumeric text or plain bytes, depending on `choice`."""
-    if choice % 3 == 0:
-        return digest.hex().encode()
-    if choice % 3 == 1:
-        return bytes(ALPHANUMERICS[byte % len(ALPHANUMERICS)] for byte in digest)
-    return digest
 
 
 class Writers:

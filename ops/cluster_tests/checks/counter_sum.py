@@ -13,8 +13,8 @@ from msgspec import Struct
 
 import nokv
 from nokv.testing.cluster import LocalCluster
-from ops.consistency.workloads.counter import increment
-from ops.consistency.workloads.naming import key_of, of_value
+from nokv.testing.workloads.counter import increment
+from nokv.testing.workloads.naming import key_of, of_value
 
 KEY = key_of("sum")
 

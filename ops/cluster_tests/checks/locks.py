@@ -11,9 +11,9 @@ A lease may expire at any time, so a holder may be wrong about having the lock. 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, Outcome
-from ops.consistency.checkers.operations import ReadTokens, UseLock
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, Outcome
+from nokv.testing.checkers.operations import ReadTokens, UseLock
 
 _Uses = Sequence[tuple[Call, UseLock]]
 

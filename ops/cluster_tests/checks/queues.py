@@ -11,9 +11,9 @@ The workers must finish all attempts of a job in the same way, with a counter or
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, Outcome
-from ops.consistency.checkers.operations import CountJobs, FinishJob, PutJob, TakeJob
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, Outcome
+from nokv.testing.checkers.operations import CountJobs, FinishJob, PutJob, TakeJob
 
 
 def check_queue(calls: Iterable[Call]) -> list[Anomaly]:

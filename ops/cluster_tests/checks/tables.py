@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, Outcome
-from ops.consistency.checkers.linearizability import check_registers
-from ops.consistency.checkers.operations import (
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, Outcome
+from nokv.testing.checkers.linearizability import check_registers
+from nokv.testing.checkers.operations import (
     Cas,
     CheckTable,
     Delete,

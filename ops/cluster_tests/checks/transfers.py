@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import nokv
 from nokv.proto.key_text import decode
-from ops.consistency.workloads.naming import key_of
+from nokv.testing.workloads.naming import key_of
 
 AMOUNT_MAX: Final = 10
 PAUSE_S: Final = 0.05

@@ -22,15 +22,15 @@ import uvloop
 from msgspec import Struct
 
 import nokv
+from nokv.testing.checkers.history import History, tally
+from nokv.testing.checkers.operations import Follow, SeenChange, SeenCommit
 from nokv.testing.cluster import LocalCluster
+from nokv.testing.workloads.naming import of_value
+from nokv.testing.workloads.site import Actor, Site
+from nokv.testing.workloads.watch import Watching, write_together
 from ops.cluster_tests.load import SHOWN, WAIT_S
 from ops.cluster_tests.program import Log, Program
 from ops.cluster_tests.watching.damage import REGION_CHANGES, Damage, new_cluster
-from ops.consistency.checkers.history import History, tally
-from ops.consistency.checkers.operations import Follow, SeenChange, SeenCommit
-from ops.consistency.workloads.naming import of_value
-from ops.consistency.workloads.site import Actor, Site
-from ops.consistency.workloads.watch import Watching, write_together
 
 CONNECTED_S: Final = 0.5
 """The watcher that reconnects keeps a client for a random time up to this."""

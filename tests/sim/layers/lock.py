@@ -14,14 +14,14 @@ from msgspec.structs import replace
 import nokv
 from nokv.client.transactions.read_set import Isolation
 from nokv.recipes import AsyncLock
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, Phase
+from nokv.testing.checkers.operations import ReadTokens, UseLock
+from nokv.testing.workloads.lists import decode_list
+from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.serializable.running import pause_perhaps, split_at, use_once
+from nokv.testing.workloads.site import Actor, Site, until_answered
 from ops.cluster_tests.checks.locks import check_locks
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, Phase
-from ops.consistency.checkers.operations import ReadTokens, UseLock
-from ops.consistency.workloads.lists import decode_list
-from ops.consistency.workloads.naming import key_of
-from ops.consistency.workloads.serializable.running import pause_perhaps, split_at, use_once
-from ops.consistency.workloads.site import Actor, Site, until_answered
 
 LOGS: Final = {"near": key_of("near") + b"/log", "far": key_of("log of far")}
 """Name of a lock -> the key that its guarded transactions write."""

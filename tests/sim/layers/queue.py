@@ -13,13 +13,13 @@ from typing import ClassVar, Final, get_args
 import nokv
 from nokv.client.transactions.read_set import Isolation
 from nokv.recipes import AsyncJob, AsyncQueue
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.operations import CountJobs, FinishJob, PutJob, TakeJob
+from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.serializable.running import pause_perhaps, run_client, split_at, use_once
+from nokv.testing.workloads.site import Actor, Site, until_answered
 from ops.cluster_tests.checks.queues import check_queue
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call
-from ops.consistency.checkers.operations import CountJobs, FinishJob, PutJob, TakeJob
-from ops.consistency.workloads.naming import key_of
-from ops.consistency.workloads.serializable.running import pause_perhaps, run_client, split_at, use_once
-from ops.consistency.workloads.site import Actor, Site, until_answered
 
 PREFIX: Final = key_of("queue") + b"/"
 BORDERS: Final = (b"d", b"i", b"job:")

@@ -20,12 +20,12 @@ from msgspec.structs import astuple, replace
 
 import nokv
 from nokv.client.transactions.read_set import Isolation
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.operations import CheckTable, DeleteRow, FindRows, Row, WriteRow
+from nokv.testing.workloads.serializable.running import pause_perhaps, run_client, split_at, use_once
+from nokv.testing.workloads.site import Actor, Declined, Site, until_answered, until_done
 from ops.cluster_tests.checks.tables import check_table
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call
-from ops.consistency.checkers.operations import CheckTable, DeleteRow, FindRows, Row, WriteRow
-from ops.consistency.workloads.serializable.running import pause_perhaps, run_client, split_at, use_once
-from ops.consistency.workloads.site import Actor, Declined, Site, until_answered, until_done
 
 T = TypeVar("T")
 

@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Sequence
 from random import Random
 
-from ops.consistency.checkers.history import FOREVER, Call, Outcome, ProcessId
-from ops.consistency.checkers.operations import Operation
+from nokv.testing.checkers.history import FOREVER, Call, Outcome, ProcessId
+from nokv.testing.checkers.operations import Operation
 
 
 def call(operation: Operation, began: int, ended: int | None = None, *, failed: bool = False) -> Call:

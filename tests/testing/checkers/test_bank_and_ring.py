@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from ops.consistency.checkers.bank import check_bank
-from ops.consistency.checkers.history import Call, Outcome
-from ops.consistency.checkers.operations import Audit, Transfer, Walk
-from ops.consistency.checkers.ring import check_ring
+from nokv.testing.checkers.bank import check_bank
+from nokv.testing.checkers.history import Call, Outcome
+from nokv.testing.checkers.operations import Audit, Transfer, Walk
+from nokv.testing.checkers.ring import check_ring
 from tests.testing.checkers.making import call, in_sequence, intervals
 
 OPENING = {"a": 10, "b": 10}

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from ops.consistency.checkers.counter import check_counters
-from ops.consistency.checkers.history import Call
-from ops.consistency.checkers.operations import Add, Get
+from nokv.testing.checkers.counter import check_counters
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.operations import Add, Get
 from tests.testing.checkers.making import call, in_sequence, intervals
 from tests.testing.checkers.test_linearizability import can_be_ordered
 

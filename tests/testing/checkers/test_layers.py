@@ -3,11 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from ops.cluster_tests.checks.locks import check_locks
-from ops.cluster_tests.checks.queues import check_queue
-from ops.cluster_tests.checks.tables import check_table
-from ops.consistency.checkers.history import Call
-from ops.consistency.checkers.operations import (
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.operations import (
     CheckTable,
     CountJobs,
     DeleteRow,
@@ -20,6 +17,9 @@ from ops.consistency.checkers.operations import (
     UseLock,
     WriteRow,
 )
+from ops.cluster_tests.checks.locks import check_locks
+from ops.cluster_tests.checks.queues import check_queue
+from ops.cluster_tests.checks.tables import check_table
 from tests.testing.checkers.making import call, in_sequence
 
 Cases = dict[str, tuple[str | None, list[Call]]]

@@ -7,10 +7,10 @@ from random import Random
 import msgspec
 import pytest
 
-from ops.consistency.checkers.history import FOREVER, Call, Outcome, ProcessId
-from ops.consistency.checkers.linearizability import TooManyConfigurations, check_registers
-from ops.consistency.checkers.operations import Add, Cas, Delete, Get, Put, RegisterOperation
-from ops.consistency.checkers.register import Impossible, State, step
+from nokv.testing.checkers.history import FOREVER, Call, Outcome, ProcessId
+from nokv.testing.checkers.linearizability import TooManyConfigurations, check_registers
+from nokv.testing.checkers.operations import Add, Cas, Delete, Get, Put, RegisterOperation
+from nokv.testing.checkers.register import Impossible, State, step
 from tests.testing.checkers.making import call, in_sequence, intervals, respects_time
 
 # ---- the definition of linearizability, as a slow search ------------------------------------------------------------

@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from ops.consistency.checkers.history import Call, Outcome
-from ops.consistency.checkers.list_append import check_lists
-from ops.consistency.checkers.operations import AppendTo, ListTransaction, ReadList, Step
+from nokv.testing.checkers.history import Call, Outcome
+from nokv.testing.checkers.list_append import check_lists
+from nokv.testing.checkers.operations import AppendTo, ListTransaction, ReadList, Step
 from tests.testing.checkers.making import call, intervals
 
 Lists = dict[str, tuple[int, ...]]

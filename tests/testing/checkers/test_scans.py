@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from ops.consistency.checkers.history import Call, Outcome
-from ops.consistency.checkers.operations import Exclude, Include, ScanKeys
-from ops.consistency.checkers.scans import check_scans
+from nokv.testing.checkers.history import Call, Outcome
+from nokv.testing.checkers.operations import Exclude, Include, ScanKeys
+from nokv.testing.checkers.scans import check_scans
 from tests.testing.checkers.making import call, in_sequence, intervals, respects_time
 
 

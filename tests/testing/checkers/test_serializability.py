@@ -8,8 +8,8 @@ from typing import TypeVar
 import pytest
 from msgspec.structs import replace
 
-from ops.consistency.checkers.history import FOREVER, Call, Outcome
-from ops.consistency.checkers.operations import (
+from nokv.testing.checkers.history import FOREVER, Call, Outcome
+from nokv.testing.checkers.operations import (
     AppendTo,
     Exclude,
     ExcludeRange,
@@ -21,8 +21,8 @@ from ops.consistency.checkers.operations import (
     ScanKeys,
     Step,
 )
-from ops.consistency.checkers.serializability.lists import check_serial_lists
-from ops.consistency.checkers.serializability.ranges import check_serial_ranges
+from nokv.testing.checkers.serializability.lists import check_serial_lists
+from nokv.testing.checkers.serializability.ranges import check_serial_ranges
 from tests.testing.checkers.making import call, intervals
 
 State = TypeVar("State")

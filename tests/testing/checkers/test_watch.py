@@ -3,9 +3,9 @@
 import pytest
 
 from nokv.proto.ids import ts_of
-from ops.consistency.checkers.history import Call
-from ops.consistency.checkers.operations import Follow, GetAfterStart, SeenChange, SeenCommit, WriteTogether
-from ops.consistency.checkers.watch import check_watches
+from nokv.testing.checkers.history import Call
+from nokv.testing.checkers.operations import Follow, GetAfterStart, SeenChange, SeenCommit, WriteTogether
+from nokv.testing.checkers.watch import check_watches
 from tests.testing.checkers.making import call, in_sequence
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from nokv.client.transactions.read_set import Isolation
 from nokv.testing import AsyncMemoryClient
-from ops.consistency.checkers.history import Call, History, Outcome, calls_of, dump, load, tally
-from ops.consistency.workloads.serializable.lists import SerialLists
-from ops.consistency.workloads.serializable.ranges import SerialRanges
-from ops.consistency.workloads.site import Site
+from nokv.testing.checkers.history import Call, History, Outcome, calls_of, dump, load, tally
+from nokv.testing.workloads.serializable.lists import SerialLists
+from nokv.testing.workloads.serializable.ranges import SerialRanges
+from nokv.testing.workloads.site import Site
 from tests.client.fakes.simulation import VirtualLoop
 
 CLIENTS = 6

@@ -10,19 +10,19 @@ import pytest
 
 import nokv
 from nokv.region.presplit import split_keys
-from ops.consistency.checkers.finding import Anomaly
-from ops.consistency.checkers.history import Call, History, Outcome, dump, tally
-from ops.consistency.checkers.operations import Get, Put
-from ops.consistency.workloads.bank import Bank
-from ops.consistency.workloads.catalog import WORKLOADS
-from ops.consistency.workloads.counter import Counter
-from ops.consistency.workloads.lists import Lists, decode_list, encode_list
-from ops.consistency.workloads.naming import key_of
-from ops.consistency.workloads.registers import Registers
-from ops.consistency.workloads.ring import Ring
-from ops.consistency.workloads.scans import Scans
-from ops.consistency.workloads.site import Actor, Declined, Site, Workload
-from ops.consistency.workloads.watch import Watching
+from nokv.testing.checkers.finding import Anomaly
+from nokv.testing.checkers.history import Call, History, Outcome, dump, tally
+from nokv.testing.checkers.operations import Get, Put
+from nokv.testing.workloads.bank import Bank
+from nokv.testing.workloads.catalog import WORKLOADS
+from nokv.testing.workloads.counter import Counter
+from nokv.testing.workloads.lists import Lists, decode_list, encode_list
+from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.registers import Registers
+from nokv.testing.workloads.ring import Ring
+from nokv.testing.workloads.scans import Scans
+from nokv.testing.workloads.site import Actor, Declined, Site, Workload
+from nokv.testing.workloads.watch import Watching
 from tests.client.fakes.simulation import VirtualLoop
 from tests.testing.workloads.planted_store import BUGS, PlantedStore, Unknown
 

@@ -1,0 +1,108 @@
+"""Serializable transactions whose read is certainly outdated at their commit, and read sets beyond the limits of one
+log entry. No cycle shows a commit after an expiry or a wrong BoundsError, so these operations record how they end.
+
+Each workload names a prefix `near` in one of its regions, so that its own transactions can reach these limits too.
+"""
+
+import asyncio
+from functools import partial
+from typing import Final, get_args
+
+from msgspec.structs import replace
+
+import nokv
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import REFRESH_VISITED_MAX, SPANS_MAX
+from nokv.testing.checkers.operations import OutdatedRead, ReadCall
+from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.site import Actor, Declined, Site, until_done
+
+OUTDATING: Final = 0.06
+"""Share of the operations that have an outdated read."""
+WITH_DELETED_KEYS: Final = 0.3
+"""Probability that a run has more deleted keys than one log entry refreshes."""
+PADDING: Final = 0.01
+"""Probability that a transaction of the workload reads more than one log entry refreshes."""
+PADDING_IF_OUTDATED: Final = 0.1
+TTL_S: Final = 0.08
+"""Lifetime of the value that expires: several round trips of a slow cluster."""
+POLLS_MAX: Final = 20
+"""How often a transaction asks whether its value has expired. The oracle's clock may be slow."""
+
+
+async def prepare_padding(site: Site, near: bytes) -> None:
+    """In some runs, leave so many deleted keys that a region refuses to refresh their range in a one-phase commit."""
+    if site.random.random() < WITH_DELETED_KEYS:
+        keys = [near + b"deleted/%d" % at for at in range(REFRESH_VISITED_MAX + 1)]
+        await until_done(site, partial(site.db.delete_many, keys))
+
+
+async def pad_perhaps(site: Site, tx: "nokv.AsyncTxn", near: bytes, probability: float = PADDING) -> None:
+    """Sometimes read the deleted keys, or more absent keys than one request can name. Nobody changes either."""
+    dice = site.random.random()
+    if dice < probability:
+        await tx.get_many(near + b"absent/%d" % at for at in range(SPANS_MAX + 1))
+    elif dice < 4 * probability:
+        await anext(tx.scan(prefix=near + b"deleted/"), None)
+
+
+async def outdate(site: Site, actor: Actor, near: bytes) -> None:
+    """Run a transaction with an outdated read on new keys, in one region or in two."""
+    random, number = site.random, actor.new_value()
+    read_key = near + b"read/%d" % number
+    counter = near + b"counter/%d" % number if random.random() < 0.7 else key_of(f"counter{number}")
+    planned = OutdatedRead(random.choice(get_args(ReadCall)), expires=random.random() < 0.5)
+    await actor.perform(planned, partial(_run, site, near, read_key, counter))
+
+
+async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned: OutdatedRead) -> OutdatedRead:
+    """Both keys are equal in every snapshot. So the bounds can only fail because the read is outdated."""
+    db, random = site.db, site.random
+    await db.put_many({read_key: b"1", counter: b"1"}, ttl=TTL_S if planned.expires else None)
+    if planned.expires:
+        await _approach_expiry(db, read_key)
+    try:
+        async with db.begin(isolation="serializable") as tx:
+            if not await _read(tx, planned.call, read_key):
+                raise Declined("the value has expired already")
+            await pad_perhaps(site, tx, near, PADDING_IF_OUTDATED)
+            if planned.expires:
+                await _await_expiry(db, tx, read_key)
+            else:
+                await db.put_many({read_key: b"2", counter: b"2"})
+            await tx.get(counter, isolation="snapshot")  # after a pause, every commit would take a new timestamp
+            if random.random() < 0.3:
+                await tx.put(read_key, b"1")
+            await (tx.add(counter, 0, min=1, max=1) if random.random() < 0.5 else tx.put(counter + b"/copy", b"1"))
+    except (nokv.ConflictError, nokv.LockedError):
+        return replace(planned, end="conflict")
+    except nokv.BoundsError:
+        return replace(planned, end="BoundsError")
+    return replace(planned, end="commit")
+
+
+async def _read(tx: "nokv.AsyncTxn", call: ReadCall, key: bytes) -> bool:
+    """Whether the key has a value."""
+    if call == "get_many":
+        return key in await tx.get_many([key])
+    return await (tx.get(key) if call == "get" else anext(tx.scan(key, key + b"\0"), None)) is not None
+
+
+async def _approach_expiry(db: "nokv.AsyncClient", key: bytes) -> None:
+    """Wait until just before the expiry. A long transaction would take a new commit timestamp for other reasons."""
+    now = asyncio.get_running_loop().time
+    asked_s = now()
+    left_s = await db.ttl(key) or 0.0
+    await asyncio.sleep(left_s - 2 * (now() - asked_s) - 0.002)
+
+
+async def _await_expiry(db: "nokv.AsyncClient", tx: "nokv.AsyncTxn", key: bytes) -> None:
+    """Wait until the oracle has passed the expiry. A later read or `now` would raise the commit timestamp of `tx`."""
+    pair = await anext(tx.scan(key, key + b"\0", isolation="snapshot"))
+    for _ in range(POLLS_MAX):
+        async with db.begin() as clock:
+            left_ms = pair.expire_ms - physical_ms(Ts(clock.start_ts))
+        if left_ms <= 0:
+            return
+        await asyncio.sleep(min(TTL_S, left_ms / 1000))
+    raise Declined("the value does not expire")

@@ -1,0 +1,149 @@
+"""Runs the transactions of the serializable workloads, at times that make them overlap. Most bugs of a commit need
+three or four operations within a few round trips, which independent clients rarely produce.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from statistics import median
+from typing import Final, TypeAlias, TypeVar
+
+import nokv
+from nokv.client.transactions.read_set import Isolation
+from nokv.testing.checkers.history import Phase
+from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.site import Actor, Site, until_done
+
+Done = TypeVar("Done")
+Operate = Callable[[Site, Actor], Awaitable[None]]
+"""Plans and performs one operation."""
+Source: TypeAlias = "nokv.AsyncClient | nokv.AsyncTxn | nokv.AsyncSnapshot"
+"""Everything that can read keys at one timestamp."""
+
+AUDITING: Final = 0.25
+"""Share of the operations that are audits."""
+READ_SHARES: Final = (0.0, 0.0, 0.5, 0.5, 0.5, 0.5, 0.5, 1.0)
+"""Each other operation chooses one of these probabilities that a step is a read."""
+PAUSING: Final = 0.15
+"""Probability of a pause after the begin of a transaction, and of a pause before its commit."""
+PAUSE_S_MAX: Final = 0.1
+STEP_PAUSING: Final = 0.5
+"""Probability of a short pause at each of these places in a strict workload."""
+STEP_PAUSE_S_MAX: Final = 0.008
+READING_LATE: Final = 0.15
+"""Share of the operations of a strict workload that call `read_late`."""
+LANES: Final = 3
+"""Operations of a client in one burst."""
+FIRST_USE: Final = 0.8
+"""Probability that a run begins with a serializable commit. The first such commit needs all nodes."""
+
+
+async def use_once(site: Site) -> None:
+    """Commit an atomic operation before the faults begin, in most runs. The others show what happens without it."""
+
+    async def use() -> None:
+        # A node that is lost before the cluster has recorded its data format keeps the format low.
+        with suppress(nokv.UpgradeRequiredError):
+            async with site.db.begin(isolation="serializable") as tx:
+                await tx.max(key_of("first use"), 1)
+
+    if site.random.random() < FIRST_USE:
+        await until_done(site, use)
+
+
+async def split_at(site: Site, borders: Sequence[bytes]) -> None:
+    """Let regions begin at these keys. A store in memory must have the borders already."""
+
+    async def split() -> None:
+        starts = {route.region.start for route in await site.db.cluster.regions()}
+        if not starts.issuperset(borders):
+            await site.db.cluster.split(*borders)
+
+    await until_done(site, split)
+
+
+async def run_client(site: Site, operations: int, operate: Operate) -> None:
+    """Call `operate` up to `operations` times. A client with a pace keeps its mean rate, but acts in bursts."""
+    if not site.pace_s:
+        await _run_lane(site, operations, operate, beat_s=0.0)
+        return
+    lanes = [site._replace(client=site.client * LANES + at, pace_s=0.0) for at in range(LANES)]
+    await asyncio.gather(*(_run_lane(lane, operations // LANES, operate, LANES * site.pace_s) for lane in lanes))
+
+
+async def _run_lane(site: Site, operations: int, operate: Operate, beat_s: float) -> None:
+    """Begin each operation shortly after a multiple of `beat_s`. The delay is at most the duration of a typical
+    operation, so the operations of all clients overlap, however fast the cluster is."""
+    actor, now = Actor(site), asyncio.get_running_loop().time
+    durations_s = deque([0.0], maxlen=9)
+    for _ in range(operations):
+        if beat_s:
+            await asyncio.sleep(beat_s - now() % beat_s + min(beat_s, median(durations_s)) * site.random.random())
+        if site.stopping():
+            break
+        began_s = now()
+        await operate(site, actor)
+        durations_s.append(now() - began_s)
+    await actor.settle()
+
+
+def strict(site: Site, actor: Actor) -> Site:
+    """The site of an actor whose transactions often pause shortly, and record their snapshots and commits."""
+    return site._replace(step_pause_s=STEP_PAUSE_S_MAX, note=actor.note)
+
+
+async def pause_perhaps(site: Site) -> None:
+    """Sometimes wait, usually for a short time."""
+    if site.step_pause_s and site.random.random() < STEP_PAUSING:
+        await asyncio.sleep(site.step_pause_s * site.random.random() ** 3)
+    elif site.random.random() < PAUSING:
+        await asyncio.sleep(PAUSE_S_MAX * site.random.random() ** 2)
+
+
+async def transact(site: Site, isolation: Isolation, steps: Callable[["nokv.AsyncTxn"], Awaitable[Done]]) -> Done:
+    """Run the steps in a transaction, with one attempt or with retries. The two wait for locks in different ways.
+
+    `run` may take its snapshot as late as the first read. So `steps` must note the snapshot after each read.
+    """
+
+    async def attempt(tx: "nokv.AsyncTxn") -> Done:
+        if tx.attempt > 1:
+            site.note(Phase.RETRY)
+        await pause_perhaps(site)
+        done = await steps(tx)
+        await pause_perhaps(site)
+        if tx.size_bytes:
+            site.note(Phase.COMMIT)
+        return done
+
+    if site.random.random() < 0.6:
+        return await site.db.run(attempt, isolation=isolation)
+    async with site.db.begin(isolation=isolation) as tx:
+        site.note(Phase.SNAPSHOT)
+        return await attempt(tx)
+
+
+async def audit(site: Site, read: Callable[["nokv.AsyncTxn"], Awaitable[Done]]) -> Done:
+    """Take a snapshot during a burst, and read it afterwards. A read at once would force later commits above its
+    timestamp, and so hide those that are too low."""
+    async with site.db.begin() as tx:
+        await _wait_with_snapshot(site)
+        return await read(tx)
+
+
+async def read_late(site: Site, read: Callable[["nokv.AsyncSnapshot"], Awaitable[Done]]) -> Done:
+    """As `audit`, with `snapshot()` or with a timestamp of `now()`."""
+    if site.random.random() < 0.5:
+        async with site.db.snapshot() as snapshot:
+            await _wait_with_snapshot(site)
+            return await read(snapshot)
+    ts = await site.db.now()
+    await _wait_with_snapshot(site)
+    async with site.db.snapshot(ts) as snapshot:
+        return await read(snapshot)
+
+
+async def _wait_with_snapshot(site: Site) -> None:
+    site.note(Phase.SNAPSHOT)
+    await asyncio.sleep(PAUSE_S_MAX * site.random.random())

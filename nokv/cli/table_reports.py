@@ -21,7 +21,7 @@ from msgspec import structs
 import nokv
 from nokv.access.rights import rights_of
 from nokv.cli.common.entry import CommandError, unread
-from nokv.cli.common.output import emit_json, table, write_line
+from nokv.cli.common.output import counted, emit_json, table, write_line
 from nokv.cli.common.questions import ask_to_continue
 from nokv.client._sync.space_calls import Readable
 from nokv.client.routing.key_range import KeyRange, prefix_end
@@ -157,9 +157,9 @@ def _print_json(report: nokv.CheckReport) -> None:
 
 def _print_text(report: nokv.CheckReport) -> None:
     count = len(report.differences)
-    found = _counted(count, "difference") if count else "no differences"
+    found = counted(count, "difference") if count else "no differences"
     more = " or more" if count == DIFFERENCES_MAX else ""
-    click.echo(f"{report.table}: {_counted(report.records, 'record')}, {found}{more}")
+    click.echo(f"{report.table}: {counted(report.records, 'record')}, {found}{more}")
     for difference in report.differences:
         click.echo(_harmless(f"  {difference}"))
     for index, what in report.unchecked.items():
@@ -176,10 +176,6 @@ def stored_definition(view: Readable, layout: Layout) -> Definition:
 
 def _with_state(name: str, state: str) -> str:
     return name if state == "ready" else f"{name} ({state})"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _harmless(text: str) -> str:

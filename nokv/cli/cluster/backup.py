@@ -39,7 +39,7 @@ from nokv.cli.cluster import continuous_backup
 from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import NODES, json_option, prefix_option, table_option, timeout_option
-from nokv.cli.common.output import duration, emit_json, key_from_argument, range_text
+from nokv.cli.common.output import counted, duration, emit_json, key_from_argument, range_text
 from nokv.cli.common.paths import LocalPath, SecretFile
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
 from nokv.client.routing.key_range import KeyRange
@@ -437,20 +437,20 @@ def _plan_text(plan: RestorePlan) -> str:
     expected = plan.expected
     lines = [
         f"would restore the state of {time_of(expected.chain[-1])}, timestamp {expected.chain[-1]}",
-        f"would write {_keys(expected.keys)}, of which the cluster has {plan.overwritten:,} now",
+        f"would write {counted(expected.keys, 'key')}, of which the cluster has {plan.overwritten:,} now",
     ]
     lines += [f"would add {added}" for added in _setup_texts(plan.setup)]
     if plan.setup.enables_access:
         lines.append("would enable the access rights")
     if expected.expired:
-        lines.append(f"would skip {_keys(expected.expired)} whose values have expired")
+        lines.append(f"would skip {counted(expected.expired, 'key')} whose values have expired")
     lines += [f"would leave alone {range_text(keys.start, keys.end)}" for keys in expected.missing]
     if expected.jump_ms:
         lines.append(f"would move the cluster's time {duration(expected.jump_ms)} forward")
     if expected.kept:
-        lines.append(f"would keep {_keys(expected.kept)} that the backup lacks")
+        lines.append(f"would keep {counted(expected.kept, 'key')} that the backup lacks")
     if expected.deleted:
-        lines.append(f"would delete {_keys(expected.deleted)} that the backup lacks:")
+        lines.append(f"would delete {counted(expected.deleted, 'key')} that the backup lacks:")
         lines += [f"  {escaped(key)}" for key in plan.first_deleted]
         if more := expected.deleted - len(plan.first_deleted):
             lines.append(f"  and {more:,} more")
@@ -475,12 +475,12 @@ def _print_restored(done: Restored, took_s: float) -> None:
     for keys in done.missing:
         click.echo(f"not restored, because the backup lacks them: {range_text(keys.start, keys.end)}")
     if done.kept:
-        click.echo(f"kept {_keys(done.kept)} that the backup lacks; --replace deletes such keys")
+        click.echo(f"kept {counted(done.kept, 'key')} that the backup lacks; --replace deletes such keys")
     if done.deleted:
-        click.echo(f"deleted {_keys(done.deleted)} that the backup lacks")
+        click.echo(f"deleted {counted(done.deleted, 'key')} that the backup lacks")
     if done.delayed:
         click.echo(
-            f"the expiry of {_keys(done.delayed)} is slightly late, because other programs used the cluster; "
+            f"the expiry of {counted(done.delayed, 'key')} is slightly late, because other programs used the cluster; "
             "if they belong to tables, raise the data format and repeat the restore with --overwrite"
         )
     if done.jump_ms:
@@ -518,10 +518,6 @@ def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
 def _ranges_json(ranges: Iterable[KeyRange]) -> list[dict[str, str]]:
     """Ranges of keys, for JSON. An empty end is no bound."""
     return [{"start": encode(keys.start), "end": encode(keys.end)} for keys in ranges]
-
-
-def _keys(count: int) -> str:
-    return f"{count:,} key{'' if count == 1 else 's'}"
 
 
 def run_with_client(connect: Callable[[], "nokv.AsyncClient"], work: Callable[["nokv.AsyncClient"], Awaitable[T]]) -> T:
@@ -580,9 +576,7 @@ def explained_failures() -> Iterator[None]:
 def first_of(group: ExceptionGroup[Exception]) -> Exception:
     """The first failure of several tasks. The others are its consequences."""
     error = group.exceptions[0]
-    while isinstance(error, ExceptionGroup):
-        error = error.exceptions[0]
-    return error
+    return first_of(error) if isinstance(error, ExceptionGroup) else error
 
 
 class Bars:

@@ -23,7 +23,7 @@ from nokv.proto.control import StoreInfo
 from nokv.proto.errors import ServerIsBusy, UnknownKind
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.placement.compaction import CompactionReport, CompactionStage, CompactReply, CompactRequest
-from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_FINE, EXIT_UNREACHABLE
 from nokv.status.holds import blocking_holds, described
 
 POLL_S: Final = 0.1
@@ -61,9 +61,7 @@ def compact(stores: tuple[int, ...], url: str, topology: str, timeout: float, as
     them.
     """
     with Reach(url, topology) as reach:
-        known = {int(store.id): store for store in reach.need(timeout_ms=int(min(timeout, 5) * 1000)).stores}
-        if unknown := [one for one in stores if one not in known]:
-            raise CommandError(f"there is no node {unknown[0]}: the cluster has {sorted(known)}", EXIT_USAGE)
+        known = reach.need_nodes(stores, timeout_ms=int(min(timeout, 5) * 1000))
         chosen = sorted(set(stores) or known)
         results = [one for id in chosen for one in NodeCompaction(reach.admin, known[id], timeout).run()]
         answers = reach.statuses(tuple(known.values()), regions=False, timeout_ms=1000).values()

@@ -249,9 +249,7 @@ def _set_blocked(
 ) -> int:
     timeout_ms = int(timeout * 1000)
     with Reach(url, topology) as reach:
-        stores = {int(store.id): store for store in reach.need(timeout_ms=timeout_ms).stores}
-        if unknown := [one for one in (store_id, *peers) if one not in stores]:
-            raise CommandError(f"there is no node {unknown[0]}: the cluster has {sorted(stores)}", EXIT_USAGE)
+        stores = reach.need_nodes((store_id, *peers), timeout_ms=timeout_ms)
         body = encode_body(ChaosRequest(tuple(StoreId(peer) for peer in sorted(set(peers)))))
         request = AdminRequest(address_of(stores[store_id]), Kind.CHAOS, body)
         try:

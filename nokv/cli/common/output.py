@@ -110,6 +110,11 @@ def table(header: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     return "\n".join(lines)
 
 
+def counted(count: int, noun: str) -> str:
+    """A number with its noun, such as "1 key" or "2,000 keys"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def duration(ms: int) -> str:
     """Format a duration, such as 2h14m, 41s or 800ms."""
     if ms < 1000:

@@ -6,6 +6,7 @@ for their status over HTTP, which does not wait behind requests, and over the cl
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -121,6 +122,13 @@ class Reach:
             )
         return cluster
 
+    def need_nodes(self, wanted: Iterable[int], *, timeout_ms: int) -> dict[int, StoreInfo]:
+        """All nodes by id. Raises as `need`, and with exit code 2 if a `wanted` node does not exist."""
+        known = {int(store.id): store for store in self.need(timeout_ms=timeout_ms).stores}
+        if unknown := [one for one in wanted if one not in known]:
+            raise CommandError(f"there is no node {unknown[0]}: the cluster has {sorted(known)}", EXIT_USAGE)
+        return known
+
     def statuses(
         self, stores: tuple[StoreInfo, ...], *, regions: bool, timeout_ms: int, summary: bool = False
     ) -> dict[str, StatusReply | str]:
@@ -130,9 +138,7 @@ class Reach:
             CommandError: the key lacks the right to monitor.
         """
 
-        def ask(some: Sequence[StoreInfo]) -> dict[str, StatusReply | str]:
-            return self._statuses(some, regions=regions, timeout_ms=timeout_ms, summary=summary)
-
+        ask = partial(self._statuses, regions=regions, timeout_ms=timeout_ms, summary=summary)
         return with_current_heartbeats(stores, ask)
 
     def _statuses(

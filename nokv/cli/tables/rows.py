@@ -54,7 +54,7 @@ class Table(NamedTuple):
     """Where the wanted columns are."""
 
 
-def read_table(lines: Iterator[str], wanted: Sequence[str] = (), separator: str | None = None) -> Table:
+def read_table(lines: Iterator[str], wanted: Sequence[str] = ()) -> Table:
     """Read a table that has the columns `wanted`. If none are named, the header is the first row with the most common
     number of fields.
 
@@ -64,14 +64,14 @@ def read_table(lines: Iterator[str], wanted: Sequence[str] = (), separator: str 
     """
     head, rest = _peek(lines)
     above = next((at for at, line in enumerate(head) if line.strip(_BLANK)), len(head))
+    separators = tuple(SEPARATORS)
     if above < len(head) and (named := _SEPARATOR_LINE.fullmatch(head[above])):
-        separator = separator or named[1]
+        separators = (named[1],)
         above += 1
     if above == len(head):
         if next(rest, None) is not None:
             raise HeaderError(f"no header: the first {HEAD_LINES} lines are blank; remove them", 1)
         return Table([], iter(()), ())
-    separators = (separator,) if separator else tuple(SEPARATORS)
     usual = _find_usual(head[above:], separators)
     header = _find_named(head[above:], wanted, separators) if wanted else usual
     if header is None:

@@ -12,7 +12,7 @@ stored in the engine and kept in memory.
 - A refused command is a reply, not an exception.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeVar, assert_never
 
 import msgspec
@@ -79,7 +79,8 @@ ChangeRecords returns RecordsChanged. A Refusal means that the command had no ef
 T = TypeVar("T")
 
 _META: Final = ColumnFamily.META
-_command_decoder: Final = msgspec.msgpack.Decoder(ControlCommand)
+decode_command: Final[Callable[[bytes], ControlCommand]] = msgspec.msgpack.Decoder(ControlCommand).decode
+"""Decodes the command of a CONTROL entry. Raises msgspec.DecodeError."""
 
 
 class ControlSnapshot(Struct, frozen=True):
@@ -97,16 +98,6 @@ class ControlSnapshot(Struct, frozen=True):
 
 class ControlSeedError(ValueError):
     """The given stores and regions cannot found a cluster. Nothing was changed."""
-
-
-def decode_command(body: bytes) -> ControlCommand:
-    """Decode the command of a CONTROL entry.
-
-    Raises:
-        msgspec.DecodeError: the bytes are no command.
-    """
-    command: ControlCommand = _command_decoder.decode(body)
-    return command
 
 
 class ControlState:

@@ -17,7 +17,6 @@ from nokv.proto.kv import REFRESH_VISITED_MAX
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.proto.updates import APPEND_BYTES_MAX
 
-KIB: Final = 1 << 10
 MIB: Final = 1 << 20
 VALUE_TTL_MS_MAX: Final = 1 << 40
 """Maximum time to live of a value, which is 34 years. The sum of the longest time to live and any physical time of the

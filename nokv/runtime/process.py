@@ -43,14 +43,6 @@ supervisor passes it only to the first process of each kind, so that a restarted
 ORIGINS_NAME: Final = "origins.json"
 """A file in the run directory; see `load_origins`."""
 
-_LEVELS: Final = {
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warning": logging.WARNING,
-    "error": logging.ERROR,
-}
-
-
 _reloaders: Final[list[Callable[[NodeConfig], None]]] = []
 _reloaded: Final[list[NodeConfig]] = []
 """The configuration of the last SIGHUP, if there was one."""
@@ -208,7 +200,7 @@ def log_to_stderr(log: LogSection, process: str) -> None:
 
 def set_level(level: str) -> None:
     """Set the log level by its name in the settings."""
-    logging.getLogger().setLevel(_LEVELS[level])
+    logging.getLogger().setLevel(level.upper())
 
 
 class TextLines(logging.Formatter):

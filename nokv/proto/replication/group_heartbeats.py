@@ -94,15 +94,11 @@ class GroupHeartbeats(Struct, array_like=True, frozen=True):
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DECODER: Final = msgspec.msgpack.Decoder(GroupHeartbeats)
+decode_group_heartbeats: Final = msgspec.msgpack.Decoder(GroupHeartbeats).decode
+"""The heartbeats in a frame's body. Raises one of DECODE_ERRORS for invalid bytes."""
 
 
 def encode_group_heartbeats(heartbeats: GroupHeartbeats) -> bytes:
     """The body of a frame. REQUIRES: at most GROUP_MESSAGES_MAX messages."""
     assert len(heartbeats.messages) <= GROUP_MESSAGES_MAX
     return _ENCODER.encode(heartbeats)
-
-
-def decode_group_heartbeats(body: bytes) -> GroupHeartbeats:
-    """The heartbeats in a frame's body. Raises one of DECODE_ERRORS for invalid bytes."""
-    return _DECODER.decode(body)

@@ -14,6 +14,7 @@ replicas make the same changes.
 The rules are in nokv.region (split, merge, membership), the steps in nokv.workers.region_changes.
 """
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Final
 
@@ -284,17 +285,7 @@ decode_merge_request: Final = msgspec.msgpack.Decoder(MergeRequest).decode
 decode_change_request: Final = msgspec.msgpack.Decoder(ChangePeersRequest).decode
 decode_changed: Final = msgspec.msgpack.Decoder(PeerChangeContext).decode
 decode_peer_removed: Final = msgspec.msgpack.Decoder(PeerRemoved).decode
-_admin_decoder: Final = msgspec.msgpack.Decoder(AdminCommand)
-_peer_decoder: Final = msgspec.msgpack.Decoder(MergeCheck)
-
-
-def decode_admin(body: bytes) -> AdminCommand:
-    """The command in the body of an ADMIN entry. Raises msgspec.DecodeError."""
-    command: AdminCommand = _admin_decoder.decode(body)
-    return command
-
-
-def decode_merge_check(body: bytes) -> MergeCheck:
-    """A check or its reply. Raises one of DECODE_ERRORS."""
-    message: MergeCheck = _peer_decoder.decode(body)
-    return message
+decode_admin: Final[Callable[[bytes], AdminCommand]] = msgspec.msgpack.Decoder(AdminCommand).decode
+"""The command in the body of an ADMIN entry. Raises msgspec.DecodeError."""
+decode_merge_check: Final[Callable[[bytes], MergeCheck]] = msgspec.msgpack.Decoder(MergeCheck).decode
+"""A check or its reply. Raises one of DECODE_ERRORS."""

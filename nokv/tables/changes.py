@@ -3,7 +3,7 @@
 Old entries are released before new entries are taken, so the records of one write may exchange their unique values.
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
 
 from nokv.client.results import KV
@@ -21,7 +21,8 @@ Values = dict[bytes, bytes | None]
 """Key -> its value. None: the key has no value."""
 Entries = dict[tuple[bytes, bytes], Indexer[R]]
 """The key of an entry and the encoded primary key of its record -> its index."""
-
+Primaries = dict[Indexer[R], list[bytes]]
+"""An index -> the encoded primary keys of some records."""
 
 Mode = Literal["put", "insert", "keep_ttl"]
 """What happens to an existing record: it is replaced, the write fails, or it keeps its expiry."""
@@ -66,9 +67,9 @@ class Plan(Generic[R]):
         """The writes of records."""
         self.old: Entries[R] = {}
         self.new: Final[Entries[R]] = {}
-        self.unknown: Final[dict[Indexer[R], list[bytes]]] = {}
+        self.unknown: Final[Primaries[R]] = {}
         """The primary keys of the old records whose entries cannot be computed."""
-        self._schema = schema
+        self._schema, self._puts, self._old_records = schema, puts, old
         for primary, raw in old.items():
             self._remove(primary, raw)
         for primary, record in puts.items():
@@ -85,13 +86,27 @@ class Plan(Generic[R]):
             probable[entry] = (EXPIRING if self._schema.layout.records + primary in expiring else PERMANENT) + primary
         return probable
 
-    def missing(self, stored: Values) -> Entries[R]:
-        """The entries that old records lack in ready indexes."""
-        return {
-            (entry, primary): indexer
-            for (entry, primary), indexer in self.old.items()
-            if not indexer.is_building and (stored[entry] or b"")[1:] != primary
-        }
+    def missing(self, stored: Values, searched: Primaries[R]) -> Primaries[R]:
+        """The old records that lack an entry in a ready index, so that their stored entries must be searched.
+
+        Raises:
+            TableError: such a record was `searched` already, or gets a new entry from a function.
+        """
+        missing: Primaries[R] = {}
+        for (entry, primary), indexer in self.old.items():
+            if not indexer.is_building and (stored[entry] or b"")[1:] != primary:
+                # A new entry of another function would be wrong for all other programs.
+                if primary in searched.get(indexer, ()) or (indexer.index.needs_function and primary in self._puts):
+                    raise indexer.mismatch(entry, primary)
+                missing.setdefault(indexer, []).append(primary)
+        return missing
+
+    def guesses(self, indexer: Indexer[R], primaries: Collection[bytes]) -> list[bytes]:
+        """The entries that old records may have: those of their new versions, and those without their type."""
+        entries = [entry for (entry, primary), owner in self.new.items() if owner is indexer and primary in primaries]
+        for primary in primaries:
+            entries += self._schema.probable_entries(indexer, primary, self._old_records[primary]) or ()
+        return entries
 
     def correct(self, indexer: Indexer[R], found: Mapping[bytes, Sequence[bytes]]) -> None:
         """Replace the computed entries of some old records in one index by their stored entries."""

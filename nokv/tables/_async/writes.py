@@ -9,7 +9,7 @@ A write depends on the definition, the old records and their entries.
   keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence, Set
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -116,7 +116,7 @@ async def write(
         if not is_expected and not is_assumed:
             if tx.assumptions:
                 await tx.confirm(layout.definition)
-            stored = await _read_entries(tx, schema, plan, old, puts)
+            stored = await _read_entries(tx, plan)
             positions = [layout.build_position(indexer.name) for indexer in plan.unknown if indexer.is_building]
     try:
         writes, locks = plan.changes(stored, expiries, postponed)
@@ -127,7 +127,7 @@ async def write(
         await tx.lock(*positions, *locks)
     await _write_with(tx, writes, keys, expiries)
     if is_assumed:
-        repair = partial(_repair, tx, schema, plan, old, puts, keys, expiries)
+        repair = partial(_repair, tx, plan, keys, expiries)
         tx.assumptions.append(Assumption(stored, writes.keys() - keys.keys(), repair))
     return len(old)
 
@@ -161,66 +161,42 @@ async def write_in_parts(
 
 
 async def _repair(
-    tx: AsyncTxn,
-    schema: Schema[Any, R],
-    plan: Plan[R],
-    old: Mapping[bytes, bytes],
-    puts: Container[bytes],
-    records: Mapping[bytes, bytes],
-    expiries: Mapping[bytes, Expiry],
+    tx: AsyncTxn, plan: Plan[R], records: Mapping[bytes, bytes], expiries: Mapping[bytes, Expiry]
 ) -> None:
     """Repeat a write with the stored entries. It keeps its plan, because the program may have changed the objects."""
-    writes, locks = plan.changes(await _read_entries(tx, schema, plan, old, puts), expiries)
+    writes, locks = plan.changes(await _read_entries(tx, plan), expiries)
     await tx.lock(*locks)
     await _write_with(tx, writes, records, expiries)
 
 
-async def _read_entries(
-    tx: AsyncTxn, schema: Schema[Any, R], plan: Plan[R], old: Mapping[bytes, bytes], puts: Container[bytes]
-) -> Values:
-    """The stored values of the entries of a plan, which is corrected if the `old` records have other entries."""
+async def _read_entries(tx: AsyncTxn, plan: Plan[R]) -> Values:
+    """The stored values of the entries of a plan, which is corrected if the old records have other entries."""
     unknown = plan.unknown
     while True:
         for indexer, primaries in unknown.items():
-            records = {primary: old[primary] for primary in primaries}
-            new = [entry for (entry, primary), owner in plan.new.items() if owner is indexer and primary in records]
-            plan.correct(indexer, await _find_entries(tx, schema, indexer, records, new))
+            await _correct(tx, plan, indexer, dict.fromkeys(primaries).keys())
         # The commit needs no refresh of these reads: it writes an entry, or else the record that the entry belongs to.
         keys = list(plan.expected())
         stored = (await tx.lookup(Query(keys), isolation="snapshot")).values if keys else {}
-        if not (missing := plan.missing(stored)):
+        if not (unknown := plan.missing(stored, searched=unknown)):
             return stored
-        searched, unknown = unknown, {}
-        for (entry, primary), indexer in missing.items():
-            # A new entry of another function would be wrong for all other programs.
-            if primary in searched.get(indexer, ()) or (indexer.index.needs_function and primary in puts):
-                raise indexer.mismatch(entry, primary)
-            unknown.setdefault(indexer, []).append(primary)
 
 
-async def _find_entries(
-    tx: AsyncTxn,
-    schema: Schema[Any, R],
-    indexer: Indexer[R],
-    records: Mapping[bytes, bytes],
-    new: Sequence[bytes],
-) -> dict[bytes, Sequence[bytes]]:
-    """The stored entries of records for which this program cannot compute them, by the encoded primary keys.
+async def _correct(tx: AsyncTxn, plan: Plan[R], indexer: Indexer[R], primaries: Set[bytes]) -> None:
+    """Give a plan the stored entries of old records for which this program cannot compute them.
 
-    An entry names its record. So this tries the entries of the records without their type and of their `new` versions,
-    and scans the index only for the remaining records.
+    An entry names its record. So this tries the guesses of the plan, and scans the index only for the other records.
     """
-    guesses = [*new, *(entry for one in records.items() for entry in schema.probable_entries(indexer, *one) or ())]
-    stored = {} if indexer.index.each else await tx.get_many(guesses, isolation="snapshot")
-    entries = {held[1:]: [entry] for entry, held in stored.items() if held[1:] in records}
-    wanted = records.keys() - entries.keys()
+    stored = {} if indexer.index.each else await tx.get_many(plan.guesses(indexer, primaries), isolation="snapshot")
+    entries = {held[1:]: [entry] for entry, held in stored.items() if held[1:] in primaries}
+    wanted = primaries - entries.keys()
     for keys in dict.fromkeys(map(indexer.place.range_for, sorted(wanted))):
         async for entry, held in tx.scan(keys.start, keys.end, page=SEARCH_PAGE, isolation="snapshot"):
             if held[1:] in wanted:
                 entries.setdefault(held[1:], []).append(entry)
-                if len(entries) == len(records) and not indexer.index.each:
+                if len(entries) == len(primaries) and not indexer.index.each:
                     break
-    return {primary: entries.get(primary, ()) for primary in records}
+    plan.correct(indexer, {primary: entries.get(primary, ()) for primary in primaries})
 
 
 async def prepare(

@@ -40,7 +40,6 @@ search       a lookup in an index that a migration replaces
 visits       the records that a loop or a change of many records visits
 changes      the plan of a write: the records and entries that it adds and removes
 comparison   the comparison of indexes with records
-findings     what a check finds in records and entries
 results      pages, progress and reports
 errors       the exceptions
 _async/      the calls: `table`, lookups in `selection` and `conditions`, `writes`, `catalog` (create,

@@ -3,17 +3,32 @@
 A record and its entry must agree in a *fact*: the primary key, the key of the entry, and the expiry time. The first
 pass adds the hash of each record's fact to a bucket, and subtracts the hash of each entry's fact. All sums are 0 if the
 index is correct. Otherwise a second pass collects the facts of some buckets that differ, and names the records.
+
+Without a record type, a check reads the fields as the annex describes them. If it cannot compute the values of an
+index, it still confirms that each entry has a record, and that each record has one entry where that must be so.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
+from nokv.client.errors import CodecError
+from nokv.client.results import KV
+from nokv.client.spaces.codecs import Json, Msgpack, Raw
 from nokv.tables import values
+from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, Layout
+from nokv.tables.errors import RecordError, TableError
+from nokv.tables.indexes import BAD_RECORD, Indexer, Record
 from nokv.tables.placement import Place
-from nokv.tables.results import Difference, DifferenceKind
+from nokv.tables.records.fields import MissingFieldError, rows_reader
+from nokv.tables.records.versions import OtherVersionError
+from nokv.tables.results import CheckReport, Difference, DifferenceKind
+from nokv.tables.schema import Schema
 from nokv.tables.values import shown
+
+R = TypeVar("R")
 
 BUCKETS: Final = 1 << 16
 """Sums for each index, which take up to 7 MB."""
@@ -83,6 +98,180 @@ class Details:
             yield Difference(index, shown(primary), kind, repr(shown(place.value(entry))) if entry else "")
 
 
+class Findings(Generic[R]):
+    """The state of one check. `_async/check.py` reads the records and entries, and adds them."""
+
+    def __init__(self, schema: Schema[Any, R], definition: Definition, annex: Annex, *, has_type: bool = True) -> None:
+        # Constant
+        self.layout: Final = schema.layout
+        self.places: Final = {name: schema.layout.place(name, index) for name, index in definition.indexes.items()}
+        self._schema = schema
+        self._definition = definition
+        self._annex = annex
+        self._has_type = has_type
+        self._key_of = rows_reader(schema.key.index, {} if has_type else annex.fields)
+        self._checks_keys = has_type or self._are_described(definition.key)
+
+        # Volatile
+        self.passes: dict[str, Sums | Details] = {}
+        """The current pass of each index that is compared by facts."""
+        self._indexers: dict[str, Indexer[R]] = {}
+        self._unknown: dict[str, set[bytes]] = {}
+        """For each of these indexes, the primary keys whose entries cannot be computed."""
+        self._records = self._other_versions = 0
+        self._entries: dict[str, int] = {}
+        self._differences: dict[str, Difference] = {}
+        """By their text, because both passes may find one."""
+        self.wrong_entries: Final[list[Difference]] = []
+        self._unchecked: dict[str, str] = {}
+        self._reasons: dict[str, str] = {}
+        self._undecided: Counter[str] = Counter()
+        """For each index whose entries are followed: why, and how many of their values could not be compared."""
+
+    def add_index(self, name: str) -> bool:
+        """Include an index in the check. Returns whether it needs `add_followed` for all its entries."""
+        index = self._definition.indexes[name]
+        if index.state != "ready":
+            self._unchecked[name] = f"everything, because the index is {index.state}"
+        elif (reason := self._add_indexer(name)) is None:
+            self.passes[name] = Sums()
+        else:
+            if index.has_one_entry:
+                self.passes[name] = Sums()
+            if self._is_comparable(name) or not index.has_one_entry:
+                self._reasons[name], self._entries[name] = reason, 0
+            else:
+                self._unchecked[name] = f"the values, because {reason}"
+        return name in self._reasons
+
+    def add_followed(self, name: str, pairs: list[KV], found: Mapping[bytes, bytes]) -> None:
+        """Compare entries that cannot be computed with their records in `found`."""
+        compares = self._is_comparable(name)
+        self._entries[name] += len(pairs)
+        for entry, holder in pairs:
+            value, outcome = self.places[name].value(entry), None
+            if (raw := found.get(self.layout.records + holder[1:])) is None:
+                outcome = compares  # the sums show it for an index with one entry for each record
+            elif compares:
+                with suppress(*DECODE_ERRORS, CodecError):  # the scan of the records reports it
+                    outcome = _agrees(value, self._definition.indexes[name].fields, self._schema.document(raw))
+            self._undecided[name] += outcome is None
+            if outcome is False:
+                self._note(name, holder[1:], "stale", repr(shown(value)))
+        if count := self._undecided[name]:
+            self._unchecked[name] = f"{f'{count:,} of ' if compares else ''}the values, because {self._reasons[name]}"
+
+    def begin_pass(self) -> None:
+        """Prepare for all records, and then for the entries of each index in `passes`."""
+        self._records = 0
+        self._entries.update(dict.fromkeys(self.passes, 0))
+
+    def add_record(self, pair: KV) -> None:
+        """Check a record, and add its facts to each pass."""
+        self._records += 1
+        primary = pair.key[len(self.layout.records) :]
+        if (record := self._decoded(primary, pair.value)) is not None and self._checks_keys:
+            self._check_key(record)
+        for name, sink in self.passes.items():
+            for entry in self._entries_of(name, primary, record):
+                sink.add_record(Fact(primary, entry, pair.expire_ms))
+
+    def add_entry(self, name: str, pair: KV) -> None:
+        """Add the fact of an entry to the pass of its index."""
+        self._entries[name] += 1
+        if (primary := pair.value[1:]) not in self._unknown.get(name, ()):
+            self.passes[name].add_entry(Fact(primary, pair.key if name in self._indexers else b"", pair.expire_ms))
+
+    def end_pass(self) -> None:
+        """Evaluate the passes. Afterwards, `passes` has only the indexes that need a second pass."""
+        ended, self.passes = self.passes, {}
+        if self._other_versions:
+            self._unchecked[""] = f"{self._other_versions:,} of the records, because they have another version"
+            self._other_versions = 0
+        for name, one in ended.items():
+            if len(self._unknown.get(name, ())) > FACTS_MAX:
+                self._unchecked[name] = f"everything, because more than {FACTS_MAX:,} records cannot be read"
+            elif isinstance(one, Details):
+                for difference in one.differences(name, self.places[name]):
+                    self._report(difference)
+                    self.wrong_entries.append(difference)
+            elif buckets := one.differing(self._records):
+                self.passes[name] = Details(buckets)
+
+    def report(self, ts: int) -> CheckReport:
+        """The result for a program."""
+        differences = tuple(self._differences.values())
+        return CheckReport(self.layout.name, ts, self._records, self._entries, differences, self._unchecked)
+
+    def _add_indexer(self, name: str) -> str | None:
+        """Returns the reason if the entries of an index cannot be computed."""
+        index = self._definition.indexes[name]
+        reason = "the function is needed" if index.needs_function else "the record type is needed"
+        if self._has_type or (not index.needs_function and self._are_described(index.used_fields)):
+            try:
+                self._indexers[name] = self._schema.indexer(self._definition, self._annex, name)
+                self._unknown[name] = set()
+                return None
+            except TableError as error:
+                reason = str(error)
+        return reason
+
+    def _is_comparable(self, name: str) -> bool:
+        """Whether an index that the annex does not describe can be compared with the stored fields."""
+        index = self._definition.indexes[name]
+        is_old = index.fields and self._annex.fields.keys().isdisjoint(set(index.fields) - {*self._definition.key})
+        return bool(is_old) and index.has_one_entry and self._definition.codec in FORMATS
+
+    def _are_described(self, fields: Mapping[str, object] | tuple[str, ...]) -> bool:
+        return all(field in self._annex.fields and self._annex.fields[field].read_as for field in fields)
+
+    def _decoded(self, primary: bytes, raw: bytes) -> Record[R] | None:
+        try:
+            return self._schema.decoded(primary, raw)
+        except RecordError as error:
+            if isinstance(error.__cause__, OtherVersionError):
+                self._other_versions += 1
+            else:
+                self._note("", primary, "unreadable", error.__cause__)
+            return None
+
+    def _check_key(self, record: Record[R]) -> None:
+        try:
+            (own,) = self._key_of(record.typed)
+            if values.encode(own) != record.primary:
+                self._note("", record.primary, "key", repr(values.value_of(own)))
+        except MissingFieldError as error:
+            self._note("", record.primary, "unreadable", f"it has no field {error.args[0]!r}")
+        except (*DECODE_ERRORS, TypeError) as error:
+            self._note("", record.primary, "unreadable", error)
+
+    def _entries_of(self, name: str, primary: bytes, record: Record[R] | None) -> list[bytes]:
+        """The keys of the entries that a record must have. b"" stands for an entry whose value is not known."""
+        if name not in self._indexers:
+            return [b""]
+        if record is not None:
+            try:
+                return self._indexers[name].entries(record)
+            except BAD_RECORD as error:
+                self._note(name, primary, "unreadable", error)
+        if len(self._unknown[name]) <= FACTS_MAX:
+            self._unknown[name].add(primary)
+        return []
+
+    def _note(self, index: str, primary: bytes, kind: DifferenceKind, detail: object) -> None:
+        self._report(Difference(index, shown(primary), kind, str(detail)))
+
+    def _report(self, difference: Difference) -> None:
+        if len(self._differences) < DIFFERENCES_MAX:
+            self._differences[str(difference)] = difference
+
+
+def untyped_schema(layout: Layout, definition: Definition) -> Schema[Any, Any]:
+    """A declaration of a stored table for a check without the record type."""
+    codec: Any = {"json": Json(object), "msgpack": Msgpack(object), "other": Raw()}[definition.codec]
+    return Schema(layout.name, codec, definition.key, {}, {}, version=definition.version)
+
+
 class SeenEntries:
     """The first pass of a search for duplicates: a Bloom filter, and the hashes of entries that it has had before."""
 
@@ -102,7 +291,7 @@ class SeenEntries:
             marks[second] |= bit
 
 
-def agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:
+def _agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:
     """Whether an encoded index value is that of a record that was decoded without its type, in an index of 0.3, whose
     fields the annex does not describe.
 

@@ -6,8 +6,9 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
 from nokv.tables._async.builder import find_duplicates
-from nokv.tables._async.check import PAGE, Check
+from nokv.tables._async.check import PAGE, compare
 from nokv.tables._async.walks import Walk
+from nokv.tables.comparison import Findings
 from nokv.tables.declaration import stored_or_new
 from nokv.tables.definition import Definition
 from nokv.tables.errors import subject
@@ -32,7 +33,7 @@ async def try_release(
             async for key, raw in Walk(snapshot, layout.record_place, page=PAGE):
                 trial.rehearsal.add(key[len(layout.records) :], raw)
             if names := trial.indexes_to_compare():
-                await (check := Check(snapshot, schema, trial.definition, trial.annex, has_type=True)).run(names)
+                await compare(snapshot, check := Findings(schema, trial.definition, trial.annex), names)
                 trial.add_differences(check.wrong_entries)
         for indexer, seen in trial.rehearsal.seen.items() if in_full else ():
             if error := await find_duplicates(db, schema, indexer, seen):

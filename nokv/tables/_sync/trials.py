@@ -8,8 +8,9 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError
 from nokv.tables._sync.builder import find_duplicates
-from nokv.tables._sync.check import PAGE, Check
+from nokv.tables._sync.check import PAGE, compare
 from nokv.tables._sync.walks import Walk
+from nokv.tables.comparison import Findings
 from nokv.tables.declaration import stored_or_new
 from nokv.tables.definition import Definition
 from nokv.tables.errors import subject
@@ -34,7 +35,7 @@ def try_release(
             for key, raw in Walk(snapshot, layout.record_place, page=PAGE):
                 trial.rehearsal.add(key[len(layout.records) :], raw)
             if names := trial.indexes_to_compare():
-                (check := Check(snapshot, schema, trial.definition, trial.annex, has_type=True)).run(names)
+                compare(snapshot, check := Findings(schema, trial.definition, trial.annex), names)
                 trial.add_differences(check.wrong_entries)
         for indexer, seen in trial.rehearsal.seen.items() if in_full else ():
             if error := find_duplicates(db, schema, indexer, seen):

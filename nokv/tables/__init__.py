@@ -34,7 +34,7 @@ rehearsal    what a release does with the stored records
 inference/   what is derived from the code of a program that does not declare its changes
 indexes      a declared index, the types of its keys, and the entries of a record
 records/     the stored form of records: types of fields, versions, and fields that a program does not know
-bounds       the ranges of keys that a lookup selects
+bounds       the ranges of keys that a lookup selects, and the check of the types of its arguments
 lookups      the arguments, page tokens and records of a selection
 search       a lookup in an index that a migration replaces
 visits       the records that a loop or a change of many records visits
@@ -42,7 +42,7 @@ changes      the plan of a write: the records and entries that it adds and remov
 comparison   the comparison of indexes with records
 results      pages, progress and reports
 errors       the exceptions
-_async/      the calls: `table`, lookups in `selection` and `conditions`, `writes`, `catalog` (create,
-             drop), `batches` for `builder` and `migration`, `trials` and `check`; all read ranges through `walks`
+_async/      the calls: `table`, lookups in `selection`, `writes`, `catalog` (create, drop),
+             `batches` for `builder` and `migration`, `trials` and `check`; all read ranges through `walks`
 _sync/       the same for threads, generated from _async by `ops/unasync.py`
 """

@@ -2,10 +2,14 @@
 
 Values of different types have no order, although their keys have one. So a bound selects only values of its own type.
 A bound on one field gives one range. A bound on several fields can give more, because each field has such gaps.
+
+A key, value or bound whose type the field does not have is refused, because it would select nothing, or everything. The
+record type decides where it can (records/field_types.py). Otherwise the stored keys do: a type is refused if they have
+only other types. A program asks them until it has found the type once.
 """
 
-from collections.abc import Iterable
-from typing import TypeVar
+from collections.abc import Iterable, Iterator
+from typing import Final, TypeVar
 
 from msgspec import Struct
 
@@ -14,11 +18,14 @@ from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.indexes import Order
+from nokv.tables.placement import Place
 
 K = TypeVar("K")
 
 Range = tuple[bytes, bytes]
 Columns = tuple[object, ...]
+
+_TIMES: Final = ("naive datetime", "aware datetime")
 
 
 class Bounds(Struct, frozen=True):
@@ -82,6 +89,48 @@ def selected(order: Order, bounds: Bounds) -> Selected:
     return Selected(order, base, kept, rows, has_gaps)
 
 
+class TypeProbe:
+    """Asks the stored keys for the type of the column that follows the columns `before`."""
+
+    def __init__(self, order: Order, before: Columns, column: object) -> None:
+        self._order, self._position, self._column = order, len(before), column
+        self._is_descending = self._position in order.index.descending
+        self.place: Final = Place(base := order.place.key(values.encode(before, order.index.descending)))
+        spans = (values.type_range(column), (values.ABOVE_NONE, values.ABOVE_ALL)) if len(base) < KEY_BYTES_MAX else ()
+        self.ranges: Final = [
+            KeyRange(*_mirrored(base, (start, end))) if self._is_descending else KeyRange(base + start, base + end)
+            for start, end in spans
+        ]
+        """The keys with the type of the column, and then those with any type. The first key decides."""
+
+    def decide(self, key: bytes) -> None:
+        """Remember the type of the column if this stored key has it. Otherwise this may raise TypeError."""
+        order, position, rest = self._order, self._position, self.place.value(key)
+        stored = values.TYPE_NAMES.get((values.inverted(rest) if self._is_descending else rest)[0])
+        if stored is not None and stored == values.type_name(self._column):
+            order.types_found.add((position, stored))
+        elif stored is not None and (not order.types_of(position).is_declared or stored in _TIMES):
+            raise order.wrong_type(position, self._column, [stored])
+
+
+def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
+    """A probe for each type that the record type cannot judge. Raises TypeError if it excludes the type of a column."""
+    asked = set()
+    for row in rows:
+        for position, column in enumerate(row.columns):
+            if (position, type(column)) in order.declared:
+                continue
+            given = values.type_name(column)
+            if given is None or (use := (position, given)) in order.types_found or use in asked:
+                continue
+            types = order.checked_types(position, column)
+            # Fields of dicts often mix types, and a value that no record has yet is a valid question.
+            may_be_absent = order.name is not None and order.index.fields and not row.is_bound
+            if given in _TIMES or not (types.is_declared or may_be_absent):
+                asked.add(use)
+                yield TypeProbe(order, row.columns[:position], column)
+
+
 def listed_keys(keys: Iterable[K]) -> list[K]:
     """The primary keys of a call for several records. Raises TypeError."""
     if isinstance(keys, str | bytes):
@@ -107,13 +156,13 @@ def _limited(order: Order, bounds: Bounds, first: Columns, base: bytes) -> tuple
     elif not any(at <= position < at + len(limit) for position in order.index.descending for limit in limits):
         ranges = _ranges(base, prefix, low, high)
     elif all(len(limit) == 1 for limit in limits):
-        ranges = [mirrored(base, one) for one in reversed(_ranges(b"", prefix, low, high))]
+        ranges = [_mirrored(base, one) for one in reversed(_ranges(b"", prefix, low, high))]
     else:
         raise UsageError("a bound has several fields, of which one is descending: pass a bound for one field")
     return ranges, [Row(first + limit, is_bound=True) for limit in limits]
 
 
-def mirrored(base: bytes, columns: Range) -> Range:
+def _mirrored(base: bytes, columns: Range) -> Range:
     """The keys in which a descending column follows `base` that would lie in a range if it were ascending."""
     low, high = columns
     return prefix_end(base + values.inverted(high)), prefix_end(base + values.inverted(low))

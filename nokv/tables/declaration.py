@@ -50,10 +50,9 @@ def raised(schema: Schema[Any, R], definition: Definition, annex: Annex) -> tupl
     """The definition and the annex with the version and the names of the program."""
     names = dict(zip(definition.key, schema.key.fields, strict=True))
     indexes = definition.indexes.copy()
-    for name, stored in definition.indexes.items():
-        if stored.state != "dropping":
-            indexes[name] = schema.index(definition, name, may_differ=True)
-            names.update(zip(stored.used_fields, indexes[name].used_fields, strict=True))
+    for name, stored in definition.maintained.items():
+        indexes[name] = schema.index(definition, name, may_differ=True)
+        names.update(zip(stored.used_fields, indexes[name].used_fields, strict=True))
     fields = {names[field]: stored for field, stored in annex.fields.items() if field in names}
     for field, one in fields.items():
         if one.path:  # a function may have changed the alias

@@ -133,6 +133,11 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     oldest: int = 1
     """No record has an older version."""
 
+    @property
+    def maintained(self) -> dict[str, IndexDefinition]:
+        """The indexes that are building or ready."""
+        return {name: index for name, index in self.indexes.items() if index.state != "dropping"}
+
     def with_index(self, name: str, index: IndexDefinition | None) -> Self:
         """The definition with this index, or without an index of this name."""
         others = {other: kept for other, kept in self.indexes.items() if other != name}
@@ -175,8 +180,7 @@ class Annex(Struct, frozen=True, omit_defaults=True):
 
     def for_fields_of(self, definition: Definition) -> Self:
         """The annex without the fields that the definition does not use."""
-        indexes = [index for index in definition.indexes.values() if index.state != "dropping"]
-        used = {*definition.key, *(field for index in indexes for field in index.used_fields)}
+        used = {*definition.key, *(field for index in definition.maintained.values() for field in index.used_fields)}
         return structs.replace(self, fields={name: field for name, field in self.fields.items() if name in used})
 
     def encode(self) -> bytes:

@@ -11,7 +11,7 @@ from nokv.client.errors import CodecError, LimitError, UsageError
 from nokv.proto.kv import Follow
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
-from nokv.tables.definition import DECODE_ERRORS, Constant, IndexDefinition, Layout
+from nokv.tables.definition import DECODE_ERRORS, Annex, Constant, Definition, IndexDefinition, Layout, StoredField
 from nokv.tables.errors import RecordError, TableError, UniqueError, call_program, subject
 from nokv.tables.records.field_types import UNKNOWN, FieldTypes
 from nokv.tables.records.fields import Fields, MissingFieldError, Rows, elements_of
@@ -26,6 +26,8 @@ DUPLICATES_MAX: Final = 100
 """Values that a failed build reports, and records of each value."""
 NAMED_MAX: Final = 10
 """Those of them that the text of the error has."""
+UNSEEN: Final = IndexDefinition((), False, 0, "ready")
+"""Stands for an index that the program does not declare, until it has read the definition."""
 
 
 class Index(Generic[R_contra]):
@@ -180,7 +182,23 @@ class Order:
             f"but {column!r:.80} has the type {values.type_name(column)}"
         )
 
-    def compare_types(self, position: int, stored: Iterable[str]) -> None:
+    @property
+    def has_declared_types(self) -> bool:
+        """Whether the record type restricts any of the fields."""
+        return any(types.is_declared for types in self._types)
+
+    def compare_key(self, key: bytes) -> None:
+        """Raises TableError if the record type excludes the type of a column in a stored key."""
+        for position, column in enumerate(values.columns_of(shown(self.place.value(key)))):
+            self._compare_types(position, filter(None, [values.type_name(column)]))
+
+    def compare_annex(self, definition: Definition, annex: Annex) -> None:
+        """Raises TableError if the record type excludes the types for which the keys were created."""
+        index = definition.indexes.get(self.name or "", UNSEEN)
+        for position, field in enumerate(definition.key if self.name is None else index.fields):
+            self._compare_types(position, annex.fields.get(field, StoredField()).types)
+
+    def _compare_types(self, position: int, stored: Iterable[str]) -> None:
         """Raises TableError if the record type excludes all `stored` types of a column. Keys would not be found."""
         types, stored = self.types_of(position), sorted(stored)
         if types.is_declared and types.names and stored and types.names.isdisjoint(stored):

@@ -36,6 +36,7 @@ from nokv.tables.errors import IndexNotReadyError, TableError, call_program, sub
 from nokv.tables.history import History, StoredType, digest
 from nokv.tables.indexes import (
     BAD_RECORD,
+    UNSEEN,
     Index,
     Indexer,
     NewRecord,
@@ -67,9 +68,6 @@ R = TypeVar("R")
 UnknownFields = Literal["keep", "drop"]
 LOGGED_FIELDS_MAX: Final = 100
 """Kept or erased fields that a table logs. Their paths may contain keys of dicts, whose number has no limit."""
-
-UNSEEN: Final = IndexDefinition((), False, 0, "ready")
-"""Stands for an index that the program does not declare, until it has read the definition."""
 
 log: Final = logging.getLogger("nokv.tables")
 
@@ -255,7 +253,7 @@ class Schema(Generic[K, R]):
         """
         stored, declared, table = definition.indexes.get(name), self.indexes.get(name), self.layout.name
         if stored is None or stored.state == "dropping":
-            others = ", ".join(other for other, index in definition.indexes.items() if index.state != "dropping")
+            others = ", ".join(definition.maintained)
             if declared is not None and self.waits_for_migration(declared.definition, definition):
                 text = f"needs version {self.versions.newest} in all writers: call migrate() after the rollout"
                 raise IndexNotReadyError(text, table=table, index=name)
@@ -397,13 +395,11 @@ class Schema(Generic[K, R]):
 
     def compare_annex(self, definition: Definition, annex: Annex) -> None:
         """Raises TableError if the primary key or an index was created for other types."""
-        names = [name for name, index in definition.indexes.items() if index.state != "dropping"]
         kept = {name for name in self.replaced(definition) if self._older_indexer(definition, annex, name)}
-        names = [name for name in names if name not in kept]
-        for name, fields in ((None, definition.key), *((name, definition.indexes[name].fields) for name in names)):
-            index = self.key.index if name is None else self.index(definition, name, may_differ=True)
-            for position, field in enumerate(fields):
-                self.order(name, index).compare_types(position, annex.fields.get(field, StoredField()).types)
+        self.key_order.compare_annex(definition, annex)
+        for name in definition.maintained:
+            if name not in kept:
+                self.order(name, self.index(definition, name, may_differ=True)).compare_annex(definition, annex)
 
     @cached_property
     def stored_type(self) -> StoredType:
@@ -429,8 +425,8 @@ class Schema(Generic[K, R]):
         self, definition: Definition, annex: Annex
     ) -> Iterator[tuple[str, list[str], StoredField, StoredField]]:
         """For each field of each index: the index, the steps, and the field in this program and in the annex."""
-        for name, index in definition.indexes.items():
-            own = {} if index.state == "dropping" else self.index(definition, name, may_differ=True).used_fields
+        for name, index in definition.maintained.items():
+            own = self.index(definition, name, may_differ=True).used_fields
             for stored_name, (field, each) in zip(index.used_fields, own.items(), strict=False):
                 stored, mine = annex.fields.get(stored_name, StoredField()).readable(), self.stored_field(field, each)
                 is_untyped = lacks(self.record_type, field, each) or (mine.read_as and not mine.types)
@@ -474,8 +470,7 @@ class Schema(Generic[K, R]):
     def indexers(self, definition: Definition, annex: Annex) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""
         self.compare_annex(definition, annex)
-        names = (name for name, index in definition.indexes.items() if index.state != "dropping")
-        return [self.indexer(definition, annex, name) for name in names]
+        return [self.indexer(definition, annex, name) for name in definition.maintained]
 
     def indexer(self, definition: Definition, annex: Annex, name: str) -> Indexer[R]:
         """Raises TableError as `index` does, or if this program cannot compute the values."""

@@ -4,7 +4,7 @@ Each call reads the definition, the entries and the records at one timestamp. So
 error, and every record has the value under which it was found.
 """
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -22,16 +22,16 @@ from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._async.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
-from nokv.tables._async.conditions import check_declared_types, check_types
-from nokv.tables._async.walks import Walk
+from nokv.tables._async.walks import Walk, sample
 from nokv.tables._async.writes import prepare, write, write_in_parts
-from nokv.tables.bounds import Bounds, selected
+from nokv.tables.bounds import Bounds, Row, selected, type_probes
 from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import subject
+from nokv.tables.indexes import UNSEEN, Order
 from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
-from nokv.tables.schema import UNSEEN, Schema, log
+from nokv.tables.schema import Schema, log
 from nokv.tables.search import Search
 from nokv.tables.visits import (
     END,
@@ -231,7 +231,7 @@ class AsyncSelection(SelectionBase[Target, R]):
                     found += 1
                     if visit is not None:
                         visit(value[1:] if is_index else key[len(layout.records) :])
-            await self._check_types(view, is_empty=not found)
+            await check_types(view, self._selected.order, self._selected.rows, is_empty=not found)
         return found
 
     async def _read_further(
@@ -283,7 +283,7 @@ class AsyncSelection(SelectionBase[Target, R]):
         if (indexer := self._selected.order.fallback_indexer) is not None:
             search = Search(self._schema, indexer, ranges, limit, self._on_error, self._reverse)
             pairs, stored = (await self._search(target, search)).first()
-        await self._check_types(target, is_empty=not pairs)
+        await check_types(target, self._selected.order, self._selected.rows, is_empty=not pairs)
         return pairs, stored
 
     async def _search(self, target: Target, search: Search[R]) -> Search[R]:
@@ -304,10 +304,35 @@ class AsyncSelection(SelectionBase[Target, R]):
         if order is not self._selected.order:
             self._selected = selected(order, self._bounds)
 
-    async def _check_types(self, view: Target, *, is_empty: bool) -> None:
-        await check_types(view, self._selected.order, self._selected.rows)
-        if is_empty:
-            await check_declared_types(view, self._selected.order)
+
+async def check_types(view: Target, order: Order, rows: Iterable[Row], *, is_empty: bool) -> None:
+    """Compare the types of a lookup with the stored keys, and if it `is_empty`, once also those of the record type.
+
+    Raises:
+        TypeError: a value or bound has a type that its field does not have. bounds.py has the rules.
+        TableError: the type of a field has changed since the keys were stored.
+    """
+    for probe in type_probes(order, rows):
+        for keys in probe.ranges:
+            walk = Walk(view, probe.place, keys, limit=1, keys_only=True, isolation="snapshot")
+            if found := [key async for key, _ in walk]:
+                probe.decide(found[0])
+                break
+    if is_empty and not order.is_compared:
+        if order.has_declared_types:
+            await _compare_stored_types(view, order)
+        order.is_compared = True
+
+
+async def _compare_stored_types(view: Target, order: Order) -> None:
+    # None comes first, and says nothing about the type.
+    walk = sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True)
+    if sampled := [key async for key, _ in walk]:
+        order.compare_key(sampled[0])
+    elif not walk.rest.is_empty and order.name is not None:  # a local index with few entries
+        layout, keys = order.layout, [order.layout.definition, order.layout.annex]
+        found = await (view.get_many(keys, isolation="snapshot") if isinstance(view, AsyncTxn) else view.get_many(keys))
+        order.compare_annex(layout.usable(found.get(layout.definition)), layout.decoded_annex(found.get(layout.annex)))
 
 
 def one_snapshot(target: Target) -> AbstractAsyncContextManager[Target]:

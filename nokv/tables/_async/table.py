@@ -27,8 +27,7 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._async import catalog, migration
 from nokv.tables._async.check import check
-from nokv.tables._async.conditions import check_declared_types, check_types
-from nokv.tables._async.selection import AsyncSelection, Target
+from nokv.tables._async.selection import AsyncSelection, Target, check_types
 from nokv.tables._async.trials import retire, try_release
 from nokv.tables._async.writes import PART_RECORDS, expiry_of, try_insert, write
 from nokv.tables.bounds import Bounds, Row, listed_keys
@@ -497,8 +496,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         return found
 
     async def _check_keys(self, keys: Iterable[K]) -> None:
-        await check_types(self._target, self._schema.key_order, (Row(values.columns_of(key)) for key in keys))
-        await check_declared_types(self._target, self._schema.key_order)
+        rows = (Row(values.columns_of(key)) for key in keys)
+        await check_types(self._target, self._schema.key_order, rows, is_empty=True)
 
     def _records(self) -> AsyncSpaceCalls[K, R]:
         return _Records(self._target, self._schema.layout.records, self._schema.key, self._schema)

@@ -2,7 +2,7 @@
 # fmt: off
 # ruff: noqa
 
-from collections.abc import Iterator, Callable, Sequence
+from collections.abc import Iterator, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -20,16 +20,16 @@ from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
-from nokv.tables._sync.conditions import check_declared_types, check_types
-from nokv.tables._sync.walks import Walk
+from nokv.tables._sync.walks import Walk, sample
 from nokv.tables._sync.writes import prepare, write, write_in_parts
-from nokv.tables.bounds import Bounds, selected
+from nokv.tables.bounds import Bounds, Row, selected, type_probes
 from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import subject
+from nokv.tables.indexes import UNSEEN, Order
 from nokv.tables.lookups import SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
-from nokv.tables.schema import UNSEEN, Schema, log
+from nokv.tables.schema import Schema, log
 from nokv.tables.search import Search
 from nokv.tables.visits import (
     END,
@@ -229,7 +229,7 @@ class Selection(SelectionBase[Target, R]):
                     found += 1
                     if visit is not None:
                         visit(value[1:] if is_index else key[len(layout.records) :])
-            self._check_types(view, is_empty=not found)
+            check_types(view, self._selected.order, self._selected.rows, is_empty=not found)
         return found
 
     def _read_further(
@@ -281,7 +281,7 @@ class Selection(SelectionBase[Target, R]):
         if (indexer := self._selected.order.fallback_indexer) is not None:
             search = Search(self._schema, indexer, ranges, limit, self._on_error, self._reverse)
             pairs, stored = (self._search(target, search)).first()
-        self._check_types(target, is_empty=not pairs)
+        check_types(target, self._selected.order, self._selected.rows, is_empty=not pairs)
         return pairs, stored
 
     def _search(self, target: Target, search: Search[R]) -> Search[R]:
@@ -302,10 +302,35 @@ class Selection(SelectionBase[Target, R]):
         if order is not self._selected.order:
             self._selected = selected(order, self._bounds)
 
-    def _check_types(self, view: Target, *, is_empty: bool) -> None:
-        check_types(view, self._selected.order, self._selected.rows)
-        if is_empty:
-            check_declared_types(view, self._selected.order)
+
+def check_types(view: Target, order: Order, rows: Iterable[Row], *, is_empty: bool) -> None:
+    """Compare the types of a lookup with the stored keys, and if it `is_empty`, once also those of the record type.
+
+    Raises:
+        TypeError: a value or bound has a type that its field does not have. bounds.py has the rules.
+        TableError: the type of a field has changed since the keys were stored.
+    """
+    for probe in type_probes(order, rows):
+        for keys in probe.ranges:
+            walk = Walk(view, probe.place, keys, limit=1, keys_only=True, isolation="snapshot")
+            if found := [key for key, _ in walk]:
+                probe.decide(found[0])
+                break
+    if is_empty and not order.is_compared:
+        if order.has_declared_types:
+            _compare_stored_types(view, order)
+        order.is_compared = True
+
+
+def _compare_stored_types(view: Target, order: Order) -> None:
+    # None comes first, and says nothing about the type.
+    walk = sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True)
+    if sampled := [key for key, _ in walk]:
+        order.compare_key(sampled[0])
+    elif not walk.rest.is_empty and order.name is not None:  # a local index with few entries
+        layout, keys = order.layout, [order.layout.definition, order.layout.annex]
+        found = (view.get_many(keys, isolation="snapshot") if isinstance(view, Txn) else view.get_many(keys))
+        order.compare_annex(layout.usable(found.get(layout.definition)), layout.decoded_annex(found.get(layout.annex)))
 
 
 def one_snapshot(target: Target) -> AbstractContextManager[Target]:

@@ -25,8 +25,7 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._sync import catalog, migration
 from nokv.tables._sync.check import check
-from nokv.tables._sync.conditions import check_declared_types, check_types
-from nokv.tables._sync.selection import Selection, Target
+from nokv.tables._sync.selection import Selection, Target, check_types
 from nokv.tables._sync.trials import retire, try_release
 from nokv.tables._sync.writes import PART_RECORDS, expiry_of, try_insert, write
 from nokv.tables.bounds import Bounds, Row, listed_keys
@@ -495,8 +494,8 @@ class Table(View, Generic[K, R]):
         return found
 
     def _check_keys(self, keys: Iterable[K]) -> None:
-        check_types(self._target, self._schema.key_order, (Row(values.columns_of(key)) for key in keys))
-        check_declared_types(self._target, self._schema.key_order)
+        rows = (Row(values.columns_of(key)) for key in keys)
+        check_types(self._target, self._schema.key_order, rows, is_empty=True)
 
     def _records(self) -> SpaceCalls[K, R]:
         return _Records(self._target, self._schema.layout.records, self._schema.key, self._schema)

@@ -3,6 +3,7 @@
 # ruff: noqa
 
 from collections.abc import Iterator
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final
 
 from nokv.client._sync.space_calls import Readable
@@ -18,54 +19,49 @@ SAMPLE_PAGES: Final = 4
 """Pages that a sample reads at most, because a local index may have no entry in many partitions."""
 
 
+@dataclass
 class Walk:
-    """The pairs of a place within a range, for one `for`. On a client, each page has its own snapshot."""
+    """The pairs of a place within a range, for one `for`. On a client, each page has its own snapshot.
 
-    def __init__(
-        self,
-        view: Readable,
-        place: Place,
-        keys: KeyRange | None = None,
-        *,
-        limit: int | None = None,
-        pages: int | None = None,
-        reverse: bool = False,
-        keys_only: bool = False,
-        page: int = 1000,
-        isolation: Isolation | None = None,
-    ) -> None:
-        """It ends after `limit` pairs or `pages` pages. `isolation` applies only to a transaction."""
-        self._view = view
-        self._place = place
-        self._left = limit
-        self._pages = pages
-        self._reverse = reverse
-        self._page = page
-        self._options: dict[str, Any] = {"reverse": reverse, "keys_only": keys_only}
-        if isinstance(view, Txn):
-            self._options["isolation"] = isolation
-        self.rest = place.range if keys is None else keys
-        """After the walk: the keys that it has not passed."""
+    It ends after `limit` pairs or `pages` pages. `isolation` applies only to a transaction.
+    """
+
+    view: Readable
+    place: Place
+    keys: KeyRange | None = None
+    _: KW_ONLY
+    limit: int | None = None
+    pages: int | None = None
+    reverse: bool = False
+    keys_only: bool = False
+    page: int = 1000
+    isolation: Isolation | None = None
+    rest: KeyRange = field(init=False, repr=False)
+    """After the walk: the keys that it has not passed."""
 
     def __iter__(self) -> Iterator[KV]:
-        size = min(self._left or self._page, self._page)
-        while not self.rest.is_empty and self._left != 0 and self._pages != 0:
+        self.rest = self.place.range if self.keys is None else self.keys
+        left, pages, size = self.limit, self.pages, min(self.limit or self.page, self.page)
+        options: dict[str, Any] = {"reverse": self.reverse, "keys_only": self.keys_only}
+        if isinstance(self.view, Txn):
+            options["isolation"] = self.isolation
+        while not self.rest.is_empty and left != 0 and pages != 0:
             gap, count, skippable = None, 0, 0
-            for pair in self._view.scan(self.rest.start, self.rest.end, limit=size, page=size, **self._options):
+            for pair in self.view.scan(self.rest.start, self.rest.end, limit=size, page=size, **options):
                 count += 1
                 if gap is not None and gap.start <= pair.key < gap.end:
                     skippable += 1
                     continue
-                gap, skippable = self._place.gap(pair.key), 0
+                gap, skippable = self.place.gap(pair.key), 0
                 if gap is None:
                     yield pair
-                    self._left = self._left and self._left - 1
-                    if self._left == 0:
+                    left = left and left - 1
+                    if left == 0:
                         break
-            passed = self.rest if count < size and self._left != 0 else gap or KeyRange(pair.key, successor(pair.key))
-            self.rest = self.rest.within(b"", passed.start) if self._reverse else self.rest.within(passed.end, b"")
-            self._pages = self._pages and self._pages - 1
-            size = min(max(PAGE_MIN, 2 * (count - skippable)), self._page)
+            passed = self.rest if count < size and left != 0 else gap or KeyRange(pair.key, successor(pair.key))
+            self.rest = self.rest.within(b"", passed.start) if self.reverse else self.rest.within(passed.end, b"")
+            pages = pages and pages - 1
+            size = min(max(PAGE_MIN, 2 * (count - skippable)), self.page)
 
 
 def sample(view: Readable, place: Place, limit: int, *, reverse: bool = False, keys_only: bool = False) -> Walk:

@@ -39,7 +39,7 @@ lookups      the arguments, page tokens and records of a selection
 search       a lookup in an index that a migration replaces
 visits       the records that a loop or a change of many records visits
 changes      the plan of a write: the records and entries that it adds and removes
-comparison   the comparison of indexes with records
+comparison   the comparison of indexes with records, and the search for duplicates
 results      pages, progress and reports
 errors       the exceptions
 _async/      the calls: `table`, lookups in `selection`, `writes`, `catalog` (create, drop),

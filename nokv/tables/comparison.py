@@ -19,7 +19,7 @@ from nokv.client.results import KV
 from nokv.client.spaces.codecs import Json, Msgpack, Raw
 from nokv.tables import values
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, Layout
-from nokv.tables.errors import RecordError, TableError
+from nokv.tables.errors import RecordError, TableError, UniqueError
 from nokv.tables.indexes import BAD_RECORD, Indexer, Record
 from nokv.tables.placement import Place
 from nokv.tables.records.fields import MissingFieldError, rows_reader
@@ -39,6 +39,10 @@ FACTS_MAX: Final = 100_000
 MARK_BITS: Final = 24
 CANDIDATES_MAX: Final = 200_000
 """The search for duplicates marks hashes in 16 MB, and then collects the entries of at most this many hashes."""
+DUPLICATES_MAX: Final = 100
+"""Values that a failed build reports, and records of each value."""
+NAMED_MAX: Final = 10
+"""Those of them that the text of the error has."""
 
 
 class Fact(NamedTuple):
@@ -289,6 +293,40 @@ class SeenEntries:
                 self.candidates.add(code)
             marks[first] |= bit
             marks[second] |= bit
+
+
+class Duplicates(Generic[R]):
+    """A search for the records that have the same entry. `seen`: the result of the first pass, if there was one."""
+
+    def __init__(self, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None) -> None:
+        self._schema, self._indexer = schema, indexer
+        self.seen: Final = seen or SeenEntries()
+        self._holders: defaultdict[bytes, list[bytes]] = defaultdict(list)
+
+    def entries(self, key: bytes, raw: bytes) -> list[bytes]:
+        """The entries of a stored record. An unreadable record has none, because a later build reports it."""
+        try:
+            return self._indexer.entries(self._schema.decoded(key[len(self._schema.layout.records) :], raw))
+        except BAD_RECORD:
+            return []
+
+    def collect(self, key: bytes, raw: bytes) -> None:
+        """Add a stored record in the second pass."""
+        for entry in self.entries(key, raw):
+            if hash(entry) in self.seen.candidates and len(keys := self._holders[entry]) < DUPLICATES_MAX:
+                keys.append(key[len(self._schema.layout.records) :])
+
+    def error(self) -> UniqueError | None:
+        """The error for the entries that several records have."""
+        if not (found := [(entry, keys) for entry, keys in self._holders.items() if len(keys) > 1]):
+            return None
+        error = self._indexer.duplicate(found[0][0], *found[0][1][:2])
+        for entry, keys in found[:DUPLICATES_MAX]:
+            error.duplicates[shown(self._indexer.place.value(entry))] = list(map(shown, keys))
+        named = [f"{value!r} in the records {keys!r:.200}" for value, keys in error.duplicates.items()][:NAMED_MAX]
+        more = f", and {len(found) - NAMED_MAX:,} more" if len(found) > NAMED_MAX else ""
+        error.args = (f"{error}. Duplicates: {'; '.join(named)}{more}",)
+        return error
 
 
 def _agrees(value: bytes, fields: Sequence[str], document: object) -> bool | None:

@@ -22,10 +22,6 @@ R_contra = TypeVar("R_contra", contravariant=True)
 
 BAD_RECORD: Final = (CodecError, LimitError, TableError)
 """The errors of a record whose entries cannot be computed."""
-DUPLICATES_MAX: Final = 100
-"""Values that a failed build reports, and records of each value."""
-NAMED_MAX: Final = 10
-"""Those of them that the text of the error has."""
 UNSEEN: Final = IndexDefinition((), False, 0, "ready")
 """Stands for an index that the program does not declare, until it has read the definition."""
 
@@ -380,16 +376,3 @@ def _constants(where: object) -> dict[str, Constant] | bool:
             raise TypeError(f"where compares with str, numbers, Enum and None, not {value!r:.80}: use a function")
         found[field] = value
     return found
-
-
-def duplicates_error(indexer: Indexer[R], holders: Mapping[bytes, list[bytes]]) -> UniqueError | None:
-    """The error for the entries that have several encoded primary keys in `holders`."""
-    if not (found := [(entry, keys) for entry, keys in holders.items() if len(keys) > 1]):
-        return None
-    error = indexer.duplicate(found[0][0], *found[0][1][:2])
-    for entry, keys in found[:DUPLICATES_MAX]:
-        error.duplicates[shown(indexer.place.value(entry))] = list(map(shown, keys))
-    named = [f"{value!r} in the records {keys!r:.200}" for value, keys in error.duplicates.items()][:NAMED_MAX]
-    more = f", and {len(found) - NAMED_MAX:,} more" if len(found) > NAMED_MAX else ""
-    error.args = (f"{error}. Duplicates: {'; '.join(named)}{more}",)
-    return error

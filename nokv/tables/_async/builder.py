@@ -5,22 +5,19 @@
 - A record that expires is written again with all its entries, so they expire together also below data format 5.
 """
 
-from collections.abc import AsyncIterator
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.results import KV
 from nokv.tables._async.batches import next_batch, run_batches
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import prepare
 from nokv.tables.changes import entries_of, missing_entries
-from nokv.tables.comparison import SeenEntries
+from nokv.tables.comparison import Duplicates, SeenEntries
 from nokv.tables.definition import EXPIRING
 from nokv.tables.errors import UniqueError
-from nokv.tables.indexes import BAD_RECORD, DUPLICATES_MAX, Indexer, duplicates_error
+from nokv.tables.indexes import Indexer
 from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
 
@@ -41,30 +38,15 @@ async def find_duplicates(
     db: AsyncClient, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None = None
 ) -> UniqueError | None:
     """The error with the values that several records have in a unique index. `seen`: the result of a first pass."""
-    holders = dict[bytes, list[bytes]]()
+    search = Duplicates(schema, indexer, seen)
     async with db.snapshot() as snapshot:
         if seen is None:
-            seen = SeenEntries()
-            async for entry, _primary in _all_entries(snapshot, schema, indexer):
-                seen.add([entry])
-        if not (candidates := seen.candidates):
-            return None
-        async for entry, primary in _all_entries(snapshot, schema, indexer):
-            if hash(entry) in candidates and len(keys := holders.setdefault(entry, [])) < DUPLICATES_MAX:
-                keys.append(primary)
-    return duplicates_error(indexer, holders)
-
-
-async def _all_entries(
-    snapshot: AsyncSnapshot, schema: Schema[Any, R], indexer: Indexer[R]
-) -> AsyncIterator[tuple[bytes, bytes]]:
-    prefix = schema.layout.records
-    async for key, raw in Walk(snapshot, schema.layout.record_place):
-        entries = []
-        with suppress(*BAD_RECORD):  # a later build reports it
-            entries = indexer.entries(schema.decoded(key[len(prefix) :], raw))
-        for entry in entries:
-            yield entry, key[len(prefix) :]
+            async for key, raw in Walk(snapshot, schema.layout.record_place):
+                search.seen.add(search.entries(key, raw))
+        if search.seen.candidates:
+            async for key, raw in Walk(snapshot, schema.layout.record_place):
+                search.collect(key, raw)
+    return search.error()
 
 
 async def _build_batch(tx: AsyncTxn, schema: Schema[Any, R], name: str, size: int) -> Reached:

@@ -2,22 +2,19 @@
 # fmt: off
 # ruff: noqa
 
-from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
 from nokv.tables._sync.batches import next_batch, run_batches
 from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import prepare
 from nokv.tables.changes import entries_of, missing_entries
-from nokv.tables.comparison import SeenEntries
+from nokv.tables.comparison import Duplicates, SeenEntries
 from nokv.tables.definition import EXPIRING
 from nokv.tables.errors import UniqueError
-from nokv.tables.indexes import BAD_RECORD, DUPLICATES_MAX, Indexer, duplicates_error
+from nokv.tables.indexes import Indexer
 from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
 
@@ -38,30 +35,15 @@ def find_duplicates(
     db: Client, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None = None
 ) -> UniqueError | None:
     """The error with the values that several records have in a unique index. `seen`: the result of a first pass."""
-    holders = dict[bytes, list[bytes]]()
+    search = Duplicates(schema, indexer, seen)
     with db.snapshot() as snapshot:
         if seen is None:
-            seen = SeenEntries()
-            for entry, _primary in _all_entries(snapshot, schema, indexer):
-                seen.add([entry])
-        if not (candidates := seen.candidates):
-            return None
-        for entry, primary in _all_entries(snapshot, schema, indexer):
-            if hash(entry) in candidates and len(keys := holders.setdefault(entry, [])) < DUPLICATES_MAX:
-                keys.append(primary)
-    return duplicates_error(indexer, holders)
-
-
-def _all_entries(
-    snapshot: Snapshot, schema: Schema[Any, R], indexer: Indexer[R]
-) -> Iterator[tuple[bytes, bytes]]:
-    prefix = schema.layout.records
-    for key, raw in Walk(snapshot, schema.layout.record_place):
-        entries = []
-        with suppress(*BAD_RECORD):  # a later build reports it
-            entries = indexer.entries(schema.decoded(key[len(prefix) :], raw))
-        for entry in entries:
-            yield entry, key[len(prefix) :]
+            for key, raw in Walk(snapshot, schema.layout.record_place):
+                search.seen.add(search.entries(key, raw))
+        if search.seen.candidates:
+            for key, raw in Walk(snapshot, schema.layout.record_place):
+                search.collect(key, raw)
+    return search.error()
 
 
 def _build_batch(tx: Txn, schema: Schema[Any, R], name: str, size: int) -> Reached:

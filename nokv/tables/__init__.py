@@ -35,8 +35,7 @@ inference/   what is derived from the code of a program that does not declare it
 indexes      a declared index, the types of its keys, and the entries of a record
 records/     the stored form of records: types of fields, versions, and fields that a program does not know
 bounds       the ranges of keys that a lookup selects, and the check of the types of its arguments
-lookups      the arguments, page tokens and records of a selection
-search       a lookup in an index that a migration replaces
+lookups      the arguments, page tokens and records of a selection, also in an index that a migration replaces
 visits       the records that a loop or a change of many records visits
 changes      the plan of a write: the records and entries that it adds and removes
 comparison   the comparison of indexes with records, and the search for duplicates

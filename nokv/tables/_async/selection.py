@@ -29,10 +29,9 @@ from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import subject
 from nokv.tables.indexes import UNSEEN, Order
-from nokv.tables.lookups import SelectionBase
+from nokv.tables.lookups import Search, SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
 from nokv.tables.schema import Schema, log
-from nokv.tables.search import Search
 from nokv.tables.visits import (
     END,
     PAGE_SERIES,
@@ -86,7 +85,8 @@ class AsyncSelection(SelectionBase[Target, R]):
 
     async def __aiter__(self) -> AsyncIterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
-        after, size, loop = None, FIRST_CHUNK, None
+        after, size = None, FIRST_CHUNK
+        loop: Iteration | None = None
         if isinstance(self._target, AsyncClient):  # a short selection needs no snapshot that lasts
             pairs, stored = await self._read(self._target, after, size)
             if len(pairs) < size:
@@ -95,7 +95,10 @@ class AsyncSelection(SelectionBase[Target, R]):
                 return
         async with one_snapshot(self._target) as view:
             while True:
-                pairs, stored, loop = await self._read_further(view, after, size, loop)
+                with loop.tx.reading_with(loop.earlier) if loop else nullcontext():
+                    pairs, stored = await self._read(view, after, size)
+                if loop is None and pairs and isinstance(view, AsyncTxn):
+                    loop = Iteration(view, self._schema, self._selected)
                 for record in self._records(pairs, stored, loop):
                     yield record
                 if len(pairs) < size:
@@ -233,16 +236,6 @@ class AsyncSelection(SelectionBase[Target, R]):
                         visit(value[1:] if is_index else key[len(layout.records) :])
             await check_types(view, self._selected.order, self._selected.rows, is_empty=not found)
         return found
-
-    async def _read_further(
-        self, view: Target, after: bytes | None, limit: int, loop: Iteration | None
-    ) -> tuple[list[KV], dict[bytes, bytes | None], Iteration | None]:
-        """As `_read`. In a transaction, it continues a loop or begins one."""
-        with loop.tx.reading_with(loop.earlier) if loop else nullcontext():
-            pairs, stored = await self._read(view, after, limit)
-        if loop is None and pairs and isinstance(view, AsyncTxn):
-            loop = Iteration(view, self._schema, self._selected)
-        return pairs, stored, loop
 
     async def _read(
         self, target: Target, after: bytes | None, limit: int

@@ -209,16 +209,14 @@ class Order:
 class Indexer(Generic[R]):
     """Computes the entries of one stored index."""
 
-    def __init__(
-        self, layout: Layout, order: Order, rows: Callable[[Any], Rows], document: Callable[[bytes], object] | None
-    ) -> None:
+    def __init__(self, order: Order, rows: Callable[[Any], Rows], document: Callable[[bytes], object] | None) -> None:
         """`rows` reads the result of `document` for the stored bytes, or with None the record itself."""
         assert order.name is not None
         self.name: Final[str] = order.name
         self.index: Final = order.index
         self.place: Final = order.place
         self.is_building: Final = order.index.state == "building"
-        self._layout = layout
+        self._layout = order.layout
         self._rows = rows
         self._document = document
         self._reads_fields = document is None and not order.index.needs_function

@@ -188,11 +188,9 @@ class Schema(Generic[K, R]):
     def last_prepared(self) -> tuple[bytes, Prepared[R]] | None:
         """`last_stored`, and what a writer has derived from it. None: no write has verified this definition yet."""
         last, prepared = self._last, self.prepared
-        return (
-            (last[0], prepared)
-            if last and prepared and prepared.definition is last[1] and prepared.is_verified
-            else None
-        )
+        if last and prepared and prepared.definition is last[1] and prepared.is_verified:
+            return last[0], prepared
+        return None
 
     def definition(self, raw: bytes | None) -> Definition:
         """The definition in stored bytes.
@@ -299,10 +297,8 @@ class Schema(Generic[K, R]):
         for old, new in self.replaced(definition).items():
             if name == old or (name == new and definition.indexes.get(new) != self.indexes[new].definition):
                 order = copy(self.order(name, index := self.indexes[new].definition))
-                order.fallback_indexer, order.is_compared = (
-                    Indexer(self.layout, order, self._rows(new, index, {}), None),
-                    True,
-                )
+                order.fallback_indexer = Indexer(order, self._rows(new, index, {}), None)
+                order.is_compared = True
                 return order
         return None
 
@@ -486,14 +482,14 @@ class Schema(Generic[K, R]):
             fields = [one.readable() for one in fields]
         described = self._read_from_documents(index, fields, name)
         rows = self._rows(name, index, described)
-        return Indexer(self.layout, self.order(name, index), rows, self.document if described else None)
+        return Indexer(self.order(name, index), rows, self.document if described else None)
 
     def probable_entries(self, indexer: Indexer[R], primary: bytes, raw: bytes) -> list[bytes] | None:
         """The entries of a record without its type, before and after the migrations. None: they are not known."""
+        if indexer.index.needs_function:
+            return None
         found = None
-        for read in (
-            () if indexer.index.needs_function else (lambda one: self.versions.of(one)[1], self.versions.upgraded)
-        ):
+        for read in (lambda one: self.versions.of(one)[1], self.versions.upgraded):
             with suppress(*BAD_RECORD, *DECODE_ERRORS):
                 found = [*(found or ()), *indexer.entries(Record(primary, raw, self.versions.format.decode(read(raw))))]
         return found
@@ -510,9 +506,7 @@ class Schema(Generic[K, R]):
             older = raw if versions.of(raw)[0] == version else versions.stored(versions.upgraded(raw), version)
             return FORMATS[self.codec_name].decode(versions.of(older)[1])
 
-        indexer = Indexer[R](
-            self.layout, Order(self.layout, name, index, ()), self._rows(name, index, fields), document
-        )
+        indexer = Indexer[R](Order(self.layout, name, index, ()), self._rows(name, index, fields), document)
         return indexer if all(one.read_as for one in fields.values()) else None
 
     def _rows(self, name: str, index: IndexDefinition, described: Mapping[str, StoredField]) -> Callable[[Any], Rows]:
@@ -524,10 +518,10 @@ class Schema(Generic[K, R]):
         return read if matches is None else lambda source: read(source) if matches(source) else []
 
     def _read_from_documents(
-        self, index: IndexDefinition, described: Iterable[StoredField | None], name: str
+        self, index: IndexDefinition, described: Iterable[StoredField], name: str
     ) -> dict[str, StoredField]:
         """The fields of an index if the record type cannot give their values, and otherwise none."""
-        fields = {field: one for field, one in zip(index.used_fields, described, strict=True) if one and one.read_as}
+        fields = {field: one for field, one in zip(index.used_fields, described, strict=True) if one.read_as}
         can_read = len(fields) == len(index.used_fields) and not index.needs_function
         for field, each in index.used_fields.items():
             if lacks(self.record_type, field, each):

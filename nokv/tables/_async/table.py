@@ -412,12 +412,11 @@ class AsyncTable(AsyncView, Generic[K, R]):
         """
         checked_function(function)
         schema, primary = self._schema, self._schema.key.encode(key)
+        stored = schema.layout.records + primary
         results: dict[bytes, NewRecord[R]] = {}
 
         async def change(tx: AsyncTxn) -> R | None:
-            if (
-                raw := (await self.on(tx)._read({(stored := schema.layout.records + primary): key})).get(stored)
-            ) is None:
+            if (raw := (await self.on(tx)._read({stored: key})).get(stored)) is None:
                 return None
             if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
                 new = results[raw] = changed(schema, function, primary, schema.decoded(primary, raw).typed)

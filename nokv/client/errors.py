@@ -79,6 +79,11 @@ class NokvError(Exception):
         return _rebuild, (type(self), self.args, dict(self.__dict__))
 
 
+def is_disk_full(error: NokvError) -> bool:
+    """Whether a call has failed because the disks are full."""
+    return getattr(error.__cause__ or error, "code", "") == "disk_full"
+
+
 def _rebuild(kind: type[E], args: tuple[object, ...], fields: Mapping[str, object]) -> E:
     error = kind.__new__(kind, *args)
     error.args = args

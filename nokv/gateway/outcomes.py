@@ -11,6 +11,7 @@ from typing import Final
 
 import nokv
 from nokv import AsyncClient
+from nokv.client.errors import is_disk_full
 from nokv.gateway.resp import MAY_BE_APPLIED, ClusterError, ErrorReply
 
 OUTCOME_S: Final = 1.5
@@ -37,11 +38,6 @@ async def commit_ts_of(db: AsyncClient, error: nokv.NokvError) -> int:
     if commit_ts is None:
         raise nokv.TimeoutError("the cluster did not answer in time: the command was not executed") from error.__cause__
     return commit_ts
-
-
-def is_disk_full(error: nokv.NokvError) -> bool:
-    """Whether a call has failed because the disks are full."""
-    return getattr(error.__cause__ or error, "code", "") == "disk_full"
 
 
 def error_reply(error: nokv.NokvError, *, can_repeat: bool = False) -> ErrorReply:

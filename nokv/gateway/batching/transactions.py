@@ -15,6 +15,7 @@ from typing import Final
 import nokv
 from nokv import AsyncClient, AsyncTxn
 from nokv.client.deadline import move_deadline
+from nokv.client.errors import is_disk_full
 from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import DRAINS_TRACE, NO_DISK_WAIT_TRACE, Flagged
 from nokv.gateway.arguments import CommandError
@@ -25,7 +26,7 @@ from nokv.gateway.data.guesses import Guesses
 from nokv.gateway.data.keyspace import Keyspace, read_strings
 from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX, Demand
 from nokv.gateway.fairness.turns import START_S
-from nokv.gateway.outcomes import commit_ts_of, is_disk_full
+from nokv.gateway.outcomes import commit_ts_of
 from nokv.gateway.request_timer import LARGE_REQUEST_S
 from nokv.gateway.resp import Reply
 from nokv.proto.formats import EXPIRY_FORMAT

@@ -14,7 +14,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError
+from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError, is_disk_full
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.priority import draining, low_priority
@@ -189,7 +189,7 @@ class AsyncSelection(SelectionBase[Target, R]):
                         report(change.progress(self._index, reached))
                 except (TimeoutError, UnavailableError) as error:
                     failures += 1
-                    if failures > FAILED_READS_MAX or getattr(error.__cause__, "code", "") == "disk_full":
+                    if failures > FAILED_READS_MAX or is_disk_full(error):
                         raise
         except Exception as error:
             remedy = "The same job continues after them." if job else "Without a job, a new call changes them again."

@@ -12,7 +12,7 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError
+from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError, is_disk_full
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.priority import draining, low_priority
@@ -187,7 +187,7 @@ class Selection(SelectionBase[Target, R]):
                         report(change.progress(self._index, reached))
                 except (TimeoutError, UnavailableError) as error:
                     failures += 1
-                    if failures > FAILED_READS_MAX or getattr(error.__cause__, "code", "") == "disk_full":
+                    if failures > FAILED_READS_MAX or is_disk_full(error):
                         raise
         except Exception as error:
             remedy = "The same job continues after them." if job else "Without a job, a new call changes them again."

@@ -93,6 +93,6 @@ def test_a_value_without_an_encoding_is_refused(value: object) -> None:
 @given(st.binary(max_size=12))
 def test_damaged_bytes_raise_only_codec_errors(data: bytes) -> None:
     try:
-        repr(decode(data))
+        assert isinstance(decode(data), tuple)
     except nokv.CodecError as error:
         assert "not a key" in str(error)

@@ -12,8 +12,8 @@ import inspect
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextvars import Context, ContextVar
 from functools import wraps
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -24,6 +24,9 @@ from nokv.proto.key_text import escaped
 _log: Final = logging.getLogger("nokv.net")
 _methods: Final[list[tuple[type, str, object]]] = []
 _is_enabled = False
+in_background: Final = ContextVar("nokv_background", default=False)
+NO_JOB: Final = "the queue had no free job within the timeout"
+"""The text of the TimeoutError that is the usual result of a worker's poll."""
 
 C = TypeVar("C", bound=type)
 Describe = Callable[[Any, str], tuple[Any, ...]]
@@ -59,6 +62,11 @@ class Call(NamedTuple):
     method: str
     index_name: str | None = None
 
+    @property
+    def waits_for_job(self) -> bool:
+        """Whether this is `get` or `get_many` of a queue."""
+        return self.kind == "queue" and self.method in ("get", "get_many")
+
     def __str__(self) -> str:
         return f"{self.method} of {self.kind} {self.name}" + (f" by {self.index_name}" if self.index_name else "")
 
@@ -81,6 +89,15 @@ class Observer(Hooks):
     def call_end(self, call: Call, elapsed_s: float, error: BaseException | None) -> None:
         """The call has ended, with all its operations and attempts."""
 
+    def around_transaction(self) -> AbstractContextManager[object]:
+        """A block around a transaction outside such a call: all attempts of `run`, or else one `with` block. A
+        framework may end that block in another thread or context."""
+        return nullcontext()
+
+    def for_server(self, address: str) -> "Observer":
+        """The observer for a new client whose first node is at "host:port"."""
+        return self
+
 
 class SlowCallLog(Observer):
     """Logs a warning in `nokv.net` for each call that takes `seconds` or longer, except the wait for a job."""
@@ -94,7 +111,7 @@ class SlowCallLog(Observer):
             _log.warning("slow %s: %s, trace %s", name, _result(elapsed_s, error), trace)
 
     def call_end(self, call: Call, elapsed_s: float, error: BaseException | None) -> None:
-        if elapsed_s >= self._seconds and not (call.kind == "queue" and call.method in ("get", "get_many")):
+        if elapsed_s >= self._seconds and not call.waits_for_job:
             _log.warning("slow %s: %s", call, _result(elapsed_s, error))
 
 
@@ -112,10 +129,26 @@ class CallLog(Hooks):
         _log.debug("transaction %d: %s after %.1f ms", start_ts, outcome, elapsed_s * 1000)
 
 
-def with_call_log(hooks: Iterable[Hooks]) -> tuple[Hooks, ...]:
+def client_hooks(hooks: Iterable[Hooks], address: str) -> tuple[Hooks, ...]:
     """The hooks of a client. If the log level is DEBUG when the client is created, they include a call log."""
-    _enable_observers(given := tuple(hooks))
+    given = tuple(hook.for_server(address) if address and isinstance(hook, Observer) else hook for hook in hooks)
+    _enable_observers(given)
     return (*given, CallLog()) if _log.isEnabledFor(logging.DEBUG) else given
+
+
+def observed_transaction(hooks: Iterable[Hooks]) -> ExitStack:
+    """Enter `around_transaction` of the observers."""
+    stack = ExitStack()
+    for hook in hooks if not _running_call.get() else ():
+        if isinstance(hook, Observer):
+            stack.enter_context(hook.around_transaction())
+    return stack
+
+
+def background_context() -> Context:
+    """A context for renewals and cleanups. It has no deadline and no span of the program."""
+    (context := Context()).run(in_background.set, True)
+    return context
 
 
 def observed(describe: Describe, **names: str | None) -> Callable[[C], C]:

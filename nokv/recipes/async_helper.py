@@ -8,8 +8,9 @@ import builtins
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import Context
 from typing import Final
+
+from nokv.client.hooks import background_context
 
 END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
@@ -46,13 +47,13 @@ class AsyncHelper:
         async def run() -> None:
             await main()
 
-        self._task = self._loop.create_task(run(), name=self._name, context=Context())
+        self._task = self._loop.create_task(run(), name=self._name, context=background_context())
         _running.add(self._task)
         self._task.add_done_callback(_running.discard)
 
     def start_later(self, delay_s: float, main: Callable[[], Awaitable[None]]) -> None:
         """Begin the work after a delay, unless `end` is called first."""
-        self._timer = self._loop.call_later(max(0.0, delay_s), self.start, main, context=Context())
+        self._timer = self._loop.call_later(max(0.0, delay_s), self.start, main, context=background_context())
 
     def notify(self) -> None:
         """Make every `wait_for` check its condition again."""

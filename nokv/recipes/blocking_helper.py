@@ -5,11 +5,11 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import Context
 from typing import Final
 
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.guard import Guard
+from nokv.client.hooks import background_context
 
 END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
@@ -36,7 +36,7 @@ class BlockingHelper:
 
     def start(self, main: Callable[[], None]) -> None:
         """Begin the work."""
-        thread = threading.Thread(target=Context().run, args=(main,), name=self._name, daemon=True)
+        thread = threading.Thread(target=background_context().run, args=(main,), name=self._name, daemon=True)
         self._threads[os.getpid()] = thread
         thread.start()
 
@@ -93,7 +93,9 @@ class _Starter(Forkable):
         with self._guard:
             self.waiting[helper] = due, main
             if self._wakes_at is None:
-                threading.Thread(target=Context().run, args=(self._run,), name="nokv-timer", daemon=True).start()
+                threading.Thread(
+                    target=background_context().run, args=(self._run,), name="nokv-timer", daemon=True
+                ).start()
                 self._wakes_at = due
             elif due < self._wakes_at:
                 self._wakes_at = due

@@ -41,6 +41,7 @@ test uses one of the fixtures, so other tests start as fast as before. The class
 faults, for example a killed node.
 """
 
+import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
@@ -59,7 +60,8 @@ _IN_USE: Final = pytest.StashKey["Harness"]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Register the options of the ini file that set the size of the shared cluster."""
+    """Register the options of the ini file for the clock and the size of the shared cluster."""
+    parser.addini("nokv_clock_start", "Unix time at which nokv_clock begins, instead of the present time", default="")
     parser.addini("nokv_nodes", "number of nodes of the shared nokv_cluster", default="3")
     parser.addini("nokv_workers", "number of workers per node of the shared nokv_cluster", default="1")
     parser.addini("nokv_regions", "number of regions with which the shared nokv_cluster starts", default="3")
@@ -82,11 +84,19 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 @pytest.fixture
-def nokv_clock() -> "ManualClock":
-    """The clock of the store in memory. Time passes only when a test calls `advance`."""
+def nokv_clock(pytestconfig: pytest.Config) -> "ManualClock":
+    """The clock of the store in memory. It begins at the present time, and moves only when a test calls `advance`."""
     from nokv.testing.memory.clock import ManualClock
 
-    return ManualClock()
+    return ManualClock(float(pytestconfig.getini("nokv_clock_start") or time.time()))
+
+
+@pytest.fixture
+def nokv_time(nokv_clock: "ManualClock", monkeypatch: pytest.MonkeyPatch) -> "ManualClock":
+    """`nokv_clock`, which `time.time()` and `time.time_ns()` also read during the test."""
+    monkeypatch.setattr(time, "time", nokv_clock)
+    monkeypatch.setattr(time, "time_ns", lambda: round(nokv_clock() * 1e6) * 1000)
+    return nokv_clock
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ from nokv.client.connections.connection import BlockingDial
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import CommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, elapsed_s
-from nokv.client.hooks import Hooks, with_call_log
+from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
     BytesLike,
     Limits,
@@ -147,7 +147,7 @@ class Client:
         }
         self.config = config_of(url, given)
         self._timeout_s = self.config.timeout
-        self._hooks = hooks = with_call_log(hooks)
+        self._hooks = hooks = client_hooks(hooks, "" if dial else next(iter(self.config.seeds), ""))
         self._random = random if random is not None else Random()
         self._trace_ids = TraceIds(self._random)
         self._sender = sender = RequestSender(self.config, dial, self._random)

@@ -20,7 +20,9 @@ For values there are also `Counter` (decimal text, as used by `add`, `min` and `
 - Decoding never executes code from the data.
 """
 
+import math
 import struct
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import date
@@ -361,9 +363,14 @@ class _Typed(Generic[T]):
         return ()
 
 
+_NOT_FINITE: Final = "stores NaN or infinity as null, which is read as None"
+_MERGED_KEYS: Final = 'stores a dict with keys such as 1 and "1", of which only the last one is read'
+
+
 class Json(_Typed[T]):
     """JSON of values of a type, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic model. Other
-    programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else become null.
+    programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else become null
+    with a warning.
 
     A write that would lose declared data raises CodecError. With `strict`, so does every value that would be read back
     differently, such as a tuple in a plain dict.
@@ -371,6 +378,25 @@ class Json(_Typed[T]):
 
     def __init__(self, kind: type[T], *, strict: bool = False) -> None:
         super().__init__(kind, msgspec.json, strict=strict)
+        self._unreported = {_NOT_FINITE, _MERGED_KEYS}
+        if not strict and not uses_pydantic(kind) and Conversions(kind).has_untyped_parts:
+            self._round_trip = partial(self._with_warnings, self._round_trip)
+
+    def _with_warnings(self, round_trip: Callable[[T], tuple[bytes, T]], value: T) -> tuple[bytes, T]:
+        """Report each kind of loss in a part without a declared type once."""
+        data, read = result = round_trip(value)
+        losses = set()
+        with suppress(*_FAILURES, ArithmeticError, TypeError):
+            if self._unreported and read != value:
+                if len(self._encode_untyped(msgspec.json.decode(data))) < len(data):
+                    losses.add(_MERGED_KEYS)
+                parts = leaves(value) if b"null" in data else ()
+                if any(isinstance(part, float) and not math.isfinite(part) for _path, part in parts):
+                    losses.add(_NOT_FINITE)
+        for loss in sorted(losses & self._unreported):
+            self._unreported.discard(loss)
+            warnings.warn(f"Json {loss}. Use Msgpack, or strict=True to refuse it", RuntimeWarning, stacklevel=3)
+        return result
 
 
 class Msgpack(_Typed[T]):

@@ -87,6 +87,11 @@ class Conversions:
         """Whether the type declares a str at any depth, except as the key of a dict."""
         return self._declares(inspect.StrType)
 
+    @cached_property
+    def has_untyped_parts(self) -> bool:
+        """Whether the type has `Any`, or a container without a type for its elements, at any depth."""
+        return self._declares(inspect.AnyType)
+
     def _declares(self, wanted: type[inspect.Type]) -> bool:
         seen, waiting = set[int](), list[object]([self._type])
         while waiting:

@@ -4,6 +4,7 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from types import TracebackType
@@ -32,6 +33,8 @@ from nokv.recipes.lock_layout import LockKeys, TriedLease, owner_of
 
 LOSS_POLL_S: Final = 0.5
 """How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
+_context: Final[ContextVar[object]] = ContextVar("nokv_lock_context", default=None)
+"""Tells apart the requests that one thread of a framework's pool serves in turn. Each runs in its own context."""
 
 
 class _Holding(NamedTuple):
@@ -41,6 +44,7 @@ class _Holding(NamedTuple):
     turn: Place
     caller: "ref[object]"
     """The thread or task that has acquired the lock."""
+    context: object
 
 
 class AsyncLock:
@@ -103,7 +107,8 @@ class AsyncLock:
         """
         retries = Retries(f"waiting for the lock {printable(self._keys.lock)}", timeout)
         caller = AsyncHelper.caller()
-        if self._holding is not None and self._holding.caller() is caller and self._holding.lease.is_held:
+        _context.set(context := _context.get() or object())
+        if (held := self._holding) and held.caller() is caller and held.context is context and held.lease.is_held:
             raise UsageError(f"this object already holds the lock {printable(self._keys.lock)}: call release() first")
         turns = self._local_turns()
         turn = Place(b"%016x" % next(self._numbers), retries.helper.notify)
@@ -112,7 +117,7 @@ class AsyncLock:
             if not await self._wait_for_turn(turns, turn, retries) or (lease := await self._take(retries)) is None:
                 return False
             self._replaced.pop(caller, None)
-            self._holding = _Holding(lease, turn, ref(caller))
+            self._holding = _Holding(lease, turn, ref(caller), context)
             return True
         finally:
             if self._holding is None or self._holding.turn is not turn:

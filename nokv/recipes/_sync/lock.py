@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from types import TracebackType
@@ -34,6 +35,8 @@ from nokv.recipes.lock_layout import LockKeys, TriedLease, owner_of
 
 LOSS_POLL_S: Final = 0.5
 """How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
+_context: Final[ContextVar[object]] = ContextVar("nokv_lock_context", default=None)
+"""Tells apart the requests that one thread of a framework's pool serves in turn. Each runs in its own context."""
 
 
 class _Holding(NamedTuple):
@@ -43,6 +46,7 @@ class _Holding(NamedTuple):
     turn: Place
     caller: "ref[object]"
     """The thread or task that has acquired the lock."""
+    context: object
 
 
 class Lock:
@@ -105,7 +109,8 @@ class Lock:
         """
         retries = Retries(f"waiting for the lock {printable(self._keys.lock)}", timeout)
         caller = BlockingHelper.caller()
-        if self._holding is not None and self._holding.caller() is caller and self._holding.lease.is_held:
+        _context.set(context := _context.get() or object())
+        if (held := self._holding) and held.caller() is caller and held.context is context and held.lease.is_held:
             raise UsageError(f"this object already holds the lock {printable(self._keys.lock)}: call release() first")
         turns = self._local_turns()
         turn = Place(b"%016x" % next(self._numbers), retries.helper.notify)
@@ -114,7 +119,7 @@ class Lock:
             if not self._wait_for_turn(turns, turn, retries) or (lease := self._take(retries)) is None:
                 return False
             self._replaced.pop(caller, None)
-            self._holding = _Holding(lease, turn, ref(caller))
+            self._holding = _Holding(lease, turn, ref(caller), context)
             return True
         finally:
             if self._holding is None or self._holding.turn is not turn:

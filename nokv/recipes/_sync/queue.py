@@ -10,7 +10,7 @@ from typing import Final, Self, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
-from nokv.client.hooks import observed
+from nokv.client.hooks import NO_JOB, observed
 from nokv.client.limits import BytesLike, as_bytes
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
@@ -26,7 +26,6 @@ from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
-NO_JOB: Final = "the queue had no free job within the timeout"
 
 V = TypeVar("V")
 

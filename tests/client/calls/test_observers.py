@@ -1,6 +1,7 @@
 """Observers, the log of slow calls and OpenTelemetry spans name the table or queue and the call."""
 
 import asyncio
+import contextvars
 import re
 import subprocess
 import sys
@@ -16,7 +17,7 @@ import nokv
 from nokv.otel import Tracing
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
-from nokv.recipes import AsyncQueue, Queue
+from nokv.recipes import AsyncLock, AsyncQueue, Queue
 from nokv.testing import AsyncMemoryClient, MemoryClient
 from tests.client.fakes.simulation import Simulation
 
@@ -178,3 +179,74 @@ def test_the_retry_of_a_batch_is_an_event_in_the_span_of_each_call() -> None:
     puts = [span for span in spans.get_finished_spans() if span.name == "put"]
     assert [[event.attributes["error.type"] for event in span.events] for span in puts] == [["BusyError"]] * 2
     assert puts[0].attributes["nokv.trace"] == puts[1].attributes["nokv.trace"]
+
+
+def test_all_attempts_of_a_transaction_have_one_span() -> None:
+    def work(tx: nokv.Txn) -> None:
+        users.on(tx).put(User(2, "new"))
+        if tx.attempt == 1:
+            other.put(User(2, "other"))
+
+    with MemoryClient(hooks=(spans := Spans()).hooks) as db, MemoryClient(db.store) as unobserved:
+        users = users_of(db)
+        other = users.on(unobserved)
+        spans.clear()
+        db.run(work)
+
+    root = spans.get_finished_spans()[-1]
+    assert [path for path in spans.paths() if ">" not in path] == ["transaction"]
+    assert {"transaction > put users", "transaction > commit"} <= set(spans.paths())
+    assert [event.name for event in root.events] == ["nokv.retry"] and root.status.is_ok
+
+
+@pytest.mark.parametrize("block", [nokv.Client.begin, lambda db: next(iter(db.attempts()))], ids=["begin", "attempts"])
+def test_the_span_of_a_block_has_the_error_of_its_commit(block) -> None:
+    with MemoryClient(hooks=(spans := Spans()).hooks) as db, pytest.raises(nokv.ConflictError), block(db) as tx:
+        tx.put(b"a", b"1")
+        db.put(b"a", b"2")
+
+    assert spans.paths()[:2] == ["transaction", "transaction > commit"]
+    assert spans.get_finished_spans()[-1].attributes["error.type"] == "ConflictError"
+
+
+def test_the_block_of_a_transaction_may_end_in_another_context(caplog) -> None:
+    def dependency():
+        with db.begin() as tx:
+            yield tx.put(b"a", b"1")
+
+    with MemoryClient(hooks=(spans := Spans()).hooks) as db:
+        steps = dependency()
+        for _ in range(2):
+            contextvars.copy_context().run(next, steps, None)
+
+    assert spans.paths().count("transaction") == 1 and not caplog.records
+
+
+def test_a_span_names_the_server_of_its_own_client() -> None:
+    spans = Spans()
+    for db in [nokv.Client(url, hooks=spans.hooks) for url in ("nokv://127.0.0.1:1,127.0.0.1:2", "nokv://[::1]:3")]:
+        with db, nokv.deadline(0), pytest.raises(nokv.NokvError):
+            db.get(b"a")
+
+    servers = [
+        (span.attributes["server.address"], span.attributes["server.port"]) for span in spans.get_finished_spans()
+    ]
+    assert servers == [("127.0.0.1", 1), ("::1", 3)]
+
+
+def test_waiting_for_a_job_is_one_span_without_an_error_and_renewals_have_none() -> None:
+    sim, spans = Simulation(), Spans()
+
+    async def scenario() -> None:
+        async with sim.client(hooks=spans.hooks) as db:
+            queue = AsyncQueue(db, b"q:", nokv.Json(int), ttl=3)
+            with pytest.raises(nokv.TimeoutError):
+                await queue.get(timeout=5)
+            assert spans.paths() == ["get q:"] and spans.get_finished_spans()[0].status.is_ok
+            await queue.put(1)
+            async with await queue.get(), AsyncLock(db, b"lock", ttl=3) as lock:
+                spans.clear()
+                await asyncio.sleep(10)
+                assert lock.is_held and not spans.paths()
+
+    sim.run(scenario())

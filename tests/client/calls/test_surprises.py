@@ -2,11 +2,17 @@
 
 import asyncio
 import contextvars
+import math
 import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import is_dataclass, make_dataclass
+from typing import Any
 
 import pytest
 
 import nokv
+from nokv.recipes import Lock, Queue
 from nokv.testing import AsyncMemoryClient, MemoryClient
 
 
@@ -41,3 +47,90 @@ def test_a_generator_may_leave_a_deadline_in_another_context() -> None:
 
     steps = lines()
     assert [contextvars.copy_context().run(next, steps, None) for _ in range(2)] == [1, None]
+
+
+@pytest.mark.parametrize("kind", [dict, dict[str, Any], make_dataclass("Event", [("data", dict)])])
+@pytest.mark.parametrize(("data", "text"), [({"a": [math.inf]}, "infinity as null"), ({1: 1, "1": 2}, "keys such as")])
+def test_json_warns_once_about_a_loss_in_a_part_without_a_type(kind, data, text) -> None:
+    codec, value = nokv.Json(kind), kind(data) if is_dataclass(kind) else data
+    with pytest.warns(RuntimeWarning, match=text) as caught:
+        assert codec.encode(value) == codec.encode(value)
+    assert len(caught) == 1
+
+
+def test_json_does_not_warn_about_none_or_converted_keys(recwarn) -> None:
+    assert nokv.Json(dict).encode({1: None, 2: (1.5, "null")}) == b'{"1":null,"2":[1.5,"null"]}'
+    assert not recwarn
+
+
+def test_a_program_computes_an_expiry_from_the_time_beside_the_clock(nokv_memory, nokv_clock) -> None:
+    nokv_memory.run(lambda tx: tx.put_until(b"a", b"v", int(1000 * (time.time() + 600))))
+    nokv_clock.advance(500)
+    assert nokv_memory.exists(b"a")
+    nokv_clock.advance(200)
+    assert not nokv_memory.exists(b"a")
+
+
+def test_the_time_follows_the_clock_on_request(nokv_memory, nokv_time) -> None:
+    nokv_time.advance(86_400)
+    nokv_memory.run(lambda tx: tx.put_until(b"a", b"v", time.time_ns() // 10**6 + 60_000))
+    nokv_time.advance(59)
+    assert nokv_memory.exists(b"a") and time.time() == nokv_time()
+    nokv_time.advance(1)
+    assert not nokv_memory.exists(b"a")
+
+
+def in_turn(steps):
+    """Take each item as Starlette does: in any thread, with a copy of the request's context."""
+    while True:
+        with ThreadPoolExecutor(1) as pool:
+            if (item := pool.submit(contextvars.copy_context().run, next, steps, None).result()) is None:
+                return
+        yield item
+
+
+def test_every_object_of_a_blocking_client_may_change_its_thread_between_calls(nokv_memory) -> None:
+    db, codec = nokv_memory, nokv.Json(dict)
+    table = nokv.Table(db, "t", codec, key="id", indexes={"n": nokv.Index("n")})
+    space, queue = db.space(b"s:", key=nokv.Int(), value=codec), Queue(db, b"q:", codec)
+    table.create()
+    table.put_many({"id": number, "n": 1} for number in range(40))
+    space.put_many({key: {} for key in range(3)})
+    queue.put_many([{}] * 3)
+
+    def response():
+        with db.snapshot() as snapshot:
+            yield "snapshot"
+            yield from ("record" for _ in table.on(snapshot).scan())
+        yield from ("found" for _ in table.find("n", 1))
+        yield from ("pair" for _ in space.scan(page=1))
+        with Lock(db, b"lock") as lock, queue.get() as job, table.watch() as changes:
+            yield "held"
+            for attempt in db.attempts():
+                with attempt as tx:
+                    yield "attempt"
+                    lock.guard(tx)
+                    job.finish(tx)
+                    for record in table.on(tx).find("n", 1):
+                        table.on(tx).put(record | {"n": 2})
+                        yield "moved"
+            yield from (next(changes).kind for _ in range(2))
+        with queue.get_many(5) as jobs:
+            for job in jobs:
+                with job:
+                    yield "job"
+
+    counts = {"snapshot": 1, "record": 40, "found": 40, "pair": 3, "held": 1, "attempt": 1, "moved": 40}
+    assert Counter(in_turn(response())) == counts | {"put": 2, "job": 2}
+    assert (queue.size(), Lock(db, b"lock").holder(), table.find("n", 2).count()) == (0, None, 40)
+
+
+def test_requests_in_one_thread_of_a_pool_wait_for_each_other_at_a_shared_lock(nokv_memory) -> None:
+    lock, first, second = Lock(nokv_memory, b"lock"), contextvars.Context(), contextvars.Context()
+    assert first.run(lock.acquire)
+    assert not second.run(lock.acquire, timeout=0)
+    with pytest.raises(nokv.UsageError, match="already holds"):
+        first.run(lock.acquire)
+    contextvars.Context().run(lock.release)
+    assert second.run(lock.acquire, timeout=0)
+    lock.release()

@@ -23,6 +23,7 @@ from nokv.client.errors import (
     TransientError,
     UsageError,
 )
+from nokv.client.hooks import observed_transaction
 from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.transactions.read_set import Isolation
 from nokv.client.transactions.retry_state import OnRetry, RetryState
@@ -60,6 +61,8 @@ class Attempts(RetryState, Iterator["Attempt"]):
         self._net = net
         self._isolation = isolation
         self.starts_late = lazy
+        self.observers = parts.hooks
+        """The hooks that see each attempt as a transaction."""
         self._function: Hashable = LOOPS
         self._last: Attempt | None = None
 
@@ -93,6 +96,10 @@ class Attempts(RetryState, Iterator["Attempt"]):
         Raises:
             NokvError: the last attempt failed, or its outcome is unknown. Any error of the function.
         """
+        if self.observers:
+            observers, self.observers = self.observers, ()
+            with observed_transaction(observers):
+                return self.run(function, *args, **kwargs)
         check_blocking(function)
         self._function = identity_of(function)
         try:
@@ -183,6 +190,7 @@ class Attempt(Txn):
     ) -> None:
         super().__init__(parts, deadline=deadline, isolation=isolation, attempt=attempt, managed=True)
         self._attempts = weakref.ref(attempts)  # this object must not keep a dropped iterator alive
+        self._observers = attempts.observers
         self._reservation = attempts.reservation
         self._may_queue = attempts.reserves and not attempts.is_last
         self._first_begun_s = attempts.begun_s

@@ -5,6 +5,7 @@
 import os
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import ExitStack
 from itertools import islice
 from types import TracebackType
 from typing import TypeVar, overload
@@ -14,6 +15,7 @@ from nokv.client._sync.transactions.txn_view import TxnParts, TxnView
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import ConflictError, LimitError, TxnClosedError, UsageError, WrongThreadError
+from nokv.client.hooks import observed_transaction
 from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
@@ -63,6 +65,9 @@ class Txn(TxnContent):
 
         # Volatile
         self._view = TxnView(parts, deadline)
+        self._observers = parts.hooks
+        """Empty if the observers see all attempts as one transaction."""
+        self._observation: ExitStack | None = None
         self._before_commit: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
@@ -92,7 +97,12 @@ class Txn(TxnContent):
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._owner, self._pid = current_owner(), os.getpid()
-        self._begin()
+        if self._observers:
+            with observed_transaction(self._observers) as observation:
+                self._begin()
+                self._observation = observation.pop_all()
+        else:
+            self._begin()
         return self
 
     def __exit__(
@@ -106,8 +116,14 @@ class Txn(TxnContent):
                     self._outcome = "rolled_back"  # nothing was sent, so there is nothing to undo
                     if isinstance(error, LimitError):
                         self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
+        except BaseException as failure:
+            kind, error, trace = type(failure), failure, None
+            raise
         finally:
             self._parts.protected.release(self._view)
+            if self._observation is not None:
+                self._observation.__exit__(kind, error, trace)
+            del error  # its traceback refers to this frame
         return None
 
     def commit(self) -> None:

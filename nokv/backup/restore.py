@@ -17,6 +17,7 @@ import asyncio
 from bisect import bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Final
 
 from msgspec import structs
@@ -26,6 +27,7 @@ from nokv.backup.dump import Pair, Progress
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Chain, Directory, chain, verify_chain
 from nokv.backup.layout import prepared_regions
+from nokv.backup.renaming import UNCHANGED, Renaming
 from nokv.backup.restore_order import early_heads, fence_of
 from nokv.backup.restore_plan import (
     LivePairs,
@@ -33,8 +35,10 @@ from nokv.backup.restore_plan import (
     RestorePlan,
     cluster_keys,
     is_unchanged,
+    plan_restore,
     timing_of,
 )
+from nokv.backup.selection import ALL, Selection, Warn
 from nokv.backup.setup_restore import change_policy, change_settings
 from nokv.client.limits import Limits
 from nokv.client.lookup import Query
@@ -61,6 +65,41 @@ def verify(path: Directory) -> Chain:
     indexes = chain(path)
     verify_chain(indexes)
     return indexes
+
+
+async def restore(
+    db: "nokv.AsyncClient",
+    directory: Directory,
+    *,
+    at: Ts | None = None,
+    selection: Selection = ALL,
+    jobs: int = 8,
+    renaming: Renaming = UNCHANGED,
+    with_users: bool = False,
+    with_settings: bool = False,
+    overwrite: bool = False,
+    replace: bool = False,
+    reset_clock: bool = False,
+    progress: Progress | None = None,
+    warn: Warn = lambda _text: None,
+) -> Restored:
+    """Write the keys and values of a backup into a cluster: `plan_restore`, then `carry_out`."""
+    with ExitStack() as files:
+        plan = await plan_restore(
+            db,
+            files,
+            directory,
+            at=at,
+            selection=selection,
+            renaming=renaming,
+            with_users=with_users,
+            with_settings=with_settings,
+            overwrite=overwrite,
+            replace=replace,
+            reset_clock=reset_clock,
+            warn=warn,
+        )
+        return await carry_out(db, plan, jobs=jobs, progress=progress)
 
 
 async def carry_out(

@@ -13,7 +13,6 @@ import asyncio
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -22,8 +21,7 @@ from msgspec import Struct
 import nokv
 from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
-from nokv.backup.restore import carry_out
-from nokv.backup.restore_plan import plan_restore
+from nokv.backup.restore import restore
 from nokv.cli.doctor.data_facts import open_log
 from nokv.node.admin import AdminError
 from nokv.storage.wal.log import SEGMENT_BYTES_MIN
@@ -185,8 +183,7 @@ async def _copy_by_backup(url: str, directory: Path) -> tuple[int, dict[bytes, b
         book = await back_up(source, directory)
     with LocalCluster(1, 1, regions=1) as other:
         async with nokv.AsyncClient(other.url, timeout=WAIT_S) as copy:
-            with ExitStack() as files:
-                await carry_out(copy, await plan_restore(copy, files, Directory(directory)), jobs=8)
+            await restore(copy, Directory(directory))
             async with copy.snapshot() as snapshot:
                 return book.ts, {pair.key: pair.value async for pair in snapshot.scan()}
 

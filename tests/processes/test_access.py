@@ -14,6 +14,7 @@ import pytest
 import nokv
 from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
 from nokv.backup.setup import SETUP_NAME
 from nokv.cli import data
@@ -35,7 +36,6 @@ from nokv.testing import AsyncMemoryClient
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
 from tests.cli.backup.following import following, state_at
-from tests.cli.backup.restoring import restore
 from tests.processes.raw import RawClient
 from tests.processes.waiting import region_at, wait_until
 from tests.server.access.samples import CLIENT_KINDS, FOR_APPLICATIONS, bodies_of

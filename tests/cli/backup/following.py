@@ -14,10 +14,10 @@ from nokv.backup.continuous.replay import verify_span
 from nokv.backup.files import Directory, state_in
 from nokv.backup.index import ALL_KEYS
 from nokv.backup.locations.location import Location
+from nokv.backup.restore import restore
 from nokv.backup.source import open_source
 from nokv.proto.ids import Ts
 from nokv.testing import AsyncMemoryClient
-from tests.cli.backup.restoring import restore
 
 State = dict[bytes, bytes]
 Moments = list[tuple[Ts, State]]

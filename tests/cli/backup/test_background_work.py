@@ -14,6 +14,7 @@ import nokv
 from nokv.backup import restore as restoring
 from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
 from nokv.gateway.data import keyspace, sweeper
 from nokv.gateway.data.collection import Collection
@@ -26,7 +27,6 @@ from nokv.gateway.types.streams import stream
 from nokv.recipes import AsyncQueue
 from nokv.testing import AsyncMemoryClient
 from tests.cli.backup.following import state_of
-from tests.cli.backup.restoring import restore
 from tests.gateway.memory_gateway import MemoryGateway
 
 READS = {

@@ -10,7 +10,7 @@ import pytest
 from nokv.backup.dump import PAGE, Pair, back_up
 from nokv.backup.files import POSITION_BYTES, Directory, state_in
 from nokv.backup.layout import region_starts
-from nokv.backup.restore import in_turn, lanes, verify
+from nokv.backup.restore import in_turn, lanes, restore, verify
 from nokv.mvcc.evaluate import evaluate
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest
@@ -21,7 +21,6 @@ from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.snapshot import FAMILIES
 from nokv.tables.values import encode
 from nokv.testing import AsyncMemoryClient
-from tests.cli.backup.restoring import restore
 
 BY_KEYS = PrepareLoadReply(region_bytes=1 << 30, region_keys=1000)
 BY_BYTES = PrepareLoadReply(region_bytes=stored_bytes(1000, 6 * 1000, 100 * 1000), region_keys=1 << 30)

@@ -11,10 +11,10 @@ from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.renaming import Renaming
+from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
 from nokv.testing import AsyncMemoryClient
 from tests.cli.backup.following import following, state_of
-from tests.cli.backup.restoring import restore
 
 INDEXES = {
     "state": nokv.Index("shop", "state", local=True),

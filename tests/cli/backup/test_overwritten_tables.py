@@ -10,9 +10,9 @@ import nokv
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.testing import AsyncMemoryClient
 from tests.cli.backup.following import state_of
-from tests.cli.backup.restoring import restore
 
 ADA = {"id": 1, "name": "ada", "city": "Rome"}
 BOB = {"id": 2, "name": "bob", "city": "Oslo"}

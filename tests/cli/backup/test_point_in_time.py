@@ -24,6 +24,7 @@ from nokv.backup.continuous.replay import verify_span
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
 from nokv.cli.cluster.continuous_backup import show
 from nokv.client.watching import tail
@@ -39,7 +40,6 @@ from tests.cli.backup.following import (
     state_at,
     state_of,
 )
-from tests.cli.backup.restoring import restore
 
 
 @pytest.fixture(autouse=True)

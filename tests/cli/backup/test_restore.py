@@ -11,7 +11,7 @@ from nokv import HistoryChangedError, QuotaExceededError
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
-from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS
+from nokv.backup.restore import BATCH_KEYS, EXACT_ATTEMPTS, restore
 from nokv.backup.restore_space import check_disks
 from nokv.cli.cluster.backup import explained_failures
 from nokv.cli.common.entry import CommandError
@@ -21,7 +21,6 @@ from nokv.proto.ids import TS_STEP, ts_of
 from nokv.proto.kv import COMMIT_KINDS, STAMPED_KINDS
 from nokv.proto.stats import WorkerStats
 from nokv.testing import AsyncMemoryClient, MemoryClient, MemoryStore
-from tests.cli.backup.restoring import restore
 
 NOW_S = 1_800_000_000.0
 YEAR_S = 365 * 86_400

@@ -10,13 +10,13 @@ from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.locations.local import located
+from nokv.backup.restore import restore
 from nokv.backup.setup import SETUP_NAME, Setup, restore_warnings
 from nokv.backup.setup_restore import plan_setup
 from nokv.gateway.security.passwords import hash_password
 from nokv.proto.access import AccessPolicy, AddRole, AddUser, Role, SwitchAccess, User
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.users import Users
-from tests.cli.backup.restoring import restore
 
 PRODUCTION = Setup(access_enabled=True, settings={"gc.lifetime_ms": 60_000, "schedule.leader_zone": "b"})
 

@@ -12,6 +12,7 @@ import pytest
 import nokv
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.cli import node as node_cli
 from nokv.cli.common import entry
 from nokv.node.admin import AdminError, AdminRequest
@@ -24,7 +25,6 @@ from nokv.storage.lmdb_engine.head import keep_head
 from nokv.testing import AsyncMemoryClient, faults
 from nokv.testing.cluster import LocalCluster
 from tests.cli.backup.following import State, following, restored, state_of
-from tests.cli.backup.restoring import restore
 from tests.docs.pages import blocks
 from tests.processes.waiting import wait_until
 

@@ -8,12 +8,12 @@ import pytest
 import nokv
 from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
+from nokv.backup.restore import restore
 from nokv.cli.transfer import Entry, import_pairs
 from nokv.config import MIB
 from nokv.control.schedulers.bulk_loads import WHY
 from nokv.proto.placement.scheduling import OperationKind
 from nokv.testing.cluster import LocalCluster
-from tests.cli.backup.restoring import restore
 from tests.processes.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(300), pytest.mark.xdist_group("scheduling")]

@@ -4,7 +4,7 @@ import pytest
 
 import nokv
 from nokv.recipes import Queue
-from nokv.testing import MemoryClient, MemoryStore, redirected
+from nokv.testing import Harness, MemoryClient, MemoryStore, redirected
 
 URL = "nokv://127.0.0.1:1"
 
@@ -32,3 +32,14 @@ async def test_an_async_client_can_be_closed_while_it_is_redirected() -> None:
 def test_only_a_client_can_be_redirected() -> None:
     with pytest.raises(TypeError, match="not str"), redirected(URL, MemoryStore()):
         pass
+
+
+@pytest.mark.processes
+@pytest.mark.nokv_cluster(nodes=1)
+def test_a_client_can_be_redirected_to_a_real_cluster(nokv_cluster: Harness) -> None:
+    with nokv.Client(URL) as db:
+        with redirected(db, nokv_cluster.url):
+            db.put(b"k", b"v")
+
+        assert nokv_cluster.client().get(b"k") == b"v"
+        assert repr(db) == f"<Client {URL} not connected>"

@@ -87,8 +87,8 @@ class AsyncMemoryClient(AsyncClient):
 
 
 @contextmanager
-def redirected(db: Client | AsyncClient, store: MemoryStore) -> Iterator[None]:
-    """Let a client of the program use a store in memory during the block.
+def redirected(db: Client | AsyncClient, store: MemoryStore | str) -> Iterator[None]:
+    """Let a client of the program use a store in memory, or the cluster with this URL, during the block.
 
     The object stays the same, so this also holds for its tables, spaces and recipes, and in all modules that import it.
 
@@ -97,8 +97,12 @@ def redirected(db: Client | AsyncClient, store: MemoryStore) -> Iterator[None]:
     """
     if not isinstance(db, Client | AsyncClient):
         raise TypeError(f"pass the program's nokv.Client or nokv.AsyncClient, not {type(db).__name__}")
-    kind = MemoryClient if isinstance(db, Client) else AsyncMemoryClient
-    twin = kind(store, timeout=db.config.timeout, hooks=db._hooks, isolation=db.config.isolation)
+    connect: Callable[..., Client | AsyncClient]
+    if isinstance(store, str):
+        connect = partial(Client if isinstance(db, Client) else AsyncClient, store)
+    else:
+        connect = partial(MemoryClient if isinstance(db, Client) else AsyncMemoryClient, store)
+    twin = connect(timeout=db.config.timeout, hooks=db._hooks, isolation=db.config.isolation)
     own = db.__dict__
     twin.__dict__ = db.__dict__ = own | twin.__dict__ | {"expiry_clock": twin.expiry_clock}
     try:

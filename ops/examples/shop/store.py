@@ -1,0 +1,44 @@
+"""The data of the shop: one client, the table of orders, and the queue of confirmations.
+
+Importing this module makes no call. So a server may fork after the import, and a test may redirect the client.
+"""
+
+from dataclasses import dataclass
+from typing import Literal
+
+import nokv
+from nokv.recipes import AsyncQueue
+
+State = Literal["open", "confirmed"]
+OrderKey = tuple[str, int]
+
+
+@dataclass
+class Order:
+    customer: str
+    id: int
+    product: str
+    cents: int
+    state: State = "open"
+
+
+@dataclass
+class Confirmation:
+    """A job: the customer has to learn that the order is accepted."""
+
+    customer: str
+    id: int
+
+
+db = nokv.AsyncClient()  # $NOKV_URL, or else the node on this machine
+
+# The key and the local indexes begin with the customer, so the orders of a customer and their entries lie together.
+orders = nokv.AsyncTable[OrderKey, Order](
+    db,
+    "orders",
+    nokv.Json(Order),
+    key=("customer", "id"),
+    indexes={"state": nokv.Index("customer", "state", local=True)},
+)
+
+confirmations = AsyncQueue(db, b"queue:confirmations:", value=nokv.Json(Confirmation), max_attempts=10)

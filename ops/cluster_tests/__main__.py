@@ -29,6 +29,7 @@ PROGRAMS: Final = {
     "index-build": "an index is added to a large table under writes, and its builder is killed",
     "long-work": "many records change once, in batches and in one transaction, beside traffic and killed leaders",
     "table-versions": "clients of 0.3, 0.4 and this checkout share tables in several regions, and are killed",
+    "web-apps": "FastAPI and Django under uvicorn and gunicorn answer completely and leak nothing, across a restart",
     "point-in-time": "restores to random moments equal snapshots, while the follower and nodes are killed",
     "redis-types": "histories of Redis lists, sorted sets and scripts are checked, while gateways and nodes are killed",
     "access": "two applications with access rights share a cluster while it changes and processes are killed",
@@ -49,6 +50,7 @@ MODULES: Final = {
     "upgrade": "upgrade.rolling",
     "growth": "growth.joins",
     "steady": "steady.run",
+    "web-apps": "web_apps.run",
 }
 
 

@@ -17,6 +17,7 @@ from ops.cluster_tests import (
 )
 from ops.cluster_tests.checks.counter_sum import Options as SumOptions
 from ops.cluster_tests.checks.counter_sum import add_up
+from ops.cluster_tests.web_apps import run as web_apps
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(300)]
 
@@ -147,3 +148,11 @@ def test_a_cluster_that_gets_its_labels_later_survives_the_loss_of_its_largest_z
     report = zone_loss.run(zone_loss.Options("a,a,a,b,c", regions=5, losses=1, late_labels=1), log=print)
     assert report.passed, report
     assert report.acknowledged > 100, "a run without load proves nothing"
+
+
+@pytest.mark.xdist_group("web_apps")
+def test_a_web_service_answers_completely_across_a_restart_of_its_node() -> None:
+    options = web_apps.Options(servers=("fastapi-uvicorn",), requests=200, concurrency=50, outage_s=0)
+    report = web_apps.run(options, log=print)
+    assert report.passed, report
+    assert report.servers["fastapi-uvicorn"].acknowledged > 100, "a run without load proves nothing"

@@ -48,6 +48,9 @@ SERVERS: Final = {
 }
 EXPORTED: Final = [Order("large", number, "tea" * 30, number) for number in range(600)]
 """The orders of the customer that is exported. A scan needs several requests for them."""
+LINES: Final = {b"line:%06d" % order.id: msgspec.json.encode(order) + b"\n" for order in EXPORTED}
+EXPORTS: Final = ("/customers/large/export", "/customers/large/export?from=keys")
+"""Tables and plain keys have different iterators, so the Django application exports both. The shop has only a table."""
 CUSTOMERS: Final = 50
 KINDS: Final = {"order": 40, "read": 50, "export": 4, "cancel": 6}
 """The kinds of requests, and their shares in percent."""
@@ -132,7 +135,7 @@ class Load:
         self._options: Final = options
         self._random: Final = Random(options.seed)
         self._ids: Final = count()
-        self._export: Final = b"".join(msgspec.json.encode(order) + b"\n" for order in EXPORTED)
+        self._export: Final = b"".join(LINES.values())
         self.outcomes: Final = Counter[str]()
         self.faults: Final = Counter[str]()
         self.acknowledged: Final[list[Order]] = []
@@ -184,11 +187,11 @@ class Load:
         return status, status == 200 and msgspec.json.decode(body, type=Order) == order
 
     async def _export_all(self) -> tuple[int, bool]:
-        status, body = await request(self._port, "/customers/large/export")
+        status, body = await request(self._port, self._random.choice(EXPORTS))
         return status, body == self._export
 
     async def _cancel(self) -> tuple[int, bool]:
-        status, body = await request(self._port, "/customers/large/export", cancel=True)
+        status, body = await request(self._port, self._random.choice(EXPORTS), cancel=True)
         return status, bool(body) and self._export.startswith(body)
 
 
@@ -254,6 +257,7 @@ async def check_server(name: str, cluster: LocalCluster, port: int, options: Opt
     async with store.db:
         await store.orders.create()
         await store.orders.put_many(EXPORTED)
+        await store.db.put_many(LINES)
         with serving(name, port, cluster) as server, (cluster.run_root / "server.log").open() as output:
             await wait_for_server(port, cluster)
             for has_outage in (False, True, False):

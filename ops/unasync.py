@@ -50,7 +50,6 @@ WORDS: Final = (
     (r"check_async", "check_blocking"),
     (r"AbstractAsyncContextManager", "AbstractContextManager"),
     (r"AsyncAccess", "Access"),
-    (r"AsyncAdmission", "BlockingAdmission"),
     (r"AsyncAttempt", "Attempt"),
     (r"AsyncAttempts", "Attempts"),
     (r"AsyncClient", "Client"),
@@ -105,7 +104,6 @@ WORDS: Final = (
     (r"async_watch", "blocking_watch"),
     (r"A client for one event loop at a time. It connects with its first call, and again after that loop is closed.",
      "A client for any number of threads. Each thread has its own connections, made with its first call."),
-    (r"The iterator belongs to one task.", "The iterator belongs to one thread."),
     (r"used by another event loop", "used by the child of a fork"),
 )  # fmt: skip
 

@@ -16,7 +16,7 @@ from operator import and_
 from random import Random
 from threading import get_ident
 from types import TracebackType
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -41,6 +41,9 @@ REDIRECTS_MAX: Final = 16
 """Redirects to follow without a pause. One call normally meets fewer replicas and splits than this."""
 CLOCK_S: Final = 0.001
 """Resolution of the clocks of event loops."""
+
+TRANSACTION_WEIGHT: Final = 4
+"""Places that a transaction takes in the window of its client. It has about that many round trips."""
 
 _NO_TS: Final = Ts(0)
 
@@ -84,6 +87,30 @@ class CallCounter(Protocol):
 
     def now(self) -> float:
         """The clock of the calls, in seconds."""
+
+
+class Enclosing(Protocol):
+    """A transaction, inside which calls need no admission."""
+
+    @property
+    def outcome(self) -> str:
+        """The state, which is "open" until it has ended."""
+
+
+class Admission(Protocol):
+    """The queue of new calls. See connections/async_admission.py."""
+
+    def note_failure(self, error: NokvError, weight: int) -> None:
+        """Record the error of a call, and name an overload in it."""
+
+    def is_open(self, now: float, weight: int) -> bool:
+        """Whether a new call may begin without `wait`."""
+
+    def enter_transaction(self, tx: Enclosing) -> None:
+        """Let the further calls of the current task begin at once, until the transaction ends."""
+
+    def wait(self, deadline: float, weight: int) -> Any:
+        """Await the result for the turn of a new call. It returns the time, or raises TimeoutError."""
 
 
 class SkipReason(Enum):
@@ -154,9 +181,13 @@ class RegionAttempts:
 
 
 class CallContext:
-    """The state of one call. As a context manager, it completes errors and reports to the hooks."""
+    """The state of one call. As a context manager, it completes errors and reports to the hooks.
+
+    A new call uses `async with`, which first waits for its admission. A step of begun work uses `with`.
+    """
 
     __slots__ = (
+        "_admission",
         "_backoff",
         "_batch",
         "_began",
@@ -167,10 +198,10 @@ class CallContext:
         "_random",
         "_timed_out_at",
         "_variables",
+        "admitted_s",
         "attempts",
         "before_cleanup",
         "deadline",
-        "is_of_transaction",
         "last",
         "maybe_applied",
         "met_leader",
@@ -183,6 +214,7 @@ class CallContext:
         "started",
         "timeouts",
         "trace",
+        "weight",
     )
 
     def __init__(
@@ -194,10 +226,12 @@ class CallContext:
         hooks: Sequence[Hooks] = (),
         counter: CallCounter | None = None,
         trace: int = 0,
+        admission: Admission | None = None,
     ) -> None:
         # Constant
+        self._admission = admission
         self.name = name
-        self.started = now
+        self.started = self.admitted_s = now
         self._operation = name
         """The method that the program has called. In the context of an inner call, `name` is another method."""
         self._began = now
@@ -225,7 +259,8 @@ class CallContext:
         """None until an attempt fails, which is the usual case."""
         self.reservation: Reservation | None = None
         """None until the call has met a conflict, a lock or a reserved key."""
-        self.is_of_transaction = False
+        self.weight = 1
+        """Its places in the window. A call of a transaction has more, and was admitted with the transaction."""
         self.before_cleanup: Callable[[], None] | None = None
         """See TxnContent."""
         self._variables: Context | None = None
@@ -251,8 +286,24 @@ class CallContext:
                 self._last_now = self._counter.now()
         if isinstance(error, NokvError):
             self.failed(error)
+            if self._admission is not None:
+                self._admission.note_failure(error, self.weight)
         for hook in self._hooks:
             hook.end(self.name, self._last_now - self.started, error, trace_text(self.trace))
+
+    async def __aenter__(self) -> "CallContext":
+        if self._admission is not None and self.weight == 1 and not self._admission.is_open(self.started, 1):
+            try:
+                self.admitted_s = await self._admission.wait(self.deadline, 1)
+            except TimeoutError:
+                with self:
+                    raise
+        return self.__enter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.__exit__(kind, error, trace)
 
     def child(self, name: str, now: float, *, batch: "Sequence[CallContext]" = ()) -> "CallContext":
         """A call inside this one, for a timestamp or a lock. It has the same deadline and its own history."""

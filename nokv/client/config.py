@@ -8,6 +8,7 @@ Grammar::
     option  := "timeout=" span | "txn_timeout=" span | "connect_timeout=" span | "max_inflight=" n
              | "client_name=" text | "cluster_id=" n | "read=leader" | "topology=" path
              | "isolation=" ("snapshot" | "serializable") | "zone=" text | "reserve_timeout=" span
+             | "call_window=" n
              | "server_key=" Z85 | "key=" path                   with nokv+curve
     span    := a duration of nokv.settings.units                 seconds if no unit is given
 
@@ -74,6 +75,8 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """CURVE public key of each seed, if their keys differ."""
     reserve_timeout: float | None = None
     """Seconds for which one attempt of a transaction may make writers of its keys wait. None: until it ends."""
+    call_window: int = 1024
+    """Calls of an asynchronous client that begin at once. Further ones wait while these are slow. 0: none waits."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that a bad value is reported where it is given."""
@@ -84,6 +87,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
         too_short = self.reserve_timeout is not None and not 1000 * self.reserve_timeout >= HOLD_MS_MAX
         _require(not too_short, f"reserve_timeout is {self.reserve_timeout}: pass {HOLD_MS_MAX // 1000} s or more")
         _require(self.max_inflight > 0, f"max_inflight must be above 0, not {self.max_inflight}")
+        _require(self.call_window >= 0, f"call_window must be 0 or more, not {self.call_window}")
         _require(self.cluster_id >= 0, f"cluster_id must be 0 or more, not {self.cluster_id}")
         _require(self.read == "leader", f"read must be 'leader', not {self.read!r}")
         checked_isolation(self.isolation)
@@ -114,7 +118,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
 
 
 _SPANS: Final = ("timeout", "txn_timeout", "connect_timeout", "reserve_timeout")
-_COUNTS: Final = ("max_inflight", "cluster_id")
+_COUNTS: Final = ("max_inflight", "cluster_id", "call_window")
 _TEXTS: Final = ("client_name", "read", "topology", "isolation", "zone")
 _CURVE: Final = {"server_key": "server_key", "key": "key_file"}
 _QUOTING: Final = "inside a value of a URL, write & as %26 and % as %25"

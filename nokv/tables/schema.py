@@ -165,6 +165,8 @@ class Schema(Generic[K, R]):
         self.dropped_here: Final[set[str]] = set()
         """The indexes that this object has dropped, so that its `create` may add them again."""
         self._own_history = History()
+        self.unprepared_writes = 0
+        """Writes of a client that have begun while `prepared` was not verified."""
         self.hits = 0
         """Reads by primary key that have found their records, since the last one that has not."""
         self.has_local_entries = any(index.definition.local for index in indexes.values())

@@ -32,9 +32,9 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
 from nokv.client._async.writes import Writes
 from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import CallContext, TraceIds
+from nokv.client.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
-from nokv.client.connections.async_admission import AsyncAdmission
+from nokv.client.connections.async_admission import admission_of
 from nokv.client.connections.connection import Dial
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import AsyncCommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
@@ -94,6 +94,7 @@ class AsyncClient:
         connect_timeout: seconds within which a first node must answer.
         reserve_timeout: seconds for which one attempt of a transaction may make writers of its keys wait; at least 3.
         max_inflight: requests in flight at the same time. Further ones wait until their deadline.
+        call_window: with asyncio, calls that begin at once. Further ones wait while these are slow. 0: none waits.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
         isolation: "snapshot" (the default) or "serializable", for transactions that name no level.
         zone: the zone in which the program runs. Follower reads go to a replica in this zone.
@@ -130,6 +131,7 @@ class AsyncClient:
         isolation: Isolation | None = None,
         zone: str | None = None,
         reserve_timeout: float | str | None = None,
+        call_window: int | str | None = None,
     ) -> None:
         given = {
             "timeout": timeout,
@@ -145,6 +147,7 @@ class AsyncClient:
             "curve": curve,
             "isolation": isolation,
             "zone": zone,
+            "call_window": call_window,
             "reserve_timeout": reserve_timeout,
         }
         self.config = config_of(url, given)
@@ -167,7 +170,7 @@ class AsyncClient:
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
-        admission = AsyncAdmission(sender.net)
+        self._admission = admission = admission_of(sender.net, self.config.call_window)
         self._txn_parts = TxnParts(
             self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
         )
@@ -268,7 +271,7 @@ class AsyncClient:
             mode, staleness_ms = checked_read_mode(read_mode), 0
         else:
             mode, staleness_ms = ReadMode.FOLLOWER, checked_staleness(max_staleness, read_mode)
-        with self._begin("get") as ctx:
+        async with self._begin("get") as ctx:
             value = await self._reads.get_newest(ctx, key, mode, staleness_ms)
         return default if value is None else value
 
@@ -279,7 +282,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with self._begin("exists") as ctx:
+        async with self._begin("exists") as ctx:
             return await self._reads.get_newest(ctx, key) is not None
 
     async def get_many(self, keys: Iterable[BytesLike]) -> dict[bytes, bytes]:
@@ -318,7 +321,7 @@ class AsyncClient:
         """Pairs of `start <= key < end` with `prefix`, in key order. `reverse` begins at the end.
 
         The pairs are fetched in pages of `page` while you iterate. Each page has its own deadline. All pages come from
-        the snapshot of the first one. The iterator belongs to one task.
+        the snapshot of the first one.
 
         Args:
             after: continue after this key, e.g. the last one that another scan returned.
@@ -435,7 +438,7 @@ class AsyncClient:
             await self._learn_limits((key,), (value,))
             key, value = checked_pair(key, value, self._session.limits)
         ttl_ms = checked_ttl(ttl)
-        with self._begin("put") as ctx:
+        async with self._begin("put") as ctx:
             await self._writes.write(ctx, Mutation(MutationOp.PUT, key, value, ttl_ms))
 
     async def delete(self, key: BytesLike) -> None:
@@ -445,7 +448,7 @@ class AsyncClient:
             NokvError: as for `put`.
         """
         key = checked_key(key)
-        with self._begin("delete") as ctx:
+        async with self._begin("delete") as ctx:
             await self._writes.write(ctx, Mutation(MutationOp.DELETE, key))
 
     async def put_many(
@@ -487,7 +490,7 @@ class AsyncClient:
         check_size(mutations, limits)
         if mutations:
             parts = -(-len(mutations) // limits.txn_keys_max)
-            with self._begin(name, self._timeout_s * parts) as ctx:
+            async with self._begin(name, self._timeout_s * parts) as ctx:
                 await self._writes.write(ctx, *mutations)
 
     def loader(
@@ -662,7 +665,7 @@ class AsyncClient:
             NokvError: the request has failed.
         """
         key = checked_key(key)
-        with self._begin("ttl") as ctx:
+        async with self._begin("ttl") as ctx:
             ts = await self._oracle.get_timestamp(ctx)
             found = await self._reads.read_version(ctx, key, ts)
         if found.value is None:
@@ -677,7 +680,7 @@ class AsyncClient:
         """
         key = checked_key(key)
         ttl_ms = checked_ttl(ttl)
-        with self._begin("touch") as ctx:
+        async with self._begin("touch") as ctx:
             return (await self._writes.atomic(ctx, AtomicOp.TOUCH, key, None, ttl_ms=ttl_ms)).swapped
 
     # ---- operations evaluated by the store --------------------------------------------------------------------------
@@ -700,7 +703,7 @@ class AsyncClient:
         expected = None if expect is None else checked_value(expect, limits)
         value = None if new is None else checked_value(new, limits)
         ttl_ms = checked_ttl(ttl)
-        with self._begin("cas") as ctx:
+        async with self._begin("cas") as ctx:
             reply = await self._writes.atomic(ctx, AtomicOp.COMPARE_AND_SET, key, value, expected, ttl_ms=ttl_ms)
         return CasResult(reply.swapped, reply.current)
 
@@ -743,7 +746,7 @@ class AsyncClient:
         """
         await self._learn_limits((key,), (suffix,))
         key, suffix = checked_pair(key, suffix, self._session.limits)
-        with self._begin("append") as ctx:
+        async with self._begin("append") as ctx:
             reply = await self._writes.atomic(ctx, AtomicOp.APPEND, key, suffix)
         return len(reply.current or b"")
 
@@ -751,7 +754,7 @@ class AsyncClient:
         await self._learn_limits((key,), ())
         key = checked_key(key, self._session.limits.key_bytes_max)
         operand = checked_integer(operand)
-        with self._begin(name) as ctx:
+        async with self._begin(name) as ctx:
             reply = await self._writes.atomic(ctx, operation, key, b"%d" % operand)
             if reply.current is None:
                 raise ctx.failed(ProtocolError("the node's reply lacks the resulting number"))
@@ -807,7 +810,7 @@ class AsyncClient:
         puts = [Mutation(MutationOp.PUT, prefix + suffix, checked_value(value, limits)) for suffix, value in items]
         check_size(puts, limits)
         is_small = receipt and len(items) < limits.txn_keys_max and Write(puts).fits_entry
-        with self._begin("enqueue") as ctx:
+        async with self._begin("enqueue") as ctx:
             if is_small and not isinstance(await self._writes.sequence(ctx, receipt, prefix, items, None), Declined):
                 return True
             start = prefix + name_at(await self._oracle.get_timestamp(ctx))
@@ -870,10 +873,10 @@ class AsyncClient:
             until = now + (self._timeout_s if timeout is None else checked_seconds("timeout", timeout))
         deadline = until if innermost_block() is None else min(until, block_deadline())
         trace = next(self._trace_ids.ids) | priority_bits()
-        return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace)
+        return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace, self._admission)
 
     def _begin_until(self, name: str, until: float) -> CallContext:
         """Begin a call of a transaction that must end at `until`. Raises as `_begin`."""
         ctx = self._begin(name, None, until)
-        ctx.is_of_transaction = True
+        ctx.weight = TRANSACTION_WEIGHT
         return ctx

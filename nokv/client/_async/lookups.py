@@ -11,7 +11,7 @@ step is tried once. A lookup that it leaves incomplete is then read separately, 
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain
 from typing import Final, cast
@@ -47,7 +47,7 @@ OFTEN_S: Final = 0.25
 SHARED_PAIRS_MAX: Final = 64
 """The longest page that shares a request. A request adds little to the cost of a longer page."""
 
-Begin = Callable[[], AbstractContextManager[CallContext]]
+Begin = Callable[[], CallContext | nullcontext[CallContext]]
 
 _LOOKUP: Final = int(Kind.KV_LOOKUP)
 _decode: Final = msgspec.msgpack.Decoder(LookupReply).decode
@@ -110,12 +110,12 @@ class Lookups:
             NokvError: see RequestSender.call.
         """
         if may_share and ts == LATEST and 0 < query.limit <= SHARED_PAIRS_MAX and self._is_spread.get(query.stable):
-            with begin() as ctx:
+            async with begin() as ctx:
                 shared = SharedLookup(query)
                 await self._coalescer.submit(ctx, query.range.start, shared, query.limit / PAGES_PAIRS_MAX)
                 return shared.found or await self._read_alone(ctx, shared)
         cursor = Cursor(query.range if query.limit else NO_RANGE, reverse=query.reverse)
-        with begin() as ctx:
+        async with begin() as ctx:
             found, is_complete = await self._first_step(ctx, query, cursor, ts)
             if found.ts == LATEST and not is_complete:
                 cursor = Cursor(query.range if query.limit else NO_RANGE, reverse=query.reverse)

@@ -74,7 +74,7 @@ class AsyncSnapshot:
             SnapshotTooOldError: the cluster did not exist then.
             NokvError: the oracle does not answer.
         """
-        with self._begin("snapshot") as ctx:
+        async with self._begin("snapshot") as ctx:
             given, now = self._ts or self._at, await self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)
             self._origin, self._is_issued = self._oracle.origin, True

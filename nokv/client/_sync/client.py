@@ -30,9 +30,9 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.transactions.txn_view import TxnParts
 from nokv.client._sync.writes import Writes
 from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext, TraceIds
+from nokv.client.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
-from nokv.client.connections.blocking_admission import BlockingAdmission
+from nokv.client.connections.blocking_admission import admission_of
 from nokv.client.connections.connection import BlockingDial
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import CommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
@@ -92,6 +92,7 @@ class Client:
         connect_timeout: seconds within which a first node must answer.
         reserve_timeout: seconds for which one attempt of a transaction may make writers of its keys wait; at least 3.
         max_inflight: requests in flight at the same time. Further ones wait until their deadline.
+        call_window: with asyncio, calls that begin at once. Further ones wait while these are slow. 0: none waits.
         read: "leader", the only value. For a single read, see `get(read_mode=)`.
         isolation: "snapshot" (the default) or "serializable", for transactions that name no level.
         zone: the zone in which the program runs. Follower reads go to a replica in this zone.
@@ -128,6 +129,7 @@ class Client:
         isolation: Isolation | None = None,
         zone: str | None = None,
         reserve_timeout: float | str | None = None,
+        call_window: int | str | None = None,
     ) -> None:
         given = {
             "timeout": timeout,
@@ -143,6 +145,7 @@ class Client:
             "curve": curve,
             "isolation": isolation,
             "zone": zone,
+            "call_window": call_window,
             "reserve_timeout": reserve_timeout,
         }
         self.config = config_of(url, given)
@@ -165,7 +168,7 @@ class Client:
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
-        admission = BlockingAdmission(sender.net)
+        self._admission = admission = admission_of(sender.net, self.config.call_window)
         self._txn_parts = TxnParts(
             self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
         )
@@ -316,7 +319,7 @@ class Client:
         """Pairs of `start <= key < end` with `prefix`, in key order. `reverse` begins at the end.
 
         The pairs are fetched in pages of `page` while you iterate. Each page has its own deadline. All pages come from
-        the snapshot of the first one. The iterator belongs to one thread.
+        the snapshot of the first one.
 
         Args:
             after: continue after this key, e.g. the last one that another scan returned.
@@ -868,10 +871,10 @@ class Client:
             until = now + (self._timeout_s if timeout is None else checked_seconds("timeout", timeout))
         deadline = until if innermost_block() is None else min(until, block_deadline())
         trace = next(self._trace_ids.ids) | priority_bits()
-        return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace)
+        return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace, self._admission)
 
     def _begin_until(self, name: str, until: float) -> CallContext:
         """Begin a call of a transaction that must end at `until`. Raises as `_begin`."""
         ctx = self._begin(name, None, until)
-        ctx.is_of_transaction = True
+        ctx.weight = TRANSACTION_WEIGHT
         return ctx

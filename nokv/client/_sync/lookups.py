@@ -4,7 +4,7 @@
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain
 from typing import Final, cast
@@ -40,7 +40,7 @@ OFTEN_S: Final = 0.25
 SHARED_PAIRS_MAX: Final = 64
 """The longest page that shares a request. A request adds little to the cost of a longer page."""
 
-Begin = Callable[[], AbstractContextManager[CallContext]]
+Begin = Callable[[], CallContext | nullcontext[CallContext]]
 
 _LOOKUP: Final = int(Kind.KV_LOOKUP)
 _decode: Final = msgspec.msgpack.Decoder(LookupReply).decode

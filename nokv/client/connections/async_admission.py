@@ -1,63 +1,175 @@
-"""Lets the new transactions of an asynchronous client wait while many others wait for the cluster. Otherwise thousands
-of transactions would advance together, and all would time out before their commits.
+"""Lets new calls and transactions of an asynchronous client wait while the begun ones are slow. Otherwise thousands
+would advance together, and all would time out before their ends. ops/bench/overload.py measures it.
 
+- At most a *window* of calls is in flight. The window grows while that does not make the calls slow.
 - A transaction counts only while it has a call in flight. So transactions that wait for each other hold no places.
-- Transactions begin in the order of their calls. One whose time would not suffice fails at its deadline, without any
-  effect. Thousands of earlier errors would take the CPU time from the transactions that can still finish.
+  Nor does a call that waits for a lock, a leader or a connection.
+- Calls inside a transaction, and renewals in the background, never wait.
+- A call is *late* if its time would not suffice any more. It fails without any effect.
+- The call with the earliest deadline begins first. While many calls are late, the one with the last deadline does:
+  otherwise every call would begin with just enough time, and the smallest delay would leave its outcome unknown.
+- While other calls can still finish, late calls fail at a limited rate, because each error takes CPU time.
 """
 
 import asyncio
+import math
+from bisect import insort
 from collections import deque
-from collections.abc import Iterable
+from contextvars import ContextVar
+from operator import itemgetter
 from typing import Final, cast
+from weakref import ref
 
-from nokv.client.call_context import CallContext
-from nokv.client.connections.async_net import AsyncNet
+from nokv.client.call_context import ATTEMPT_S, CallContext, Enclosing
+from nokv.client.connections.async_net import AsyncNet, settle
 from nokv.client.connections.forks import Forkable
-from nokv.client.errors import TimeoutError
+from nokv.client.errors import BusyError, NokvError, TimeoutError
+from nokv.client.hooks import in_background
 
-CALLS_MAX: Final = 512
-"""Calls of transactions in flight. They keep a client and a cluster busy, and take less than a second."""
-TICK_S: Final = 0.002
+TICK_S: Final = 0.001
+TARGET_PART: Final = 1 / 24
+"""The part of its timeout that a begun call should take."""
+WINDOW_LIFE_S: Final = 1.0
+"""How long a grown window applies after the last wait. Later calls may cost more."""
+REFUSALS_PER_S: Final = 1000
+"""Late calls that fail beside busy ones, and one more for each two places that become free. Each takes about 50 µs."""
+REFUSALS_MAX: Final = 1024
+"""Refusals in one iteration of the loop."""
+
+_LOADS: Final = (type(None), BusyError)
+"""The last failures of calls that load the cluster, and wait for nothing else."""
+_enclosing: Final[ContextVar["ref[Enclosing] | None"]] = ContextVar("nokv_transaction", default=None)
+
+
+class Window:
+    """The number of calls that may be in flight. It changes each time that many calls have ended."""
+
+    def __init__(self, size: int, minimum: int, now: float) -> None:
+        self.size, self._minimum = size, minimum
+        self.call_s: float | None = None
+        """The last duration of calls, by Little's law."""
+        self._shortest_s = math.inf
+        self.begin_period(now)
+
+    def begin_period(self, now: float) -> None:
+        """Begin to count the calls that end."""
+        self._since_s, self._ended = now, 0
+
+    def add_ended(self, calls: int, timeout_s: float, now: float) -> None:
+        """Adapt the size. A distant cluster is slow with any window, so twice the shortest duration is accepted too."""
+        self._ended += calls
+        if self._ended >= self.size and now > self._since_s:
+            self.call_s = (now - self._since_s) * self.size / self._ended
+            self._shortest_s = min(self._shortest_s, self.call_s)
+            factor = max(TARGET_PART * timeout_s, 2 * self._shortest_s) / self.call_s
+            self.size = max(self._minimum, int(self.size * min(2.0, factor)))
+            self.begin_period(now)
+
+    def needed_s(self, timeout_s: float) -> float:
+        """The time that a call must have left to begin."""
+        return timeout_s / 4 if self.call_s is None else min(timeout_s / 2, 4 * self.call_s)
 
 
 class AsyncAdmission(Forkable):
-    """The queue of one client."""
+    """The queue of one client. `window`: the calls that begin at once."""
 
-    def __init__(self, net: AsyncNet) -> None:
-        self._net = net
+    def __init__(self, net: AsyncNet, window: int) -> None:
+        self._net, self._minimum = net, window
         self.begin_anew()
         net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable."""
-        self.waiting: deque[tuple[asyncio.Future[bool | None], float, float]] = deque()
-        """Each with the beginning and the deadline of its call."""
-        self._admitted_s: deque[float] = deque(maxlen=CALLS_MAX)
-        """The last admissions. They have taken about as long as one transaction."""
+        self._waiting: deque[tuple[float, float, asyncio.Future[bool], int]] = deque()
+        """The deadline, the timeout, the turn and the weight of each call, by deadline."""
+        self._late: deque[asyncio.Future[bool]] = deque()
+        self._window = Window(self._minimum, self._minimum, 0.0)
+        self._begun, self._timeout_s, self._tick_s = 0, 0.0, -math.inf
+        """At the last tick: the places of the begun calls, the timeout of the last one, and the time."""
+        self._failure: NokvError | None = None
+        """Why most begun calls have made no progress at some time since the first call began to wait."""
 
-    async def wait(self, deadline: float) -> None:
-        """Wait for the turn of a new transaction. Raises TimeoutError."""
-        loop, ahead = self._net.loop, len(self.waiting)
-        if not ahead:
-            self._admitted_s.clear()
-            loop.call_soon(self._admit)
-        self.waiting.append((turn := loop.create_future(), loop.time(), deadline))
-        if not await self._net.wait(turn, deadline):
-            text = (
-                f"the client is overloaded, so the transaction was not begun: {ahead + CALLS_MAX:,} others came first"
-            )
-            raise TimeoutError(f"{text}. Make fewer calls at the same time", code="overloaded")
+    def is_open(self, now: float, weight: int) -> bool:
+        """Whether a new call may begin without `wait`."""
+        size = self._window.size if now < self._tick_s + WINDOW_LIFE_S else self._minimum
+        if (len(self._net.calls) * weight < size and not self._waiting) or in_background.get():
+            return True
+        return (enclosing := _enclosing.get()) is not None and (tx := enclosing()) is not None and tx.outcome == "open"
 
-    def _admit(self) -> None:
-        now, admitted = self._net.now(), self._admitted_s
-        free = CALLS_MAX - sum([call.is_of_transaction for call in cast("Iterable[CallContext]", self._net.calls)])
-        while self.waiting and (free > 0 or self._net.is_closing):
-            turn, began_s, deadline = self.waiting.popleft()
-            needed_s = min(2 * (now - admitted[0]), (deadline - began_s) / 2) if len(admitted) == CALLS_MAX else 0.0
-            if not turn.done() and now + needed_s < deadline:
-                free -= 1
-                admitted.append(now)
-                turn.set_result(True)
-        if self.waiting:
-            self._net.loop.call_later(TICK_S, self._admit)
+    def enter_transaction(self, tx: Enclosing) -> None:
+        """Let the further calls of the current task begin at once, until the transaction ends."""
+        if (enclosing := _enclosing.get()) is None or (outer := enclosing()) is None or outer.outcome != "open":
+            _enclosing.set(ref(tx))
+
+    async def wait(self, deadline: float, weight: int) -> float:
+        """Wait for the turn of a new call, and return the time. Raises TimeoutError."""
+        loop, calls = self._net.loop, self._net.calls
+        now, turn, ahead = loop.time(), loop.create_future(), len(calls) + len(self._waiting) + len(self._late)
+        if self not in calls:
+            self._begun, self._tick_s, self._failure = sum([call.weight for call in self._calls()]), now, None
+            self._window = Window(max(self._minimum, min(self._window.size, self._begun)), self._minimum, now)
+            calls[self] = 0  # closing waits for the queue
+            loop.call_soon(self._tick)
+        if self._waiting and deadline < self._waiting[-1][0]:
+            insort(self._waiting, (deadline, deadline - now, turn, weight), key=itemgetter(0))
+        else:
+            self._waiting.append((deadline, deadline - now, turn, weight))
+        if not await turn:
+            text = f"the client is overloaded, so the call was not begun: {ahead:,} others came first"
+            remedy = f"Their last failure: {self._failure}" if self._failure else "Make fewer calls at the same time"
+            raise TimeoutError(f"{text}. {remedy}", code="overloaded")
+        return self._tick_s
+
+    def note_failure(self, error: NokvError, weight: int) -> None:
+        """Record the error of a call. Its end says nothing about the duration of calls."""
+        if self in self._net.calls and error.code != "overloaded":
+            self._begun -= weight
+            if error.code in ("timeout", "unavailable", "max_inflight"):
+                error.args = (f"{error}; the client is overloaded with further calls", *error.args[1:])
+
+    def _calls(self) -> list[CallContext]:
+        return cast("list[CallContext]", [call for call in self._net.calls if call is not self])
+
+    def _tick(self) -> None:
+        net, now, calls = self._net, self._net.now(), self._calls()
+        stuck_s, begun = now - max(ATTEMPT_S, self._timeout_s / 4), sum([call.weight for call in calls])
+        in_flight = sum([one.weight for one in calls if one.admitted_s > stuck_s and isinstance(one.last, _LOADS)])
+        if 2 * in_flight < begun:  # an outage says nothing about the duration of calls
+            self._window.begin_period(now)
+            self._failure = next(filter(None, (call.last for call in calls)), None)
+        else:
+            self._window.add_ended(self._begun - begun, self._timeout_s, now)
+        admitted = self._admit(math.inf if net.is_closed else self._window.size - in_flight, now)
+        is_busy = self._waiting or 8 * (in_flight + admitted) > self._minimum
+        refusals = (
+            int((now - self._tick_s) * REFUSALS_PER_S) + (self._begun - begun) // 2 + 1 if is_busy else REFUSALS_MAX
+        )
+        for _ in range(min(len(self._late), refusals, REFUSALS_MAX // 4 if is_busy else REFUSALS_MAX)):
+            settle(self._late.popleft(), False)
+        self._begun, self._tick_s = begun + admitted, now
+        net.loop.call_later(TICK_S, self._tick if self._waiting or self._late else self._leave)
+
+    def _admit(self, places: float, now: float) -> int:
+        """Set the late calls aside, and begin others. Returns the places that these take."""
+        waiting, admitted = self._waiting, 0
+        while waiting and now + self._window.needed_s(waiting[0][1]) > waiting[0][0]:
+            self._late.append(waiting.popleft()[2])
+        take = waiting.pop if len(self._late) > self._minimum // 4 else waiting.popleft
+        while waiting and admitted < places:
+            _deadline, self._timeout_s, turn, weight = take()
+            admitted += 0 if turn.done() else weight
+            settle(turn, True)
+        return admitted
+
+    def _leave(self) -> None:
+        """Runs after the last calls have begun."""
+        if self._waiting:
+            self._tick()
+        else:
+            del self._net.calls[self]
+            self._net.call_ended()
+
+
+def admission_of(net: AsyncNet, window: int) -> AsyncAdmission | None:
+    """The queue of a client. With `window` 0 it has none."""
+    return AsyncAdmission(net, window) if window else None

@@ -53,7 +53,7 @@ class AsyncNet(Forkable):
 
         # Volatile
         self.is_closing = False
-        self._closed = False
+        self.is_closed = False
         self._binding = threading.Lock()
         """Loops in several threads may want the client at the same time."""
         self._reset()
@@ -211,7 +211,7 @@ class AsyncNet(Forkable):
         return self._links.refusal(endpoint)
 
     def _check_not_closed(self) -> None:
-        if self._closed:
+        if self.is_closed:
             raise ClientClosedError("the client was closed")
 
     def _open(self, endpoint: Endpoint, listener: Listener) -> Connection:
@@ -223,7 +223,7 @@ class AsyncNet(Forkable):
 
     async def _wait_for_handshake(self, endpoint: Endpoint, due: float) -> bool:
         """Connect, and wait until that has succeeded or failed. Returns False if `due` comes first."""
-        while not self._closed and (link := self._links.connect(endpoint)).state is LinkState.HANDSHAKE:
+        while not self.is_closed and (link := self._links.connect(endpoint)).state is LinkState.HANDSHAKE:
             waiter: asyncio.Future[bool | None] = self.loop.create_future()
             self._links.after_handshake.setdefault(link, []).append(partial(settle, waiter, True))
             if not await self.wait(waiter, due):
@@ -257,11 +257,14 @@ class AsyncNet(Forkable):
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        self._links.flush()
+        if self._timer_due < self.now():  # the loop was busy. A write that has expired meanwhile must stay unsent
+            self.loop.call_soon(self._links.flush)
+        else:
+            self._links.flush()
 
     def _wake_at(self, due: float) -> None:
         """Check all deadlines at `due` at the latest."""
-        if due >= self._timer_due or self._closed:
+        if due >= self._timer_due or self.is_closed:
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -328,7 +331,7 @@ class AsyncNet(Forkable):
         self.is_closing = True
         self._leave_closed_loop()
         if self._loop is None:
-            self._closed = True
+            self.is_closed = True
             return
         until = self._loop.time() + timeout_s
         try:
@@ -338,7 +341,7 @@ class AsyncNet(Forkable):
             for finish in self._close_callbacks:
                 await finish(max(0.0, until - self._loop.time()))
         finally:  # also if this task is cancelled
-            self._closed = True
+            self.is_closed = True
             self._end()
         await asyncio.sleep(0)  # calls that still waited get their errors now
 

@@ -75,7 +75,9 @@ class GatewayService:
             ProcessRefused: the URL is invalid, the cluster cannot be used, or an address cannot be bound.
         """
         try:
-            db, bulk_db = (nokv.AsyncClient(url, timeout=OPERATION_S, topology=topology or None) for _ in range(2))
+            db, bulk_db = (  # the gateway has its own queues
+                nokv.AsyncClient(url, timeout=OPERATION_S, topology=topology or None, call_window=0) for _ in range(2)
+            )
         except nokv.UsageError as error:
             raise ProcessRefused(str(error), EXIT_USAGE) from error
         raise_descriptor_limit()  # each client needs one

@@ -29,7 +29,7 @@ from nokv.tables._async import catalog, migration
 from nokv.tables._async.check import check
 from nokv.tables._async.selection import AsyncSelection, Target, check_types
 from nokv.tables._async.trials import retire, try_release
-from nokv.tables._async.writes import PART_RECORDS, expiry_of, try_insert, write
+from nokv.tables._async.writes import PART_RECORDS, expiry_of, share_preparation, try_insert, write
 from nokv.tables.bounds import Bounds, Row, listed_keys
 from nokv.tables.changes import Guess, Mode
 from nokv.tables.declaration import check_enforced
@@ -451,6 +451,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         if isinstance(self._target, AsyncTxn):
             return await write(self._target, schema, puts, deletes, ttl, mode, guess="assume")
         attempts = self._attempts()
+        if puts and (schema.prepared is None or not schema.prepared.is_verified):
+            await share_preparation(cast("AsyncClient", self._target), schema)
         if mode == "insert" and await try_insert(attempts, schema, puts, ttl):
             return 0
         return await attempts.run_expecting(

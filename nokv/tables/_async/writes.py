@@ -10,12 +10,16 @@ A write depends on the definition, the old records and their entries.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence, Set
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.deadline import block_deadline
+from nokv.client.errors import NokvError
 from nokv.client.lookup import Query
 from nokv.client.routing.key_range import successor
 from nokv.client.transactions.txn_content import Assumption
@@ -220,7 +224,22 @@ async def prepare(
         for indexer in prepared.doubtful:
             await _compare_sample(tx, schema, indexer, written or ())
         prepared = schema.prepared = prepared._replace(is_verified=True)
+        schema.unprepared_writes = 0
     return prepared
+
+
+async def share_preparation(db: AsyncClient, schema: Schema[Any, R]) -> None:
+    """Let the writes that begin beside the first one wait for one `prepare`. Each write reports its own errors."""
+
+    async def work(_due: float) -> None:
+        with suppress(NokvError):
+            async with db.begin(isolation="snapshot") as tx:
+                await prepare(tx, schema, schema.definition(await tx.get(schema.layout.definition)))
+
+    schema.unprepared_writes += 1
+    if schema.unprepared_writes > 1:
+        due = min(db._net.now() + db.config.txn_timeout / 2, block_deadline())
+        await db._net.run_shared(f"table {schema.layout.name}", work, due=due)
 
 
 async def check_key_types(tx: AsyncTxn, schema: Schema[Any, R]) -> None:

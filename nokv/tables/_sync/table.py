@@ -27,7 +27,7 @@ from nokv.tables._sync import catalog, migration
 from nokv.tables._sync.check import check
 from nokv.tables._sync.selection import Selection, Target, check_types
 from nokv.tables._sync.trials import retire, try_release
-from nokv.tables._sync.writes import PART_RECORDS, expiry_of, try_insert, write
+from nokv.tables._sync.writes import PART_RECORDS, expiry_of, share_preparation, try_insert, write
 from nokv.tables.bounds import Bounds, Row, listed_keys
 from nokv.tables.changes import Guess, Mode
 from nokv.tables.declaration import check_enforced
@@ -449,6 +449,8 @@ class Table(View, Generic[K, R]):
         if isinstance(self._target, Txn):
             return write(self._target, schema, puts, deletes, ttl, mode, guess="assume")
         attempts = self._attempts()
+        if puts and (schema.prepared is None or not schema.prepared.is_verified):
+            share_preparation(cast("Client", self._target), schema)
         if mode == "insert" and try_insert(attempts, schema, puts, ttl):
             return 0
         return attempts.run_expecting(

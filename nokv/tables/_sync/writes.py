@@ -3,12 +3,16 @@
 # ruff: noqa
 
 from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence, Set
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.deadline import block_deadline
+from nokv.client.errors import NokvError
 from nokv.client.lookup import Query
 from nokv.client.routing.key_range import successor
 from nokv.client.transactions.txn_content import Assumption
@@ -213,7 +217,22 @@ def prepare(
         for indexer in prepared.doubtful:
             _compare_sample(tx, schema, indexer, written or ())
         prepared = schema.prepared = prepared._replace(is_verified=True)
+        schema.unprepared_writes = 0
     return prepared
+
+
+def share_preparation(db: Client, schema: Schema[Any, R]) -> None:
+    """Let the writes that begin beside the first one wait for one `prepare`. Each write reports its own errors."""
+
+    def work(_due: float) -> None:
+        with suppress(NokvError):
+            with db.begin(isolation="snapshot") as tx:
+                prepare(tx, schema, schema.definition(tx.get(schema.layout.definition)))
+
+    schema.unprepared_writes += 1
+    if schema.unprepared_writes > 1:
+        due = min(db._net.now() + db.config.txn_timeout / 2, block_deadline())
+        db._net.run_shared(f"table {schema.layout.name}", work, due=due)
 
 
 def check_key_types(tx: Txn, schema: Schema[Any, R]) -> None:

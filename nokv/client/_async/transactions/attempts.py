@@ -13,9 +13,8 @@ from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client._async.transactions.txn_view import TxnParts
+from nokv.client._async.transactions.txn_view import TxnParts, admit
 from nokv.client.call_context import CallContext
-from nokv.client.connections.async_admission import CALLS_MAX
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import (
@@ -78,8 +77,6 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
         if not self._continues:
             raise StopAsyncIteration
-        if not self._count and (self._parts.admission.waiting or len(self._net.calls) >= CALLS_MAX):
-            await self._parts.admission.wait(min(self._deadline, block_deadline()))
         if self._last is None and not self._count and self.reserves:
             self._reservation = self._parts.reservations.hot_keys.predict(self._function)
         elif self._delay_s and self._reservation is None:
@@ -142,8 +139,8 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
             check_size(mutations := mutations_of(changes, ttl, self._limits), self._limits)
         except LimitError:  # a transaction asks whether the limit still applies
             return False
-        if self._parts.admission.waiting or len(self._net.calls) >= CALLS_MAX:
-            await self._parts.admission.wait(min(self._deadline, block_deadline()))
+        if self._parts.admission is not None:
+            await admit(self._parts.admission, self._net.now(), self._deadline)
         self._count, write = 1, Write(sorted(mutations, key=attrgetter("key")), conditions, stable=stable)
         try:
             await self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)

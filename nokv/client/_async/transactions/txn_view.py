@@ -15,8 +15,8 @@ from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import CallContext
-from nokv.client.connections.async_admission import AsyncAdmission
+from nokv.client.call_context import TRANSACTION_WEIGHT, Admission, CallContext
+from nokv.client.deadline import block_deadline
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
@@ -39,7 +39,13 @@ class TxnParts(NamedTuple):
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
     lookups: Lookups
-    admission: AsyncAdmission
+    admission: Admission | None
+
+
+async def admit(admission: Admission, now: float, deadline: float) -> None:
+    """Wait for the turn of a new transaction. Raises TimeoutError."""
+    if not admission.is_open(now, TRANSACTION_WEIGHT):
+        await admission.wait(min(deadline, block_deadline()), TRANSACTION_WEIGHT)
 
 
 class TxnView:

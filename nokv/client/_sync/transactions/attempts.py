@@ -10,9 +10,8 @@ from types import TracebackType
 from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client._sync.transactions.txn_view import TxnParts
+from nokv.client._sync.transactions.txn_view import TxnParts, admit
 from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_admission import CALLS_MAX
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import (
@@ -75,8 +74,6 @@ class Attempts(RetryState, Iterator["Attempt"]):
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
         if not self._continues:
             raise StopIteration
-        if not self._count and (self._parts.admission.waiting or len(self._net.calls) >= CALLS_MAX):
-            self._parts.admission.wait(min(self._deadline, block_deadline()))
         if self._last is None and not self._count and self.reserves:
             self._reservation = self._parts.reservations.hot_keys.predict(self._function)
         elif self._delay_s and self._reservation is None:
@@ -139,8 +136,8 @@ class Attempts(RetryState, Iterator["Attempt"]):
             check_size(mutations := mutations_of(changes, ttl, self._limits), self._limits)
         except LimitError:  # a transaction asks whether the limit still applies
             return False
-        if self._parts.admission.waiting or len(self._net.calls) >= CALLS_MAX:
-            self._parts.admission.wait(min(self._deadline, block_deadline()))
+        if self._parts.admission is not None:
+            admit(self._parts.admission, self._net.now(), self._deadline)
         self._count, write = 1, Write(sorted(mutations, key=attrgetter("key")), conditions, stable=stable)
         try:
             self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)

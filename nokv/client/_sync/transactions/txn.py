@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import TypeVar, overload
 
 from nokv.client._sync.scan import TxnScan
-from nokv.client._sync.transactions.txn_view import TxnParts, TxnView
+from nokv.client._sync.transactions.txn_view import TxnParts, TxnView, admit
 from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import ConflictError, LimitError, TxnClosedError, UsageError, WrongThreadError
@@ -97,6 +97,10 @@ class Txn(TxnContent):
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
         self._owner, self._pid = current_owner(), os.getpid()
+        if (admission := self._parts.admission) is not None:
+            if self.attempt == 1:
+                admit(admission, self._net.check(), self._deadline)
+            admission.enter_transaction(self)
         if self._observers:
             with observed_transaction(self._observers) as observation:
                 self._begin()

@@ -13,8 +13,8 @@ from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.reservations import Reservations
 from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_admission import BlockingAdmission
+from nokv.client.call_context import TRANSACTION_WEIGHT, Admission, CallContext
+from nokv.client.deadline import block_deadline
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
@@ -37,7 +37,13 @@ class TxnParts(NamedTuple):
     protected: ProtectedTimestamps
     hooks: tuple[Hooks, ...]
     lookups: Lookups
-    admission: BlockingAdmission
+    admission: Admission | None
+
+
+def admit(admission: Admission, now: float, deadline: float) -> None:
+    """Wait for the turn of a new transaction. Raises TimeoutError."""
+    if not admission.is_open(now, TRANSACTION_WEIGHT):
+        admission.wait(min(deadline, block_deadline()), TRANSACTION_WEIGHT)
 
 
 class TxnView:

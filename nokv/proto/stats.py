@@ -102,7 +102,7 @@ class Histogram(Struct, array_like=True, frozen=True, gc=False):
         return sum(self.counts)
 
 
-class RouterStats(Struct, array_like=True, frozen=True, gc=False):
+class RouterCounters(Struct, array_like=True, gc=False):
     """The router's counters. Dropped messages are counted by reason."""
 
     client_messages: int = 0
@@ -129,6 +129,10 @@ class RouterStats(Struct, array_like=True, frozen=True, gc=False):
     """Number of clients' requests for timestamps, before they are combined."""
     denied: int = 0
     """Number of requests that were refused for lack of rights."""
+
+
+class RouterStats(RouterCounters, frozen=True):  # type: ignore[misc]  # unlike dataclasses, msgspec allows this
+    """The counters of a router at one moment."""
 
 
 def total_router_stats(stats: Iterable[RouterStats]) -> RouterStats:

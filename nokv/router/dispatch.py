@@ -14,11 +14,10 @@ The caller passes messages to `from_client`, `from_peer` and `from_link`. After 
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
-from operator import attrgetter
 from typing import Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from nokv.config import WORKERS_MAX, NodeConfig, advertised_limits, router_count
 from nokv.proto.control import HelloReply, RouterReport, Routing
@@ -63,7 +62,7 @@ from nokv.proto.replication.link import (
     worker_identity,
 )
 from nokv.proto.replication.region_changes import decode_new_regions
-from nokv.proto.stats import RouterStats
+from nokv.proto.stats import RouterCounters, RouterStats
 from nokv.router.client_hello import (
     ACCEPTED,
     BLOCKED,
@@ -111,38 +110,6 @@ _TSO: Final = int(Kind.TSO)
 _routing_decoder: Final = msgspec.msgpack.Decoder(Routing)
 
 
-@dataclass
-class Counters:
-    """A mutable version of RouterStats, so that counting needs only one addition."""
-
-    client_messages: int = 0
-    client_frames: int = 0
-    peer_messages: int = 0
-    peer_frames: int = 0
-    replies: int = 0
-    clients: int = 0
-    busy_replies: int = 0
-    malformed: int = 0
-    refused_plane: int = 0
-    unknown_region: int = 0
-    dropped_peer: int = 0
-    dropped_reply: int = 0
-    blocked: int = 0
-    auth_refused: int = 0
-    queued_frames: int = 0
-    dropped_local: int = 0
-    handshakes_failed: int = 0
-    timestamp_requests: int = 0
-    denied: int = 0
-
-    def statistics(self) -> RouterStats:
-        """The current values."""
-        return RouterStats(*attrgetter(*RouterStats.__struct_fields__)(self))
-
-
-assert tuple(field.name for field in fields(Counters)) == RouterStats.__struct_fields__
-
-
 class Dispatcher:
     """All decisions of one router."""
 
@@ -170,7 +137,7 @@ class Dispatcher:
         self._replies: dict[bytes, list[bytes]] = {}
         self._slow: Final = SlowClients(config.router, self._routers)
         self.timestamps: Final = TimestampCombiner(config, incarnation, self._reply)
-        self.counters: Final = Counters()
+        self.counters: Final = RouterCounters()
 
         # region id -> queue of the process that serves the region. The routing table of the manifest determines these
         # tables. Other stores may also send to all workers at once.
@@ -339,7 +306,7 @@ class Dispatcher:
     def statistics(self) -> RouterStats:
         """All counters, for the manifest."""
         self.counters.queued_frames = sum(queue.waiting_frames for queue in self._queues.values())
-        return self.counters.statistics()
+        return RouterStats(*astuple(self.counters))
 
     def report_metrics(self) -> RouterMetrics:
         """All counters, and the state of each link, for the router's status file."""

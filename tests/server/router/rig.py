@@ -13,6 +13,7 @@ from types import TracebackType
 
 import msgspec
 import zmq
+from msgspec.structs import astuple
 
 from nokv.config import CurveSection, ListenSection, NodeConfig, NodeSection, link_path
 from nokv.proto.control import Routing
@@ -172,7 +173,7 @@ class Rig:
 
     @property
     def stats(self) -> RouterStats:
-        return self.dispatcher.counters.statistics()
+        return RouterStats(*astuple(self.dispatcher.counters))
 
     # ---- clients, workers and peers ---------------------------------------------------------------------------------
 

@@ -63,15 +63,6 @@ class SafePoint(Struct, array_like=True, frozen=True):
     collect_ts: Ts = Ts(0)
     holders: tuple[Hold, ...] = ()
 
-    def check(self) -> str | None:
-        """The reason why decoded bytes are not a valid safe point, or None if they are."""
-        names = [holder.name for holder in self.holders]
-        if not 0 <= self.collect_ts <= self.ts:
-            return f"garbage collection at {self.collect_ts} is not between 0 and the safe point {self.ts}"
-        if names != sorted(set(names)):
-            return "the holders are out of order"
-        return "a holder is below the safe point" if any(holder.ts < self.ts for holder in self.holders) else None
-
     @property
     def held_ts(self) -> Ts:
         """The lowest timestamp that is held, or 0 if there is none."""

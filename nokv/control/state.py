@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeVar, assert_never
 
 import msgspec
-from msgspec import Struct
 
 from nokv.control.allocator import FIRST_ID, IdAllocator
 from nokv.control.data_format import outdated_fault
@@ -81,19 +80,6 @@ T = TypeVar("T")
 _META: Final = ColumnFamily.META
 decode_command: Final[Callable[[bytes], ControlCommand]] = msgspec.msgpack.Decoder(ControlCommand).decode
 """Decodes the command of a CONTROL entry. Raises msgspec.DecodeError."""
-
-
-class ControlSnapshot(Struct, frozen=True):
-    """The complete state at one applied index."""
-
-    tso_ahead: Ts
-    next_id: int
-    stores: tuple[StoreInfo, ...]
-    records: tuple[tuple[StoreId, StoreRecord], ...]
-    regions: tuple[Region, ...]
-    safe_point: SafePoint = SafePoint()
-    data_format: int = FIRST_FORMAT
-    cluster_records: ClusterRecords = msgspec.field(default_factory=ClusterRecords)
 
 
 class ControlSeedError(ValueError):
@@ -418,21 +404,6 @@ class ControlState:
         return True
 
     # ---- everything at once ---------------------------------------------------------------------------------------
-
-    def snapshot(self) -> ControlSnapshot:
-        """The complete state. The state of group 0 is equal on all replicas with the same applied index, because it
-        contains no leader hints."""
-        records, regions = tuple(self.store_records().items()), tuple(self._directory)
-        return ControlSnapshot(
-            self._tso_ahead,
-            self.next_id,
-            self.stores(),
-            records,
-            regions,
-            self._safe_point,
-            self._data_format,
-            self._cluster_records,
-        )
 
     # ---- records ----------------------------------------------------------------------------------------------------
 

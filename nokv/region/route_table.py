@@ -10,7 +10,6 @@ response must not overwrite newer information.
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
 from typing import Final
 
 from nokv.proto.control import RegionRoute
@@ -220,16 +219,6 @@ class RouteTable:
         self._starts.clear()
         self._routes.clear()
         self._by_id.clear()
-
-    def check(self) -> None:
-        """Assert the invariants, for tests."""
-        assert len(self._starts) == len(self._routes) == len(self._by_id)
-        for start, route in zip(self._starts, self._routes, strict=True):
-            assert start == route.region.start
-            assert self._by_id[route.region.id] is route
-        for left, right in pairwise(self._routes):
-            assert left.region.start < right.region.start
-            assert left.region.end and left.region.end <= right.region.start, "routes never overlap"
 
     # ---- the lists --------------------------------------------------------------------------------------------------
 

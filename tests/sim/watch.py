@@ -28,6 +28,7 @@ from nokv.storage.sizes.buckets import Buckets
 from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
+from tests.server.control.builders import snapshot_of
 from tests.server.storage.sizes.true_size import true_size
 from tests.sim.cluster import Cluster
 from tests.sim.environment.loop import US_PER_S
@@ -324,7 +325,7 @@ def check_garbage(process: LoopProcess, region: Region) -> None:
 def state_of(process: LoopProcess, region: Region) -> object:
     """The whole state of a replica, for comparison with others."""
     if region.id == GROUP_ZERO:
-        return process.core.machine.state.snapshot(), region
+        return snapshot_of(process.core.machine.state), region
     low, high = keys.encode_bounds(region.start, region.end)
     engine = process.core.engine
     return region, [list(engine.scan(family, low, high)) for family in _FAMILIES]

@@ -64,3 +64,17 @@ def finish(work: Work[T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+
+
+def snapshot_of(state: ControlState) -> dict[str, object]:
+    """The complete state, without leader hints. It is equal on all replicas with the same applied index."""
+    return {
+        "tso_ahead": state.tso_ahead,
+        "next_id": state.next_id,
+        "stores": state.stores(),
+        "store_records": tuple(state.store_records().items()),
+        "regions": tuple(state.directory),
+        "safe_point": state.safe_point,
+        "data_format": state.data_format,
+        "records": state.records,
+    }

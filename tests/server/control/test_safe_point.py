@@ -28,7 +28,7 @@ from nokv.proto.region import Peer, Region, RegionEpoch
 from nokv.proto.stats import GcStats, Hold
 from nokv.status.holds import blocking_holds, described
 from nokv.storage.memory_engine import MemoryEngine
-from tests.server.control.builders import copy_state
+from tests.server.control.builders import copy_state, snapshot_of
 
 LIFETIME_MS = 600_000
 
@@ -127,7 +127,7 @@ def test_the_safe_point_survives_a_restart_and_is_part_of_snapshots() -> None:
     other = ControlState(spare)
     copy_state(other, spare, engine)
     assert other.safe_point == state.safe_point
-    assert other.snapshot() == state.snapshot()
+    assert snapshot_of(other) == snapshot_of(state)
 
 
 @pytest.mark.parametrize("seed", range(50))
@@ -158,7 +158,10 @@ def test_an_accepted_hold_is_respected_until_it_expires(seed: int) -> None:
         assert safe_point.ts >= last
         assert safe_point.collect_ts <= safe_point.ts
         assert all(at >= safe_point.ts for at, _until_ms in granted.values())
-        assert safe_point.check() is None
+        names = [holder.name for holder in safe_point.holders]
+        assert 0 <= safe_point.collect_ts <= safe_point.ts
+        assert names == sorted(set(names))
+        assert all(holder.ts >= safe_point.ts for holder in safe_point.holders)
         last = safe_point.ts
 
 

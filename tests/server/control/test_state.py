@@ -26,7 +26,7 @@ from nokv.storage.keys import (
 )
 from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.memory_engine import MemoryEngine
-from tests.server.control.builders import copy_state, region, store, three_regions
+from tests.server.control.builders import copy_state, region, snapshot_of, store, three_regions
 
 META = ColumnFamily.META
 
@@ -59,7 +59,7 @@ def test_all_founding_stores_derive_the_same_state_in_any_order() -> None:
     other = ControlState.seed(
         MemoryEngine(), stores=[store(s) for s in (3, 1, 2)], regions=tuple(reversed(three_regions()))
     )
-    assert one.snapshot() == other.snapshot()
+    assert snapshot_of(one) == snapshot_of(other)
 
 
 @pytest.mark.parametrize(
@@ -126,10 +126,10 @@ def test_no_id_is_allocated_twice() -> None:
 
 def test_an_allocation_out_of_range_is_refused_without_effect() -> None:
     state = founded()
-    before = state.snapshot()
+    before = snapshot_of(state)
     assert state.apply(AllocIds(0)) == InvalidArgument("count", "0 is below 1")
     assert state.apply(AllocIds(IDS_COUNT_MAX + 1)) == LimitExceeded("ids_count_max", IDS_COUNT_MAX, IDS_COUNT_MAX + 1)
-    assert state.snapshot() == before
+    assert snapshot_of(state) == before
 
 
 def test_a_store_can_be_registered_and_changed() -> None:
@@ -180,7 +180,7 @@ def test_a_merged_region_is_deleted_from_the_engine_too() -> None:
 def test_leader_hints_are_not_replicated() -> None:
     one, other = founded(), founded()
     one.directory.note_leader(RegionId(1), StoreId(2), Term(3))
-    assert one.snapshot() == other.snapshot()
+    assert snapshot_of(one) == snapshot_of(other)
 
 
 def test_commands_can_be_encoded_and_decoded() -> None:
@@ -210,7 +210,7 @@ def test_state_and_applied_index_return_to_the_same_checkpoint_after_a_crash() -
         engine.put(META, apply_state_key(RegionId(0)), b"%d" % (at + 1))
         if at == 2:
             engine.checkpoint()
-    reached = state.snapshot()
+    reached = snapshot_of(state)
     engine.crash()
 
     state = ControlState(engine)
@@ -218,7 +218,7 @@ def test_state_and_applied_index_return_to_the_same_checkpoint_after_a_crash() -
     assert applied == 3
     assert state.tso_ahead == ts_of(1_000)
     assert [state.apply(command) for command in log[applied:]] == replies[applied:]
-    assert state.snapshot() == reached
+    assert snapshot_of(state) == reached
 
 
 def test_state_survives_a_restart_on_lmdb(tmp_path: Path) -> None:
@@ -228,12 +228,12 @@ def test_state_survives_a_restart_on_lmdb(tmp_path: Path) -> None:
     state.apply(AllocIds(5))
     state.apply(PutRegion(region(1, b"", b"p", version=2)))
     engine.checkpoint()
-    kept = state.snapshot()
+    kept = snapshot_of(state)
     state.apply(ExtendTsoWindow(ts_of(2_000)))
     engine.close()
 
     engine = LmdbEngine(tmp_path / "env")
-    assert ControlState(engine).snapshot() == kept
+    assert snapshot_of(ControlState(engine)) == kept
     engine.close()
 
 
@@ -282,7 +282,7 @@ def test_a_snapshot_replaces_the_state_in_memory_and_in_the_engine() -> None:
     ahead.apply(PutStore(store(4)))
     ahead.apply(PutRegion(region(1, b"", b"p", version=2)))
     copy_state(behind, engines[1], engines[0])
-    assert behind.snapshot() == ahead.snapshot() == ControlState(engines[1]).snapshot()
+    assert snapshot_of(behind) == snapshot_of(ahead) == snapshot_of(ControlState(engines[1]))
     assert behind.apply(AllocIds(1)) == ahead.apply(AllocIds(1))
 
 
@@ -346,11 +346,11 @@ def test_replicas_engines_and_snapshots_agree_after_any_commands(log: list[Contr
         assert leader.tso_ahead >= tso_ahead
         assert leader.next_id >= next_id
         tso_ahead, next_id = leader.tso_ahead, leader.next_id
-    assert leader.snapshot() == follower.snapshot() == ControlState(engines[0]).snapshot()
+    assert snapshot_of(leader) == snapshot_of(follower) == snapshot_of(ControlState(engines[0]))
     engine = MemoryEngine()
     restored = founded(engine)
     copy_state(restored, engine, engines[0])
-    assert restored.snapshot() == leader.snapshot()
+    assert snapshot_of(restored) == snapshot_of(leader)
     used = {i for r in leader.directory for i in (r.id, *(p.id for p in r.peers))}
     assert max(used, default=0) < leader.next_id
 
@@ -364,7 +364,7 @@ def test_applying_a_command_twice_has_no_further_effect(log: list[ControlCommand
         twice.apply(command)
         again = twice.apply(command)
         assert again is None or again is False or isinstance(again, InvalidArgument)
-    assert once.snapshot() == twice.snapshot()
+    assert snapshot_of(once) == snapshot_of(twice)
 
 
 def test_an_origin_within_an_earlier_window_is_ignored() -> None:

@@ -26,7 +26,7 @@ from nokv.proto.stores import (
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.keys import control_store_state_key
 from nokv.storage.memory_engine import MemoryEngine
-from tests.server.control.builders import copy_state, region, store, three_regions
+from tests.server.control.builders import copy_state, region, snapshot_of, store, three_regions
 
 S3 = StoreId(3)
 
@@ -117,7 +117,7 @@ def test_a_store_leaves_in_three_steps_once_it_has_no_replicas() -> None:
     assert change(state, StoreEvent.REMOVED) is StoreState.TOMBSTONE
     assert change(state, StoreEvent.DECOMMISSION) is StoreRefusalReason.WRONG_STATE
     assert [info.id for info in state.stores()] == [1, 2]
-    assert ControlState(engine).snapshot() == state.snapshot()
+    assert snapshot_of(ControlState(engine)) == snapshot_of(state)
 
 
 def test_the_key_of_a_store_that_has_left_stays_known() -> None:
@@ -212,11 +212,11 @@ def test_ids_are_never_used_again_and_addresses_never_shared_after_any_commands(
         assert dead == {id_ for id_, record in one.store_records().items() if record.state is StoreState.TOMBSTONE}
         addresses = [address for info in one.stores() for address in (info.client_addr, info.peer_addr)]
         assert len(set(addresses)) == len(addresses)
-    assert one.snapshot() == other.snapshot()
+    assert snapshot_of(one) == snapshot_of(other)
     engine = MemoryEngine()
     restored = ControlState(engine)
     copy_state(restored, engine, engines[0])
-    assert restored.snapshot() == one.snapshot()
+    assert snapshot_of(restored) == snapshot_of(one)
 
 
 # ---- the check before -----------------------------------------------------------------------------------------------

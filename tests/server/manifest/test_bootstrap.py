@@ -21,7 +21,7 @@ from nokv.proto.region import Region
 from nokv.storage.engine import ColumnFamily, OutOfSpaceError
 from nokv.storage.keys import STORE_IDENTITY_KEY
 from nokv.storage.memory_engine import MemoryEngine
-from tests.server.control.builders import region, store, three_regions
+from tests.server.control.builders import region, snapshot_of, store, three_regions
 
 S1, S2 = StoreId(1), StoreId(2)
 RANDOM_ID = ClusterId(987)
@@ -55,7 +55,7 @@ def test_a_new_store_is_durable_when_start_returns() -> None:
     assert not later.first_start
     assert later.identity == first.identity
     assert later.catalog.placement() == first.catalog.placement()
-    assert later.control.snapshot() == first.control.snapshot()
+    assert snapshot_of(later.control) == snapshot_of(first.control)
     assert later.notes == ()
 
 
@@ -77,7 +77,7 @@ def test_a_store_that_had_data_is_never_founded_again() -> None:
 
 
 def test_all_stores_found_the_same_group_zero() -> None:
-    first, second, third = (open_store(MemoryEngine(), store_id=StoreId(s)).control.snapshot() for s in (1, 2, 3))
+    first, second, third = (snapshot_of(open_store(MemoryEngine(), store_id=StoreId(s)).control) for s in (1, 2, 3))
     assert first == second == third
 
 
@@ -159,7 +159,7 @@ def test_members_and_regions_come_only_from_the_stored_state() -> None:
         next_id=70_000,
     )
     later = open_store(engine, edited)
-    assert later.control.snapshot() == before.control.snapshot()
+    assert snapshot_of(later.control) == snapshot_of(before.control)
     assert later.catalog.entries() == before.catalog.entries()
     assert [s.id for s in later.stores] == [1, 2, 3]
     assert len(later.notes) == 4

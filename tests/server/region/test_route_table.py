@@ -89,6 +89,16 @@ def any_route(draw: st.DrawFn) -> RegionRoute:
     )  # fmt: skip
 
 
+def check_invariants(table: RouteTable) -> None:
+    assert len(table._starts) == len(table._routes) == len(table._by_id)
+    for start, route in zip(table._starts, table._routes, strict=True):
+        assert start == route.region.start
+        assert table._by_id[route.region.id] is route
+    for left, right in pairwise(table._routes):
+        assert left.region.start < right.region.start
+        assert left.region.end and left.region.end <= right.region.start, "routes never overlap"
+
+
 @pytest.mark.soak
 @settings(max_examples=300, deadline=None)
 @given(st.lists(any_route(), max_size=30))
@@ -98,7 +108,7 @@ def test_the_table_gives_the_same_answers_as_a_simple_list(routes: list[RegionRo
         before = list(table)
         changed = table.put(new)
         reference.put(new)
-        table.check()
+        check_invariants(table)
         assert changed == (list(table) != before)
     assert list(table) == reference.forward(b"", b"")
     for key in KEYS:
@@ -178,7 +188,7 @@ def test_descriptions_in_any_order_lead_to_the_current_regions(seed: int) -> Non
     reports = [*cluster.past, *rng.choices(cluster.past, k=30)]
     rng.shuffle(reports)
     table = RouteTable(RegionRoute(r) for r in reports)
-    table.check()
+    check_invariants(table)
     assert not table.gaps() and [r.region for r in table] == cluster.now
 
     small = RouteTable()

@@ -10,7 +10,7 @@ from nokv.manifest.stores.founders import YOUNG_MS
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import Problem
 from nokv.runtime.topology import TopologyError, absent_founders, presplit
-from tests.server.control.builders import store
+from tests.server.control.builders import snapshot_of, store
 from tests.server.manifest.cores import CLUSTER, GROUP, Cores
 
 
@@ -88,7 +88,7 @@ def test_one_founder_with_the_option_founds_the_cluster_and_the_absent_one_follo
     restart_without(cores, 1, absent=3)
     cores.leader()
     cores.start(3)
-    cores.until(lambda: cores.core(3).machine.state.snapshot() == cores.core(1).machine.state.snapshot())
+    cores.until(lambda: snapshot_of(cores.core(3).machine.state) == snapshot_of(cores.core(1).machine.state))
     assert waiting(cores) == []
 
 

@@ -23,7 +23,7 @@ from nokv.proto.stores import (
     StoreState,
 )
 from nokv.workers.effects import Effects
-from tests.server.control.builders import region, store
+from tests.server.control.builders import region, snapshot_of, store
 from tests.server.manifest.cores import CLUSTER, GROUP, TICK_MS, Cores
 
 
@@ -75,7 +75,7 @@ def test_a_joining_store_gets_a_snapshot_and_then_a_vote() -> None:
     cores.until(lambda: cores.roles()[new] == "voter")
     leader = cores.core(cores.leader())
     newcomer = cores.core(new)
-    cores.until(lambda: newcomer.machine.state.snapshot() == leader.machine.state.snapshot())
+    cores.until(lambda: snapshot_of(newcomer.machine.state) == snapshot_of(leader.machine.state))
     assert newcomer.host.snapshot_receiver is not None
     assert newcomer.host.meter.snapshots_taken >= 1
     assert newcomer.host.replicas[GROUP].log.first_index() > 5
@@ -146,7 +146,7 @@ def test_a_joining_store_continues_after_a_crash_at_any_time(wait_ms: int) -> No
     cores.start(new)
     cores.until(lambda: cores.roles().get(new) == "voter")
     leader = cores.core(cores.leader())
-    cores.until(lambda: cores.core(new).machine.state.snapshot() == leader.machine.state.snapshot())
+    cores.until(lambda: snapshot_of(cores.core(new).machine.state) == snapshot_of(leader.machine.state))
 
 
 def test_a_join_continues_when_the_leader_of_group_zero_changes() -> None:
@@ -230,7 +230,7 @@ def test_at_most_voters_max_stores_vote_and_the_others_are_learners() -> None:
     assert cores.roles() == {1: "voter", 2: "voter", 3: "voter"} | dict.fromkeys(new, "learner")
     leader = cores.core(cores.leader())
     for at in new:
-        cores.until(lambda at=at: cores.core(at).machine.state.snapshot() == leader.machine.state.snapshot())
+        cores.until(lambda at=at: snapshot_of(cores.core(at).machine.state) == snapshot_of(leader.machine.state))
 
 
 @pytest.mark.soak
@@ -482,4 +482,4 @@ def test_every_store_knows_which_stores_had_data() -> None:
     cores.lose_data(3)
     cores.until(lambda: StoreId(3) in dict(cores.core(1).processes.nonces))
     cores.run(3000)
-    assert cores.core(3).machine.state.snapshot() == cores.core(1).machine.state.snapshot()
+    assert snapshot_of(cores.core(3).machine.state) == snapshot_of(cores.core(1).machine.state)

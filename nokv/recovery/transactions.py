@@ -14,9 +14,9 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from enum import Enum
-from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from nokv.proto.ids import Ts
 from nokv.recovery.ranges import Choice
@@ -53,16 +53,6 @@ class Transaction(Struct, frozen=True):
     """Known only if the transaction has a lock."""
 
 
-class _Found(NamedTuple):
-    """The records of one transaction in the chosen replicas. See Transaction."""
-
-    start_ts: Ts
-    commit_ts: Ts
-    keys: tuple[bytes, ...]
-    size: int
-    primary: bytes | None
-
-
 def counted_after(choices: Sequence[Choice], surveys: Sequence[Survey]) -> Ts:
     """The surveys list all surviving commit records above this timestamp. Older ones may be left out or collected."""
     collected = [choice.equal[0].replica.collected for choice in choices if choice.equal]
@@ -91,12 +81,12 @@ def examine_transactions(
             state = TxnState.COMPLETED
         else:
             continue
-        reported.append(Transaction(start_ts, txn.commit_ts, state, txn.keys, size, txn.primary))
+        reported.append(replace(txn, state=state, size=size))
     return tuple(reported)
 
 
-def _find_transactions(choices: Sequence[Choice]) -> Iterator[_Found]:
-    """Group the commit records and locks of the chosen replicas by transaction."""
+def _find_transactions(choices: Sequence[Choice]) -> Iterator[Transaction]:
+    """Group the commit records and locks of the chosen replicas by transaction. All are still UNDECIDED."""
     commits: dict[Ts, dict[bytes, Ts]] = defaultdict(dict)
     locks: dict[Ts, dict[bytes, list[Lock]]] = defaultdict(dict)
     for choice in choices:
@@ -109,9 +99,10 @@ def _find_transactions(choices: Sequence[Choice]) -> Iterator[_Found]:
         records = commits[start_ts]
         newest_ts = max(records.values(), default=Ts(0))
         if not locks[start_ts]:
-            yield _Found(start_ts, newest_ts, tuple(sorted(records)), 0, None)
+            yield Transaction(start_ts, newest_ts, TxnState.UNDECIDED, tuple(sorted(records)), 0, None)
         for primary, own in sorted(locks[start_ts].items()):
             is_complete = choices[bisect_right(choices, primary, key=lambda one: one.start) - 1].is_complete
             commit_ts = records.get(primary, Ts(0) if is_complete else newest_ts)
             keys = [*(records if commit_ts else ()), *(lock.key for lock in own)]
-            yield _Found(start_ts, commit_ts, tuple(sorted(keys)), max(lock.size for lock in own), primary)
+            size = max(lock.size for lock in own)
+            yield Transaction(start_ts, commit_ts, TxnState.UNDECIDED, tuple(sorted(keys)), size, primary)

@@ -51,6 +51,7 @@ Raft: missing ticks are like those of a slow machine. With `hibernate_ticks` 0, 
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
 
@@ -78,30 +79,26 @@ ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT,
 """Messages of the leader that do not wake a hibernating follower."""
 
 
+@dataclass(slots=True, eq=False)
 class FollowedLeader:
     """What a hibernating follower knows about its leader. The follower treats group heartbeats of the leader's worker
     as heartbeats of the leader."""
 
-    __slots__ = ("heard_ms", "leader", "remote", "term")
-
-    def __init__(self, leader: PeerId, term: Term, remote: RemoteWorker, heard_ms: int) -> None:
-        self.leader: Final = leader
-        self.term: Final = term
-        self.remote: Final = remote
-        """The leader's worker."""
-        self.heard_ms = heard_ms
-        """Time at which the last message of the leader itself arrived."""
+    leader: PeerId
+    term: Term
+    remote: RemoteWorker
+    """The leader's worker."""
+    heard_ms: int
+    """Time at which the last message of the leader itself arrived."""
 
 
+@dataclass(slots=True, eq=False)
 class HibernatingFollower:
     """A hibernating follower, which knows that all entries up to `commit` are committed."""
 
-    __slots__ = ("commit", "remote", "votes")
-
-    def __init__(self, remote: RemoteWorker, commit: LogIndex, *, votes: bool) -> None:
-        self.remote: Final = remote
-        self.commit: Final = commit
-        self.votes: Final = votes
+    remote: RemoteWorker
+    commit: LogIndex
+    votes: bool
 
 
 class LedGroup:

@@ -47,7 +47,7 @@ from nokv.raft.peers.progress import Flow
 from nokv.region.membership import Fault, change_fault, quorum_fault, remaining_changes, takes_vote_of, with_changes
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.region_changes.conf_changes import propose_change
-from nokv.workers.region_changes.requests import arrival_fault, refuse
+from nokv.workers.region_changes.requests import decode_or_refuse, refuse
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
@@ -160,13 +160,10 @@ class MembershipChanges:
     def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int, now_us: int) -> None:
         """Handle a request of a client or a scheduler."""
         region_id = RegionId(frame.region_id)
-        try:
-            request = decode_change_request(frame.body)
-        except DECODE_ERRORS as error:
-            refuse(address, frame, errors.MalformedFrame(str(error)), effects)
+        if (request := decode_or_refuse(address, frame, decode_change_request, effects)) is None:
             return
         replica = self._replicas.get(region_id)
-        refusal = self._refusal(address, frame, request, replica, effects)
+        refusal = self._refusal(region_id, request, replica)
         if refusal is not None or replica is None:
             refuse(address, frame, refusal or errors.EpochNotMatch(region_id), effects)
             return
@@ -181,11 +178,8 @@ class MembershipChanges:
         self._advance(replica, pending, effects, now_ms, ticked=False)
 
     def _refusal(
-        self, address: bytes, frame: Frame, request: ChangePeersRequest, replica: Replica | None, effects: Effects
+        self, region_id: RegionId, request: ChangePeersRequest, replica: Replica | None
     ) -> errors.ErrorDetail | None:
-        region_id = RegionId(frame.region_id)
-        if (refusal := arrival_fault(address, frame, effects)) is not None:
-            return refusal
         if replica is None:
             return errors.EpochNotMatch(region_id)
         if not replica.leads:

@@ -32,7 +32,7 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.merge import fault_passes, merge_fault
 from nokv.workers.effects import Effects
 from nokv.workers.jobs import Job
-from nokv.workers.region_changes.requests import arrival_fault, refuse
+from nokv.workers.region_changes.requests import decode_or_refuse, refuse
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
@@ -140,13 +140,10 @@ class MergeRequests(Job):
     def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int, now_us: int) -> None:
         """Handle a client's request."""
         region_id = RegionId(frame.region_id)
-        try:
-            request = decode_merge_request(frame.body)
-        except DECODE_ERRORS as error:
-            refuse(address, frame, errors.MalformedFrame(str(error)), effects)
+        if (request := decode_or_refuse(address, frame, decode_merge_request, effects)) is None:
             return
         source = self._replicas.get(region_id)
-        refusal = self._refusal(address, frame, request, source, effects)
+        refusal = self._refusal(region_id, request, source)
         if refusal is not None:
             refuse(address, frame, refusal, effects)
             return
@@ -158,13 +155,8 @@ class MergeRequests(Job):
         self._host.jobs.add(self)
         self._ask_stores(source, pending)
 
-    def _refusal(
-        self, address: bytes, frame: Frame, request: MergeRequest, source: Replica | None, effects: Effects
-    ) -> errors.ErrorDetail | None:
-        if (refusal := arrival_fault(address, frame, effects)) is not None:
-            return refusal
+    def _refusal(self, region_id: RegionId, request: MergeRequest, source: Replica | None) -> errors.ErrorDetail | None:
         if source is None:
-            region_id = RegionId(frame.region_id)
             return errors.EpochNotMatch(region_id, self._merged_into(region_id))
         if request.epoch != source.region.epoch:
             return errors.EpochNotMatch(source.region_id, (source.region,))

@@ -1,16 +1,31 @@
 """Functions for all requests that change regions: checks at the arrival of a request, and refusals."""
 
+from collections.abc import Callable
+from typing import TypeVar
+
 from nokv.proto import errors
-from nokv.proto.frame import Frame, Kind, encode
+from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode
 from nokv.workers.effects import Effects
 
+T = TypeVar("T")
 
-def arrival_fault(address: bytes, frame: Frame, effects: Effects) -> errors.ErrorDetail | None:
-    """Return the error for a request that is a duplicate or whose deadline has passed, otherwise None. The body of the
-    request is not examined."""
-    if (address, frame.request_id) in effects.pending:
-        return errors.DuplicateRequest(frame.request_id)
-    return None if frame.deadline_ms else errors.DeadlineExceeded("arrival")
+
+def decode_or_refuse(address: bytes, frame: Frame, decode: Callable[[bytes], T], effects: Effects) -> T | None:
+    """The body of a request. A malformed, duplicate or late request is refused, and the result is None."""
+    detail: errors.ErrorDetail
+    try:
+        request = decode(frame.body)
+    except DECODE_ERRORS as error:
+        detail = errors.MalformedFrame(str(error))
+    else:
+        if (address, frame.request_id) in effects.pending:
+            detail = errors.DuplicateRequest(frame.request_id)
+        elif not frame.deadline_ms:
+            detail = errors.DeadlineExceeded("arrival")
+        else:
+            return request
+    refuse(address, frame, detail, effects)
+    return None
 
 
 def refuse(address: bytes, frame: Frame, detail: errors.ErrorDetail, effects: Effects) -> None:

@@ -16,7 +16,7 @@ from typing import Final
 
 from nokv.config import NodeConfig
 from nokv.proto import errors
-from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
+from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.replication.region_changes import (
@@ -31,7 +31,7 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.split import ids_needed, split_fault
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.jobs import Job, Jobs
-from nokv.workers.region_changes.requests import arrival_fault, refuse
+from nokv.workers.region_changes.requests import decode_or_refuse, refuse
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import PAUSED, Replica
@@ -76,13 +76,10 @@ class Splits(Job):
     def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int, now_us: int) -> None:
         """Handle a client's request."""
         region_id = RegionId(frame.region_id)
-        try:
-            request = decode_split_request(frame.body)
-        except DECODE_ERRORS as error:
-            refuse(address, frame, errors.MalformedFrame(str(error)), effects)
+        if (request := decode_or_refuse(address, frame, decode_split_request, effects)) is None:
             return
         replica = self._replicas.get(region_id)
-        refusal = self._refusal(address, frame, request, replica, effects)
+        refusal = self._refusal(region_id, request, replica)
         if refusal is not None:
             refuse(address, frame, refusal, effects)
             return
@@ -103,12 +100,10 @@ class Splits(Job):
             self._touch(replica)
 
     def _refusal(
-        self, address: bytes, frame: Frame, request: SplitRequest, replica: Replica | None, effects: Effects
+        self, region_id: RegionId, request: SplitRequest, replica: Replica | None
     ) -> errors.ErrorDetail | None:
-        if (refusal := arrival_fault(address, frame, effects)) is not None:
-            return refusal
         if replica is None:
-            return errors.EpochNotMatch(RegionId(frame.region_id))
+            return errors.EpochNotMatch(region_id)
         if request.epoch != replica.region.epoch:
             return errors.EpochNotMatch(replica.region_id, (replica.region,))
         keys = new_borders(request, replica.region)

@@ -19,7 +19,7 @@ from nokv.access.shares import LimitedUsers, Shares
 from nokv.mvcc.validate import bounds_fault
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto import errors
-from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
+from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, Term
 from nokv.proto.region import RegionEpoch
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await
@@ -27,7 +27,7 @@ from nokv.storage.engine import Engine
 from nokv.storage.keys import encode_bounds
 from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.effects import Effects
-from nokv.workers.region_changes.requests import arrival_fault, refuse
+from nokv.workers.region_changes.requests import decode_or_refuse, refuse
 from nokv.workers.replica.replica import PAUSED, Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import State
@@ -107,14 +107,11 @@ class ChangeWaits:
 
     def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> None:
         """Handle a request of a client."""
-        try:
-            request = decode_await(frame.body)
-        except DECODE_ERRORS as error:
-            refuse(address, frame, errors.MalformedFrame(str(error)), effects)
+        if (request := decode_or_refuse(address, frame, decode_await, effects)) is None:
             return
         replica = self._replicas.get(RegionId(frame.region_id))
         user = self._users.at(address)
-        refusal = arrival_fault(address, frame, effects) or self._refusal(frame, request, replica, user)
+        refusal = self._refusal(frame, request, replica, user)
         if refusal is not None:
             refuse(address, frame, refusal, effects)
             return
@@ -123,7 +120,7 @@ class ChangeWaits:
         region.used_ms = now_ms
         low, high = encode_bounds(request.start, request.end)
         due_ms = now_ms + min(request.wait_ms, frame.deadline_ms)
-        waiting = Waiting(address, frame.request_id, replica.region_id, low, high, due_ms)
+        waiting = Waiting(address, frame.request_id, replica.region_id, low, high)
         if region.record.commits(low, high, request.after_ts) != []:  # None: the record does not go back this far
             _answer(region, waiting, effects, changed=True)
             return

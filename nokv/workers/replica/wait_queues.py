@@ -24,6 +24,7 @@ timestamp of the call, so all regions serve the calls in the same order, and no 
 
 from bisect import insort
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -32,7 +33,7 @@ from nokv.access.shares import LimitedUsers, Shares
 from nokv.mvcc.footprint import Footprint
 from nokv.mvcc.key_state import read_lock
 from nokv.proto import errors
-from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body
+from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, Term, Ts
 from nokv.proto.kv import (
     AtomicRequest,
@@ -56,7 +57,7 @@ from nokv.proto.waiting.reservations import (
 )
 from nokv.storage.engine import Engine
 from nokv.workers.effects import Effects
-from nokv.workers.region_changes.requests import arrival_fault, refuse
+from nokv.workers.region_changes.requests import decode_or_refuse, refuse
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.state_machine import RegionStateMachine
 
@@ -92,49 +93,31 @@ class _Request:
         self.due_ms: Final = now_ms + min(wait_ms, frame.deadline_ms)
 
 
+@dataclass(slots=True, eq=False)
 class _Reservation:
     """The position of one call in the queues of its keys."""
 
-    __slots__ = (
-        "behind",
-        "contended",
-        "earlier",
-        "earlier_until_ms",
-        "expires_ms",
-        "hold_ms",
-        "keys",
-        "lock",
-        "outlasts_writes",
-        "place",
-        "priority",
-        "ranges",
-        "request",
-        "strict",
-        "trace",
-        "user",
-    )
-
-    def __init__(self, place: _Place, keys: tuple[bytes, ...], trace: int, user: str) -> None:
-        self.user: Final = user
-        self.place: Final = place
-        self.priority: Final = place[0]
-        self.keys: Final = keys
-        self.trace: Final = trace
-        self.ranges: tuple[tuple[bytes, bytes], ...] = ()
-        self.behind = 0
-        """Number of its keys that have an older reservation."""
-        self.contended: tuple[bytes, ...] = ()
-        self.request: _Request | None = None
-        """None after the reply."""
-        self.hold_ms = 0
-        self.strict = self.outlasts_writes = False
-        self.earlier: list[tuple[bytes, int]] = []
-        """Prewrites that were unanswered when a strict reservation arrived. It waits for their locks to appear."""
-        self.earlier_until_ms = 0
-        self.expires_ms = 0
-        """Before the reply: the end of the wait. After the reply: the end of the reservation."""
-        self.lock: tuple[bytes, int] | None = None
-        """The last key that was found locked, and the time at which the request first met a lock."""
+    place: _Place
+    priority: Ts
+    keys: tuple[bytes, ...]
+    trace: int
+    user: str
+    ranges: tuple[tuple[bytes, bytes], ...] = ()
+    behind: int = 0
+    """Number of its keys that have an older reservation."""
+    contended: tuple[bytes, ...] = ()
+    request: _Request | None = None
+    """None after the reply."""
+    hold_ms: int = 0
+    strict: bool = False
+    outlasts_writes: bool = False
+    earlier: list[tuple[bytes, int]] = field(default_factory=list)
+    """Prewrites that were unanswered when a strict reservation arrived. It waits for their locks to appear."""
+    earlier_until_ms: int = 0
+    expires_ms: int = 0
+    """Before the reply: the end of the wait. After the reply: the end of the reservation."""
+    lock: tuple[bytes, int] | None = None
+    """The last key that was found locked, and the time at which the request first met a lock."""
 
     def first_read(self, keys: tuple[bytes, ...]) -> bytes:
         """The first of the keys that lies in one of the ranges, or b""."""
@@ -225,7 +208,7 @@ class _RegionQueues:
             self._reply(reservation.request, ReserveReply(False), effects)
 
     def _add(self, place: _Place, keys: tuple[bytes, ...], trace: int, user: str) -> _Reservation:
-        reservation = self._reservations[place] = _Reservation(place, keys, trace, user)
+        reservation = self._reservations[place] = _Reservation(place, place[0], keys, trace, user)
         contended: list[bytes] = []
         for key in keys:
             queue = self._queues.setdefault(key, [])
@@ -425,16 +408,17 @@ class WaitQueues:
 
     def request(self, address: bytes, frame: Frame, effects: Effects, now_ms: int) -> None:
         """Handle a KV_RESERVE or KV_AWAIT_UNLOCK request of a client."""
-        body: ReserveRequest | AwaitUnlockRequest
-        try:
-            body = decode_reserve(frame.body) if frame.kind == Kind.KV_RESERVE else decode_await_unlock(frame.body)
-        except DECODE_ERRORS as error:
-            refuse(address, frame, errors.MalformedFrame(str(error)), effects)
+        body: ReserveRequest | AwaitUnlockRequest | None
+        if frame.kind == Kind.KV_RESERVE:
+            body = decode_or_refuse(address, frame, decode_reserve, effects)
+        else:
+            body = decode_or_refuse(address, frame, decode_await_unlock, effects)
+        if body is None:
             return
         region_id = RegionId(frame.region_id)
         replica = self._replicas.get(region_id)
         user = self._users.at(address)
-        refusal = arrival_fault(address, frame, effects) or self._refusal(region_id, body, replica, user)
+        refusal = self._refusal(region_id, body, replica, user)
         if refusal is not None:
             refuse(address, frame, refusal, effects)
             return

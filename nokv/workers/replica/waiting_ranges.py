@@ -15,17 +15,14 @@ from nokv.proto.ids import RegionId
 class Waiting:
     """A request that waits for a change of low <= encoded key < high (b"": no bound)."""
 
-    __slots__ = ("address", "due_ms", "high", "low", "prefix", "region_id", "request_id")
+    __slots__ = ("address", "high", "low", "prefix", "region_id", "request_id")
 
-    def __init__(
-        self, address: bytes, request_id: int, region_id: RegionId, low: bytes, high: bytes, due_ms: int
-    ) -> None:
+    def __init__(self, address: bytes, request_id: int, region_id: RegionId, low: bytes, high: bytes) -> None:
         self.address: Final = address
         self.request_id: Final = request_id
         self.region_id: Final = region_id
         self.low: Final = low
         self.high: Final = high
-        self.due_ms: Final = due_ms
         length = 0
         while length < min(len(low), len(high)) and low[length] == high[length]:
             length += 1

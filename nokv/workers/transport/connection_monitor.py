@@ -12,6 +12,7 @@ key of this store yet, or when another program used the port for a moment.
 """
 
 import time
+from dataclasses import dataclass
 from itertools import count
 from typing import Final
 
@@ -51,19 +52,17 @@ class CannotConnectError(Exception):
         self.fault: Final = fault
 
 
+@dataclass(slots=True, eq=False)
 class _Watched:
     """A socket to a store, and its events."""
 
-    __slots__ = ("connected", "ended", "events", "given_up", "socket")
-
-    def __init__(self, socket: "zmq.Socket[bytes]", events: "zmq.Socket[bytes]") -> None:
-        self.socket = socket
-        self.events = events
-        self.connected = False
-        self.ended = False
-        """Whether the last event was the end of an attempt or a connection, without another attempt."""
-        self.given_up = False
-        """Whether `ended` was already true at the previous call of `update`."""
+    socket: "zmq.Socket[bytes]"
+    events: "zmq.Socket[bytes]"
+    connected: bool = False
+    ended: bool = False
+    """Whether the last event was the end of an attempt or a connection, without another attempt."""
+    given_up: bool = False
+    """Whether `ended` was already true at the previous call of `update`."""
 
 
 class ConnectionMonitor:

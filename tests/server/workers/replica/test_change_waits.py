@@ -141,7 +141,7 @@ def test_the_index_finds_exactly_the_ranges_that_contain_a_key(seed: int) -> Non
 
     ranges, present = WaitingRanges(), set[Waiting]()
     for number in range(300):
-        waiting = Waiting(b"", number, RegionId(1), key(), key(), 0)
+        waiting = Waiting(b"", number, RegionId(1), key(), key())
         ranges.add(waiting)
         present.add(waiting)
         keys = sorted(key() for _ in range(rng.randint(0, 4)))

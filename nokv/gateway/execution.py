@@ -73,7 +73,6 @@ class Commands:
         identity: Identity | None = None,
     ) -> None:
         random, bulk_db = random or Random(), bulk_db or db
-        self.db: Final = db
         self._metrics: Final = metrics
         self.now_ms: Final = now_ms
         self.waiters: Final = Waiters(db)

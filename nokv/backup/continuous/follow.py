@@ -15,6 +15,7 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 from typing import Final, NoReturn, TypeVar
@@ -162,27 +163,18 @@ def _check_cluster(archive: Archive, index: BackupIndex | None, cluster_id: int)
         )
 
 
+@dataclass(frozen=True)
 class _Follower:
     """Follows one span after the other."""
 
-    def __init__(
-        self,
-        db: "nokv.AsyncClient",
-        archive: Archive,
-        disk: ThreadPoolExecutor,
-        metrics: FollowerMetrics,
-        tell: Tell,
-        jobs: int,
-        with_users: bool,
-    ) -> None:
-        """`disk` has one thread, which makes all changes of span.json."""
-        self.db: Final = db
-        self.metrics: Final = metrics
-        self.tell: Final = tell
-        self.jobs: Final = jobs
-        self.with_users: Final = with_users
-        self._archive: Final = archive
-        self._disk: Final = disk
+    db: "nokv.AsyncClient"
+    archive: Archive
+    disk: ThreadPoolExecutor
+    """Has one thread, which makes all changes of span.json."""
+    metrics: FollowerMetrics
+    tell: Tell
+    jobs: int
+    with_users: bool
 
     async def run(self) -> NoReturn:
         span = await self._open()
@@ -205,7 +197,7 @@ class _Follower:
 
     async def _open(self) -> Span:
         """The last span, or else a first one."""
-        archive, span = self._archive, await in_thread(self._archive.last_span)
+        archive, span = self.archive, await in_thread(self.archive.last_span)
         if span is not None:
             behind_ms = clocks.wall_ms() - span.state.time_at(span.state.position).wall_ms
             self.metrics.complete_at = time.monotonic() - max(0, behind_ms) / 1000
@@ -253,13 +245,11 @@ class _Follower:
         if base_ts is not None:
             origin, ts = origin if origin - 1 <= base_ts <= ts else Ts(0), base_ts
         begin = ClusterTime(ts, physical_ms(ts) - now.lead_ms)
-        return await self.write(
-            partial(self._archive.begin_span, previous, SpanState.new(origin, begin, gap, previous))
-        )
+        return await self.write(partial(self.archive.begin_span, previous, SpanState.new(origin, begin, gap, previous)))
 
     async def write(self, change: Callable[[], T]) -> T:
         """Change the files in the thread for the disk, as often as it takes."""
-        return await self.persist("writing the backup", partial(in_thread, change, executor=self._disk))
+        return await self.persist("writing the backup", partial(in_thread, change, executor=self.disk))
 
     async def persist(self, activity: str, step: Callable[[], Awaitable[T]]) -> T:
         """Repeat a step until it succeeds or raises an error that cannot end."""

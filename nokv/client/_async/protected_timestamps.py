@@ -12,16 +12,15 @@ point. Most snapshots end earlier and need no hold.
 """
 
 import weakref
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.connections.async_background import AsyncBackgroundTask
-from nokv.client.connections.forks import Forkable
-from nokv.client.errors import ACCESS_ERRORS, LimitError, NokvError, SnapshotTooOldError
-from nokv.client.routing.retry import txn_log
-from nokv.proto.control import HoldSafePointReply, HoldSafePointRequest
+from nokv.client.errors import NokvError
+from nokv.client.snapshot_hold import RELEASE_DELAY_S, Reader, SnapshotHold
+from nokv.proto.control import HoldSafePointReply
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 
@@ -29,54 +28,19 @@ REQUEST_S: Final = 5.0
 """Deadline of one request."""
 RETRY_S: Final = 1.0
 """Pause after a failed request."""
-HOLD_MS_MAX: Final = 86_400_000
-"""Longest hold. The settings allow more than a thread can wait."""
-RELEASE_DELAY_S: Final = 5.0
-"""How long a hold stays after the last snapshot has ended, because the next one often follows soon."""
-LIFETIME_CHECK_S: Final = 5.0
-"""Time between two requests for `gc.lifetime_ms`, and the age of a snapshot from which they are sent."""
 
 _decode: Final = msgspec.msgpack.Decoder(HoldSafePointReply).decode
 
 
-class Reader(NamedTuple):
-    """An object that reads at a timestamp, and since when (on the net's clock, in seconds). See `protect` for `old`."""
-
-    ref: "weakref.ref[object]"
-    ts: Ts
-    since: float
-    old: bool
-    purpose: str
-
-
-class ProtectedTimestamps(Forkable):
+class ProtectedTimestamps(SnapshotHold):
     """The timestamps that one client reads at."""
 
     def __init__(self, sender: RequestSender) -> None:
-        # Constant
-        self._net = sender.net
+        super().__init__(sender.session, sender.net.now, sender.random)
         self._sender = sender
-        self._session = sender.session
-        self._random = sender.random
-
-        self.begin_anew()
         sender.net.restart_with(self)
         sender.net.on_close(self._close)
         self._task = AsyncBackgroundTask(sender.net, self._update)
-
-    def begin_anew(self) -> None:
-        """See Forkable. The hold and the snapshots belong to the parent."""
-        self._name = ""
-        self._readers: dict[int, Reader] = {}
-        self._held = Ts(0)
-        self._renew_at = 0.0
-        self._closing = False
-        self._refused = False
-
-    @property
-    def grace_s(self) -> float:
-        """How long a timestamp is safe without protection: half of `gc.lifetime_ms`."""
-        return self._session.limits.gc_lifetime_ms / 2000
 
     def protect(self, reader: object, ts: Ts, purpose: str, *, old: bool = False) -> None:
         """Protect a timestamp until `release`, or until `reader` is garbage collected.
@@ -85,19 +49,15 @@ class ProtectedTimestamps(Forkable):
         """
         key = id(reader)
         ref = weakref.ref(reader, lambda _: self._readers.pop(key, None))
-        self._readers[key] = Reader(ref, ts, self._net.now(), old, purpose)
+        self._readers[key] = Reader(ref, ts, self._now(), old, purpose)
         if (old and (ts < self._held or not self._has_fresh_hold())) or not self._task.is_sleeping:
             self._task.wake()
-
-    def release(self, reader: object) -> None:
-        """`reader` has ended."""
-        self._readers.pop(id(reader), None)
 
     async def _update(self) -> float | None:
         """Set, renew or release the hold if it is time. Returns when to check again (seconds), None: nothing is
         open."""
         readers = list(self._readers.copy().values())
-        now = self._net.now()
+        now = self._now()
         if self._closing or not readers:
             if not self._held:
                 return None
@@ -107,48 +67,23 @@ class ProtectedTimestamps(Forkable):
             return None
         if not self._has_fresh_hold() and not self._refused and self._needs_lifetime(readers, now):
             await self._sender.refresh_limits()
-            now = self._net.now()
-        due = min(reader.since + (0.0 if reader.old else self.grace_s) for reader in readers)
-        lowest, purpose = min((reader.ts, reader.purpose) for reader in readers)
-        if self._held and lowest >= self._held:
-            due = max(due, self._renew_at)
+            now = self._now()
         if self._refused:
             return None
-        if now < due:
-            return max(0.001, due - now if self._has_fresh_hold() else min(due - now, LIFETIME_CHECK_S))
-        return RETRY_S if not await self._hold(lowest, purpose) else max(RETRY_S, self._renew_at - self._net.now())
-
-    def _has_fresh_hold(self) -> bool:
-        """A series of short snapshots neither renews nor releases a hold, so it may have expired."""
-        return bool(self._held) and self._net.now() < self._renew_at
-
-    def _needs_lifetime(self, readers: list[Reader], now: float) -> bool:
-        """Whether the oldest reader has been open for long, and relies on `gc.lifetime_ms` alone."""
-        age_s = now - min(reader.since for reader in readers)
-        return LIFETIME_CHECK_S <= age_s < self.grace_s
+        lowest, purpose = min((reader.ts, reader.purpose) for reader in readers)
+        if wait_s := self._wait_s(readers, lowest, now):
+            return wait_s
+        return RETRY_S if not await self._hold(lowest, purpose) else max(RETRY_S, self._renew_at - self._now())
 
     async def _hold(self, ts: Ts, purpose: str = "") -> bool:
         """Hold the safe point at `ts`; 0 releases it. Returns whether that succeeded."""
-        self._name = self._name or f"client-{self._random.getrandbits(64):016x}"
-        limits = self._session.limits
-        ttl_ms = min(limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max, HOLD_MS_MAX)
-        body = encode_body(HoldSafePointRequest(self._name, ts, ttl_ms, purpose))
-        ctx = self._sender.context("hold", REQUEST_S)
+        request, ctx = self._request(ts, purpose), self._sender.context("hold", REQUEST_S)
         try:
-            await self._sender.call_control(ctx, Kind.HOLD_SAFE_POINT, body, _decode)
-        except SnapshotTooOldError:
-            for key, reader in self._readers.copy().items():
-                if reader.ts <= ts:
-                    self._readers.pop(key, None)  # its versions may be gone, so there is nothing to protect
-            return False
+            await self._sender.call_control(ctx, Kind.HOLD_SAFE_POINT, encode_body(request), _decode)
         except NokvError as error:
-            # The control plane may accept a hold later, when other holds have ended or a right has returned.
-            may_pass = isinstance(error, (LimitError, *ACCESS_ERRORS))
-            self._refused = not (error.retryable or error.outcome == "unknown" or may_pass)
-            txn_log.debug("cannot hold the safe point of garbage collection: %s", error)
+            self._record_failure(ts, error)
             return False
-        self._held = ts
-        self._renew_at = ctx.started + ttl_ms / 3000
+        self._held, self._renew_at = ts, ctx.started + request.ttl_ms / 3000
         return True
 
     async def _close(self, _timeout_s: float) -> None:

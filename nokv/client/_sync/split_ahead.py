@@ -2,16 +2,15 @@
 # fmt: off
 # ruff: noqa
 
-from collections import deque
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import Final
 
 from nokv.client._sync.admin.cluster import Cluster
 from nokv.client.deadline import deadline
 from nokv.client.errors import NokvError
+from nokv.client.routing.region_fill import RegionFill
 from nokv.client.routing.retry import net_log
 from nokv.proto.placement.scheduling import PrepareLoadReply
-from nokv.region.structures import StructureKind, structures_cut_by
 
 SMALL_BYTES: Final = 256 << 10
 """A load of at most this size sends no request for its preparation."""
@@ -23,12 +22,6 @@ REQUEST_S: Final = 3.0
 """Time limit of a request, in case group 0 has no leader."""
 
 
-class _Batch(NamedTuple):
-    first_key: bytes
-    share: float
-    """The share of a region that the batch fills."""
-
-
 class SplitAhead:
     """Follows the batches of one load."""
 
@@ -36,18 +29,12 @@ class SplitAhead:
         self._cluster = cluster
         self._sizes = PrepareLoadReply()
         self._bytes_until_asking = SMALL_BYTES
-        self._last_key = b""
-        self._batches: deque[_Batch] = deque()
-        """The ascending batches since the last known border."""
-        self._share = 0.0
-        """The sum of their shares."""
+        self._fill = RegionFill()
 
     def before_writing(self, keys: Collection[bytes], size_bytes: int) -> None:
         """Begin a new region at a batch that does not fit into the current region. `size_bytes`: of keys and values."""
         first_key = min(keys)
-        if first_key < self._last_key:
-            self._forget_before(None)
-        self._last_key = max(keys)
+        self._fill.follow(first_key, max(keys))
         self._bytes_until_asking -= size_bytes
         try:
             if self._bytes_until_asking < 0:
@@ -56,41 +43,20 @@ class SplitAhead:
                     self._sizes = self._cluster.prepare_load()
             key_bytes = sum(map(len, keys))
             share = self._sizes.share_of(len(keys), key_bytes, size_bytes - key_bytes)
-            if self._is_full(share):
+            if self._fill.is_full(share):
                 self._begin_region(first_key, share)
         except NokvError as error:
             net_log.info("the load continues without a prepared region: %s", error)
-            self._forget_before(None)
+            self._fill.forget_before(None)
             return
-        if share:
-            self._batches.append(_Batch(first_key, share))
-            self._share += share
-
-    def _is_full(self, next_share: float) -> bool:
-        return bool(self._batches) and self._share + next_share > 1
+        self._fill.add(first_key, share)
 
     def _begin_region(self, key: bytes, next_share: float) -> None:
         """Have a region begin at or before `key`, unless the load has passed another border meanwhile."""
         with deadline(REQUEST_S):
             starts = [route.region.start for route in self._cluster.regions()]
-        self._forget_before(last := max((start for start in starts if start <= key), default=b""))
-        if self._is_full(next_share) and (border := self._border_before(key, last, next_share)):
-            self._forget_before(border)
+        self._fill.forget_before(last := max((start for start in starts if start <= key), default=b""))
+        if border := self._fill.border_before(key, last, next_share, self._sizes.structure_regions):
+            self._fill.forget_before(border)
             with deadline(WAIT_S + REQUEST_S):
                 self._sizes = self._cluster.prepare_load(border, patience=WAIT_S)
-
-    def _border_before(self, key: bytes, last_border: bytes, next_share: float) -> bytes:
-        """The border for a full region whose next key is `key`. b"": a structure fills the region, and may grow."""
-        for structure in structures_cut_by(key):
-            if structure.start > self._batches[0].first_key:
-                return structure.start
-            is_kept = structure.kind is StructureKind.PARTITION or structure.start >= last_border
-            if is_kept and self._share + next_share <= self._sizes.structure_regions:
-                return b""
-        return key
-
-    def _forget_before(self, border: bytes | None) -> None:
-        """Forget the batches that begin before `border`. None: all batches."""
-        while self._batches and (border is None or self._batches[0].first_key < border):
-            self._batches.popleft()
-        self._share = sum(batch.share for batch in self._batches)

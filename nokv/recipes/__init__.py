@@ -15,6 +15,7 @@ _sync/            the same for threads, generated from _async by `ops/unasync.py
 arguments         the checks of clients, transactions and delays
 async_helper      a background task
 blocking_helper   the twin for threads
+claims            the claims of jobs as workers read and request them
 local_copy        a dict that only its owner changes
 local_line        the order of the waiters within a process
 queue_layout      the keys of a queue, and its rules for jobs that fail

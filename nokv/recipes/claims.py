@@ -1,0 +1,111 @@
+"""The claims of jobs as a worker reads them and asks for them, and the results of a try to take jobs.
+`_async/claiming.py` explains the steps and sends the requests."""
+
+import math
+from collections.abc import Sequence
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from nokv.client.results import KV
+from nokv.proto.ids import Ts
+from nokv.proto.kv import Claim, Mark, MutationOp
+from nokv.proto.updates import Add, encode_steps
+from nokv.recipes.lease_terms import Terms, new_token, seconds_until
+from nokv.recipes.queue_layout import ATTEMPT, DELAYED, QueueKeys, due_ms
+
+PAGE: Final = 256
+"""Keys in one request. A worker reads up to this many keys of delayed jobs in vain."""
+
+_COUNT: Final = encode_steps((Add(1, None, None),))
+
+V = TypeVar("V")
+
+
+class Claims(NamedTuple):
+    """The claims of the jobs before `end` (None: of all further jobs)."""
+
+    taken: set[bytes]
+    attempts: dict[bytes, int]
+    retry_s: float
+    """When the first claim expires or the next job is due."""
+    end: bytes | None
+    is_last: bool
+    """Whether no job from `end` on is due."""
+
+
+class Free(NamedTuple):
+    """A job that can be taken."""
+
+    job_id: bytes
+    raw: bytes
+    attempts: int
+
+
+class Hints(Struct):
+    """What the earlier calls of a queue object have found. It only chooses between requests with the same result."""
+
+    reads_first: bool = False
+    listed: int = 0
+    """How many IDs to list beyond the limit. 0: the region of the claims has the first jobs too."""
+    job_bytes: int = 0
+
+
+class Claimed(Struct, Generic[V], frozen=True):
+    """A job that was claimed."""
+
+    job_id: bytes
+    value: V
+    attempt: int
+    claim: Terms
+
+
+class Undecodable(NamedTuple):
+    """A job that was moved to the end of the queue or to the dead jobs instead."""
+
+    job_id: bytes
+    error: Exception
+    is_dead: bool
+
+
+class Taken(NamedTuple, Generic[V]):
+    """One try to take jobs. Its claims have the value `token`, and its commit locks the key `receipt`."""
+
+    token: bytes
+    receipt: bytes
+    jobs: list[Claimed[V] | Undecodable]
+
+    @staticmethod
+    def new(keys: QueueKeys, beside: bytes = b"") -> "Taken[V]":
+        """A try without jobs. `beside`: see `QueueKeys.new_receipt`."""
+        return Taken(b"%d" % new_token(), keys.new_receipt(beside), [])
+
+
+def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int) -> Claims:
+    """The claims in a page of up to PAGE keys with this prefix, which was read at `ts`."""
+    taken, attempts, retry_s = set[bytes](), dict[bytes, int](), math.inf
+    for pair in pairs:
+        job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
+        if is_attempt:
+            attempts[job_id] = int(pair.value)
+            continue
+        if pair.value == DELAYED and (delay_s := seconds_until(due_ms(job_id), ts)) > 0:
+            return Claims(taken, attempts, min(retry_s, delay_s), job_id, is_last=True)
+        taken.add(job_id)
+        if pair.expire_ms:
+            retry_s = min(retry_s, seconds_until(pair.expire_ms, ts))
+    is_last = len(pairs) < PAGE
+    return Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
+
+
+def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0) -> Claim:
+    """Asks the leader to write what a transaction writes to claim a new job. `terms`: those for an empty ID.
+
+    The markers may lie in another region than listed claims, see `NextJobs._move`.
+    """
+    puts, markers = map(astuple, terms.puts()), (keys.markers,) if terms.marker or not listed_ts else ()
+    marks = [Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT)]
+    for prefix, (op, key, value, ttl_ms) in zip((keys.claims, keys.markers), puts, strict=False):
+        marks.append(Mark(op, prefix, key.removeprefix(prefix), value, ttl_ms))
+    return Claim(limit, tuple(marks), (keys.claims,), markers, Ts(listed_ts))

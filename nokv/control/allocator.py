@@ -25,12 +25,8 @@ class IdAllocator:
 
     def __init__(self, next_id: int = FIRST_ID) -> None:
         assert FIRST_ID <= next_id <= ID_MAX
-        self._next_id = next_id
-
-    @property
-    def next_id(self) -> int:
+        self.next_id = next_id
         """The lowest id that is free."""
-        return self._next_id
 
     @staticmethod
     def refusal(count: int) -> InvalidArgument | LimitExceeded | None:
@@ -45,15 +41,15 @@ class IdAllocator:
     def take(self, count: int) -> AllocIdsReply:
         """Allocate `count` ids. REQUIRES: `refusal(count)` is None."""
         assert 1 <= count <= IDS_COUNT_MAX
-        assert self._next_id + count <= ID_MAX
-        first = self._next_id
-        self._next_id += count
+        assert self.next_id + count <= ID_MAX
+        first = self.next_id
+        self.next_id += count
         return AllocIdsReply(first, count)
 
     def reserve(self, used_id: int) -> bool:
         """Never allocate `used_id` or a lower id. Returns whether `next_id` has changed."""
         assert used_id < ID_MAX
-        if used_id < self._next_id:
+        if used_id < self.next_id:
             return False
-        self._next_id = used_id + 1
+        self.next_id = used_id + 1
         return True

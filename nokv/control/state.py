@@ -98,17 +98,22 @@ class ControlState:
         self._engine: Final = engine
 
         # Copies of the records in the engine
-        self._tso_ahead = Ts(0)
-        self._tso_origin = Ts(0)
+        self.tso_ahead = Ts(0)
+        """The highest `until` of all ExtendTsoWindow entries. `Oracle.lead` needs this value."""
+        self.tso_origin = Ts(0)
+        """The lowest timestamp of the cluster's history, or 0. See TsoReply."""
         self._release = (Ts(0), Ts(0))  # `until` and `unused_from` of the last released window
         self._ids = IdAllocator()
         self._stores: dict[StoreId, StoreInfo] = {}
         self._records: dict[StoreId, StoreRecord] = {}
-        self._directory = Directory()
-        self._safe_point = SafePoint()
+        self.directory = Directory()
+        """The list of all regions. `reload` replaces this object, so do not keep a reference."""
+        self.safe_point = SafePoint()
+        """The safe point with its holders, and the collection's timestamp."""
         self.unheld_safe_point = Ts(0)
         """What the safe point would be without holds. It is not stored, and no result of an entry depends on it."""
-        self._data_format = FIRST_FORMAT
+        self.data_format = FIRST_FORMAT
+        """The data format of the cluster. See nokv.control.data_format."""
         self._cluster_records = ClusterRecords()
         self.reload()
 
@@ -121,16 +126,16 @@ class ControlState:
         engine = self._engine
         tso_ahead = _read(int, engine, CONTROL_TSO_KEY, 0)
         next_id = _read(int, engine, CONTROL_NEXT_ID_KEY, FIRST_ID)
-        assert tso_ahead >= self._tso_ahead and next_id >= self.next_id, "a snapshot is newer than what it replaces"
-        self._tso_ahead = Ts(tso_ahead)
-        self._tso_origin = Ts(_read(int, engine, CONTROL_TSO_ORIGIN_KEY, 0))
+        assert tso_ahead >= self.tso_ahead and next_id >= self.next_id, "a snapshot is newer than what it replaces"
+        self.tso_ahead = Ts(tso_ahead)
+        self.tso_origin = Ts(_read(int, engine, CONTROL_TSO_ORIGIN_KEY, 0))
         self._release = _read(tuple[Ts, Ts], engine, CONTROL_TSO_RELEASE_KEY, (Ts(0), Ts(0)))
         self._ids = IdAllocator(next_id)
         self._stores = {store.id: store for store in read_stores(engine)}
         self._records = read_store_records(engine)
-        self._directory = Directory(read_regions(engine))
-        self._safe_point = _read(SafePoint, engine, CONTROL_SAFE_POINT_KEY, SafePoint())
-        self._data_format = _read(int, engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
+        self.directory = Directory(read_regions(engine))
+        self.safe_point = _read(SafePoint, engine, CONTROL_SAFE_POINT_KEY, SafePoint())
+        self.data_format = _read(int, engine, CONTROL_FORMAT_KEY, FIRST_FORMAT)
         self._cluster_records = _read(ClusterRecords, engine, CONTROL_RECORDS_KEY, ClusterRecords())
 
     @classmethod
@@ -150,27 +155,17 @@ class ControlState:
         if fault is not None:
             raise ControlSeedError(fault)
         state = cls(engine)
-        assert not state._stores and not len(state._directory), "a cluster is founded once"
+        assert not state._stores and not len(state.directory), "a cluster is founded once"
         state._ids = IdAllocator(max(next_id, FIRST_ID))
         state._put_int(CONTROL_NEXT_ID_KEY, state.next_id)
         for store in founders:
             state._put_store(store)
-        state._directory = Directory(regions)
+        state.directory = Directory(regions)
         for region in regions:
             state._put_region(region)
         return state
 
     # ---- questions --------------------------------------------------------------------------------------------------
-
-    @property
-    def tso_ahead(self) -> Ts:
-        """The highest `until` of all ExtendTsoWindow entries. `Oracle.lead` needs this value."""
-        return self._tso_ahead
-
-    @property
-    def tso_origin(self) -> Ts:
-        """The lowest timestamp of the cluster's history, or 0. See TsoReply."""
-        return self._tso_origin
 
     @property
     def tso_unused_from(self) -> Ts:
@@ -179,27 +174,12 @@ class ControlState:
         Every later window raises `tso_ahead` and so voids the release, also on a node that does not know releases.
         """
         until, unused_from = self._release
-        return unused_from if until == self._tso_ahead else self._tso_ahead
+        return unused_from if until == self.tso_ahead else self.tso_ahead
 
     @property
     def next_id(self) -> int:
         """The next id to be allocated."""
         return self._ids.next_id
-
-    @property
-    def directory(self) -> Directory:
-        """The list of all regions. `reload` replaces this object, so do not keep a reference."""
-        return self._directory
-
-    @property
-    def safe_point(self) -> SafePoint:
-        """The safe point with its holders, and the collection's timestamp."""
-        return self._safe_point
-
-    @property
-    def data_format(self) -> int:
-        """The data format of the cluster. See nokv.control.data_format."""
-        return self._data_format
 
     @property
     def records(self) -> ClusterRecords:
@@ -261,11 +241,11 @@ class ControlState:
             case AdvanceSafePoint():
                 return self._apply_advance(command)
             case HoldSafePoint():
-                safe_point, outcome = self._safe_point.held(command)
+                safe_point, outcome = self.safe_point.held(command)
                 self._put_safe_point(safe_point)
                 return outcome
             case AdvanceCollection():
-                self._put_safe_point(self._safe_point.collecting(command))
+                self._put_safe_point(self.safe_point.collecting(command))
                 return None
             case RaiseFormat():
                 return self._apply_raise_format(command)
@@ -278,7 +258,7 @@ class ControlState:
         if not 0 <= command.target <= TS_MAX:
             return InvalidArgument("target", f"{command.target} is outside 0 to {TS_MAX}")
         self.unheld_safe_point = command.target
-        self._put_safe_point(self._safe_point.advanced(command))
+        self._put_safe_point(self.safe_point.advanced(command))
         return None
 
     def _apply_tso_ahead(self, command: ExtendTsoWindow) -> InvalidArgument | None:
@@ -286,11 +266,11 @@ class ControlState:
             return InvalidArgument("until", f"{command.until} is outside 1 to {TS_MAX}")
         if not 0 <= command.unused_from <= command.until:
             return InvalidArgument("unused_from", f"{command.unused_from} is outside 0 to {command.until}")
-        if self._tso_ahead < command.origin < command.until:
-            self._tso_origin = command.origin
+        if self.tso_ahead < command.origin < command.until:
+            self.tso_origin = command.origin
             self._put_int(CONTROL_TSO_ORIGIN_KEY, command.origin)
-        if command.until > self._tso_ahead:
-            self._tso_ahead = command.until
+        if command.until > self.tso_ahead:
+            self.tso_ahead = command.until
             self._put_int(CONTROL_TSO_KEY, command.until)
         if command.unused_from:
             self._release = (command.until, command.unused_from)
@@ -331,7 +311,7 @@ class ControlState:
         return True
 
     def _apply_register(self, command: RegisterStore) -> StoreInfo | Refusal:
-        outdated = outdated_fault(command.store.id, known=command.known_format, cluster=self._data_format)
+        outdated = outdated_fault(command.store.id, known=command.known_format, cluster=self.data_format)
         if outdated is not None:
             return outdated
         known = store_with_nonce(command.nonce, self._records)
@@ -356,7 +336,7 @@ class ControlState:
 
     def _apply_change_store(self, command: ChangeStore) -> StoreRecord | Refusal:
         store_id, record = command.store_id, self.store_record(command.store_id)
-        refused = event_fault(store_id, command.event, record, self._directory)
+        refused = event_fault(store_id, command.event, record, self.directory)
         if refused is not None:
             return refused
         assert record is not None
@@ -369,16 +349,16 @@ class ControlState:
         return after
 
     def _apply_raise_format(self, command: RaiseFormat) -> bool | InvalidArgument:
-        if command.data_format <= self._data_format:
+        if command.data_format <= self.data_format:
             return False
         if unchecked := self._stores.keys() - command.stores:
             return InvalidArgument("stores", f"store {min(unchecked)} may not know data format {command.data_format}")
-        self._data_format = command.data_format
+        self.data_format = command.data_format
         self._put_int(CONTROL_FORMAT_KEY, command.data_format)
         return True
 
     def _apply_change_records(self, command: ChangeRecords) -> RecordsChanged | Refusal:
-        if self._data_format < RECORDS_FORMAT:
+        if self.data_format < RECORDS_FORMAT:
             return FormatTooLow(RECORDS_FORMAT)
         before = self._cluster_records
         if command.revision != before.revision:
@@ -395,7 +375,7 @@ class ControlState:
         fault = region_fault(region)
         if fault is not None:
             return InvalidArgument("region", fault)
-        replaced = self._directory.put(region)
+        replaced = self.directory.put(region)
         if replaced is None:
             return False
         for gone in replaced:
@@ -421,8 +401,8 @@ class ControlState:
         self._reserve(max(region.id, *(peer.id for peer in region.peers)))
 
     def _put_safe_point(self, safe_point: SafePoint) -> None:
-        if safe_point != self._safe_point:
-            self._safe_point = safe_point
+        if safe_point != self.safe_point:
+            self.safe_point = safe_point
             self._engine.put(_META, CONTROL_SAFE_POINT_KEY, encode_body(safe_point))
 
     def _reserve(self, used_id: int) -> None:

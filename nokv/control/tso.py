@@ -71,7 +71,8 @@ class Oracle:
         self._count_max: Final = count_max
 
         # The following values belong to one leadership.
-        self._leading = False
+        self.leading = False
+        """Whether this replica leads and may issue timestamps once it has a window."""
         self._next = Ts(0)  # lowest timestamp that may be issued
         self._window = Ts(0)  # end of the window; all issued timestamps are below this value
         self._inherited = Ts(0)  # end of the windows of earlier leaderships
@@ -86,7 +87,9 @@ class Oracle:
         self._window_exhausted = False  # whether the last request had to wait for a window
 
         # The oracle's clock, which only rises during a leadership
-        self._clock_ms = 0
+        self.clock_ms = 0
+        """The oracle's clock at the last reading of the wall clock. All later timestamps are at or
+        above this reading."""
         self._wall_ms: int | None = None
         self._slew_rest_ms = 0
 
@@ -105,17 +108,6 @@ class Oracle:
 
     # ---- leadership -------------------------------------------------------------------------------------------------
 
-    @property
-    def leading(self) -> bool:
-        """Whether this replica leads and may issue timestamps once it has a window."""
-        return self._leading
-
-    @property
-    def clock_ms(self) -> int:
-        """The oracle's clock at the last reading of the wall clock. All later timestamps are at or
-        above this reading."""
-        return self._clock_ms
-
     def lead(self, ahead_until: Ts, unused_from: Ts | None = None) -> None:
         """Begin a leadership. The arguments are the replicated `tso_ahead` and `tso_unused_from`.
 
@@ -124,20 +116,20 @@ class Oracle:
         """
         first = ahead_until if unused_from is None else unused_from
         assert 0 <= first <= ahead_until <= TS_MAX
-        self._leading = True
+        self.leading = True
         self._next = Ts(-(-first // TS_STEP) * TS_STEP)
         self._window = self._next
         self._reserved = self._inherited = ahead_until
         self._proposed.clear()
         self.advanced_to = Ts(0)
         self._requested_ms, self._window_exhausted = None, False
-        self._clock_ms = physical_ms(first)
+        self.clock_ms = physical_ms(first)
         self._wall_ms = None
         self._slew_rest_ms = 0
 
     def stop(self) -> None:
         """End the leadership. The remaining timestamps of the window are never issued."""
-        self._leading = False
+        self.leading = False
 
     def release(self) -> ExtendTsoWindow | None:
         """End the leadership, and return the command that lets the next leader continue without a jump in time. None:
@@ -145,7 +137,7 @@ class Oracle:
 
         REQUIRES: `lead` is not called again while the command is in the log and not applied.
         """
-        if not self._leading:
+        if not self.leading:
             return None
         self.stop()
         if self._reserved == self._inherited:
@@ -159,30 +151,30 @@ class Oracle:
 
         A new window is needed when less than half of the last window is left. So requests rarely wait for a commit.
         """
-        if not self._leading:
+        if not self.leading:
             return None
         self._read_clock(now_physical_ms)
         if self._requested_ms is None:
-            self._requested_ms = self._clock_ms
-        if self._clock_ms - self._requested_ms >= IDLE_MS:
+            self._requested_ms = self.clock_ms
+        if self.clock_ms - self._requested_ms >= IDLE_MS:
             return None
         head = self._next_free()
         half = ts_of(self._window_ms) // 2
         if self._window - head >= half:
             return None
         newest = self._proposed[-1] if self._proposed else self._window
-        if newest - head >= half and self._clock_ms - self._proposed_at_ms < WINDOW_RETRY_MS:
+        if newest - head >= half and self.clock_ms - self._proposed_at_ms < WINDOW_RETRY_MS:
             return None
         until = ts_of(max(physical_ms(head) + self._window_ms, physical_ms(self._inherited)) + 1)
         assert self._window < until <= TS_MAX
         self._proposed.append(until)
         self._reserved = max(self._reserved, until)
-        self._proposed_at_ms = self._clock_ms
+        self._proposed_at_ms = self.clock_ms
         return until
 
     def wake(self) -> None:
         """Reserve windows again as after a request, although none has come."""
-        self._requested_ms = self._clock_ms
+        self._requested_ms = self.clock_ms
 
     def window_committed(self, until: Ts) -> None:
         """Handle an applied ExtendTsoWindow. Call this method in log order, and before further timestamps are issued.
@@ -190,7 +182,7 @@ class Oracle:
         A window that this oracle has not proposed belongs to another leader, which may have issued timestamps from it.
         Then this oracle stops, and `lead` must be called with the new `tso_ahead`.
         """
-        if not self._leading or until <= self._window:
+        if not self.leading or until <= self._window:
             return
         if until not in self._proposed:
             self._foreign_windows += 1
@@ -210,7 +202,7 @@ class Oracle:
     @property
     def has_waiting_request(self) -> bool:
         """Whether a request waits for a window that has not been proposed yet."""
-        return self._leading and self._window_exhausted and not self._proposed
+        return self.leading and self._window_exhausted and not self._proposed
 
     # ---- timestamps -------------------------------------------------------------------------------------------------
 
@@ -222,10 +214,10 @@ class Oracle:
 
     def advance(self, above: Ts) -> None:
         """Move the clock forward if necessary, so that all further timestamps are higher than `above`."""
-        assert self._leading
-        if physical_ms(above) >= self._clock_ms:
-            self._clock_ms = physical_ms(above) + 1
-            self.advanced_to = ts_of(self._clock_ms)
+        assert self.leading
+        if physical_ms(above) >= self.clock_ms:
+            self.clock_ms = physical_ms(above) + 1
+            self.advanced_to = ts_of(self.clock_ms)
 
     def grant(self, now_physical_ms: int, count: int, origin: Ts = _UNKNOWN) -> TsoReply | None:
         """Issue up to `count` timestamps, which are all above every earlier one. None means that the request must wait
@@ -238,11 +230,11 @@ class Oracle:
         clock that was read after the request arrived, or a ReadIndex round that began after the request arrived has
         confirmed the leadership.
         """
-        assert self._leading
+        assert self.leading
         assert count >= 1
         count = min(count, self._count_max)
         self._read_clock(now_physical_ms)
-        self._requested_ms = self._clock_ms
+        self._requested_ms = self.clock_ms
         first = self._next_free()
         end = Ts(first + count * TS_STEP)
         self._window_exhausted = end > self._window
@@ -268,7 +260,7 @@ class Oracle:
             jumps=self._jumps,
             jump_ms_max=self._jump_ms_max,
             refused_readings=self._refused_readings,
-            ahead_ms=0 if self._wall_ms is None else max(0, self._clock_ms - self._wall_ms - (self.correction_ms or 0)),
+            ahead_ms=0 if self._wall_ms is None else max(0, self.clock_ms - self._wall_ms - (self.correction_ms or 0)),
             wall_off_ms=-(self.correction_ms or 0),
         )
 
@@ -276,7 +268,7 @@ class Oracle:
 
     def _next_free(self) -> Ts:
         """The next timestamp to issue, which is above the last one and not below the oracle's clock."""
-        return max(self._next, ts_of(self._clock_ms))
+        return max(self._next, ts_of(self.clock_ms))
 
     def _read_clock(self, now_physical_ms: int) -> None:
         """Advance the oracle's clock. If the corrected wall clock is ahead, the oracle's clock is set to it. If the
@@ -298,11 +290,11 @@ class Oracle:
             self._jumps += 1
             self._jump_ms_max = max(self._jump_ms_max, passed_ms)
             passed_ms = 0
-        if self.correction_ms is None and self._clock_ms:
-            corrected_ms = self._clock_ms + passed_ms
-        if corrected_ms >= self._clock_ms:
-            self._clock_ms = corrected_ms
+        if self.correction_ms is None and self.clock_ms:
+            corrected_ms = self.clock_ms + passed_ms
+        if corrected_ms >= self.clock_ms:
+            self.clock_ms = corrected_ms
             self._slew_rest_ms = 0
         else:
             whole_ms, self._slew_rest_ms = divmod(self._slew_rest_ms + passed_ms, 2)
-            self._clock_ms += whole_ms
+            self.clock_ms += whole_ms

@@ -73,16 +73,12 @@ class WriteTimestamps:
         self._asked_ms = 0
         self._sent_ms = 0
         self._sent_for = RegionId(0)
-        self._is_silent = False
+        self.is_silent = False
+        """Whether the oracle does not answer."""
         self._refused_ms = 0
         self._oracle_store = StoreId(0)  # the store that has sent the last grant; 0: unknown
         self._granted: list[Replica] = []  # leaders whose entries the next request waits for
         self._hold_until_ms = 0
-
-    @property
-    def is_silent(self) -> bool:
-        """Whether the oracle does not answer."""
-        return self._is_silent
 
     def due_ms(self, otherwise_ms: int) -> int:
         """The time at which a request stops waiting for entries, if that is before `otherwise_ms`."""
@@ -90,7 +86,7 @@ class WriteTimestamps:
 
     def refusal(self, replica: Replica, effects: Effects, now_ms: int) -> ServerIsBusy | None:
         """The refusal of a new write while the oracle is silent. Refused writes cause the request to be repeated."""
-        if not self._is_silent or not replica.leads:
+        if not self.is_silent or not replica.leads:
             return None
         self._refused_ms = now_ms
         self._repeat(replica.region_id, effects, now_ms)
@@ -115,7 +111,7 @@ class WriteTimestamps:
         if grant.version != self._number or not self._count:
             return
         asked, self._asked, is_shared = self._asked, {}, grant.count < self._count
-        self._count, self._is_silent, self._oracle_store = 0, False, grant.store_id
+        self._count, self.is_silent, self._oracle_store = 0, False, grant.store_id
         # The oracle limits the size of a grant. The remaining writes share its last timestamp.
         last = grant.ts + (max(1, grant.count) - 1) * TS_STEP
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
@@ -133,13 +129,13 @@ class WriteTimestamps:
         if not self._count:
             return
         if now_ms - self._asked_ms >= SILENCE_MS:
-            if not self._is_silent:
-                self._is_silent, self._refused_ms = True, now_ms
+            if not self.is_silent:
+                self.is_silent, self._refused_ms = True, now_ms
             for replica in (self._asked | self.waiting).values():
                 replica.refuse_prefetched(SILENT, effects)
             self._asked, self.waiting = {}, {}
             if now_ms - self._refused_ms >= FORGET_MS:
-                self._count, self._is_silent = 0, False
+                self._count, self.is_silent = 0, False
             elif self._sent_for in self._replicas:
                 self._repeat(self._sent_for, effects, now_ms)
         elif region_ids := [one for one in self._asked | self.waiting if one in self._replicas]:

@@ -49,7 +49,8 @@ class IncomingCopy:
         self._applied = head.applied
         self._term = head.term
         self._machine: RegionStateMachine | None = None
-        self._durable = False
+        self.durable = False
+        """Whether a checkpoint contains all records."""
         self._tail_position = 0
         """Position of the last copied entries in the log. 0 until the last entries have arrived."""
         self._synced = 0
@@ -72,14 +73,9 @@ class IncomingCopy:
         return self._machine is not None
 
     @property
-    def durable(self) -> bool:
-        """Whether a checkpoint contains all records."""
-        return self._durable
-
-    @property
     def wants_checkpoint(self) -> bool:
         """Whether the source waits for a checkpoint."""
-        return self.complete and not self._durable
+        return self.complete and not self.durable
 
     @property
     def wants_sync(self) -> bool:
@@ -89,7 +85,7 @@ class IncomingCopy:
     @property
     def ready(self) -> bool:
         """Whether the copy is complete and durable."""
-        return self._durable and bool(self._tail_position) and self._synced >= self._tail_position
+        return self.durable and bool(self._tail_position) and self._synced >= self._tail_position
 
     def write(self, chunk: CopyChunk) -> bool:
         """Write the next chunk. Returns whether the log has new records. REQUIRES: the engine is not blocked."""
@@ -125,7 +121,7 @@ class IncomingCopy:
 
     def checkpointed(self) -> None:
         """Handle a durable checkpoint, which contains everything that was written before the checkpoint began."""
-        self._durable |= self.complete
+        self.durable |= self.complete
 
     def synced(self, position: int) -> None:
         """Handle the end of a sync: the log is durable up to `position`."""

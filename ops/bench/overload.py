@@ -1,6 +1,6 @@
 """Starts many more calls of one asynchronous client than can finish within their timeout, and counts the outcomes.
 
-    python -m ops.bench.overload [--timeout 5] [--factors 10 50] [CALL...]
+    python -m ops.bench.overload [--timeout 10] [--factors 10 50] [CALL...]
 
 The best rate is that of 256 or 2,048 tasks that repeat the call. Then `factor` times as many calls as that rate
 finishes within the timeout start at once. The program prints their successes per second of the timeout, and per second
@@ -148,7 +148,7 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     """Run the command. Returns whether a limit was missed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("calls", nargs="*", metavar="CALL", help=f"default: {' '.join(CALLS)}")
-    parser.add_argument("--timeout", type=float, default=5.0, help="seconds")
+    parser.add_argument("--timeout", type=float, default=10.0, help="seconds")
     parser.add_argument("--factors", type=int, nargs="+", default=[10, 50])
     options, is_missed = parser.parse_args(arguments), False
     if unknown := set(options.calls) - {*CALLS}:

@@ -29,7 +29,15 @@ DEFAULT_ADDRESS = "127.0.0.1:6658"
 DEFAULT_URL = f"nokv://{DEFAULT_ADDRESS}"
 GROUPS = {"nokv": data.data, "nokv-node": node_cli.node}
 REDIS_PORT = "port=6380"
-FIXTURES = {"nokv_memory", "nokv_clock", "nokv_cluster", "nokv_nodes", "nokv_workers", "nokv_regions"}
+FIXTURES = {
+    "nokv_memory",
+    "nokv_clock",
+    "nokv_clock_start",
+    "nokv_cluster",
+    "nokv_nodes",
+    "nokv_workers",
+    "nokv_regions",
+}
 RUN_BY_PYTEST = "docs/testing.md"
 NEEDS_CURVE = "docs/operate/access.md"
 PLAIN = [name for name in NAMES if name != NEEDS_CURVE]

@@ -6,8 +6,8 @@ would advance together, and all would time out before their ends. ops/bench/over
   Nor does a call that waits for a lock, a leader or a connection.
 - Calls inside a transaction, and renewals in the background, never wait.
 - A call is *late* if its time would not suffice any more. It fails without any effect.
-- The call with the earliest deadline begins first. While many calls are late, the one with the last deadline does:
-  otherwise every call would begin with just enough time, and the smallest delay would leave its outcome unknown.
+- Calls begin in the order of their deadlines. While more wait than can finish, they need twice the time. Otherwise
+  every call would begin with just enough time, and the smallest delay would leave its outcome unknown.
 - While other calls can still finish, late calls fail at a limited rate, because each error takes CPU time.
 """
 
@@ -48,6 +48,8 @@ class Window:
         self.size, self._minimum = size, minimum
         self.call_s: float | None = None
         """The last duration of calls, by Little's law."""
+        self.rate = math.inf
+        """The places that become free in a second."""
         self._shortest_s = math.inf
         self.begin_period(now)
 
@@ -56,18 +58,20 @@ class Window:
         self._since_s, self._ended = now, 0
 
     def add_ended(self, calls: int, timeout_s: float, now: float) -> None:
-        """Adapt the size. A distant cluster is slow with any window, so twice the shortest duration is accepted too."""
+        """Adapt the size. A distant cluster is slow with any window, so it grows until the calls get slower."""
         self._ended += calls
         if self._ended >= self.size and now > self._since_s:
-            self.call_s = (now - self._since_s) * self.size / self._ended
+            self.rate = self._ended / (now - self._since_s)
+            self.call_s = self.size / self.rate
             self._shortest_s = min(self._shortest_s, self.call_s)
-            factor = max(TARGET_PART * timeout_s, 2 * self._shortest_s) / self.call_s
+            is_slower = self.call_s > 1.3 * self._shortest_s
+            factor = max(TARGET_PART * timeout_s, self._shortest_s) / self.call_s if is_slower else 2
             self.size = max(self._minimum, int(self.size * min(2.0, factor)))
             self.begin_period(now)
 
     def needed_s(self, timeout_s: float) -> float:
         """The time that a call must have left to begin."""
-        return timeout_s / 4 if self.call_s is None else min(timeout_s / 2, 4 * self.call_s)
+        return timeout_s / 4 if self.call_s is None else min(timeout_s / 3, 3 * self.call_s)
 
 
 class AsyncAdmission(Forkable):
@@ -151,12 +155,12 @@ class AsyncAdmission(Forkable):
 
     def _admit(self, places: float, now: float) -> int:
         """Set the late calls aside, and begin others. Returns the places that these take."""
-        waiting, admitted = self._waiting, 0
-        while waiting and now + self._window.needed_s(waiting[0][1]) > waiting[0][0]:
+        waiting, admitted, window = self._waiting, 0, self._window
+        capacity = (waiting[-1][0] - now) * window.rate / waiting[-1][3] if waiting else 0
+        while waiting and now + window.needed_s(waiting[0][1]) * (1 + (len(waiting) > capacity)) > waiting[0][0]:
             self._late.append(waiting.popleft()[2])
-        take = waiting.pop if len(self._late) > self._minimum // 4 else waiting.popleft
         while waiting and admitted < places:
-            _deadline, self._timeout_s, turn, weight = take()
+            _deadline, self._timeout_s, turn, weight = waiting.popleft()
             admitted += 0 if turn.done() else weight
             settle(turn, True)
         return admitted

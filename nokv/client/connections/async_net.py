@@ -114,7 +114,8 @@ class AsyncNet(Forkable):
         with self._binding:
             self._leave_closed_loop()
             if self._loop is not None:
-                raise WrongThreadError("this AsyncClient is used by another event loop: create a client for each loop")
+                remedy = "create a client for each loop, or in a test call it through the portal of the TestClient"
+                raise WrongThreadError(f"this AsyncClient is used by another event loop: {remedy}")
             self._curve = self._settings.curve_key() if self._dial is None else None
             self._loop = loop
         return loop.time()

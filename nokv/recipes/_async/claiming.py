@@ -30,9 +30,7 @@ from nokv.recipes._async.job import add_job, fail_job, give_back_job, make_dead,
 from nokv.recipes._async.lease import remove_lease, run_timed
 from nokv.recipes._async.line import Blocked
 from nokv.recipes._async.retries import add_to, transact
-from nokv.recipes.claims import PAGE, Claimed, Claims, Free, Taken, claim_request, claims_in
-from nokv.recipes.claims import Hints as Hints
-from nokv.recipes.claims import Undecodable as Undecodable
+from nokv.recipes.claims import PAGE, Claimed, Claims, Free, Hints, Taken, Undecodable, claim_request, claims_in
 from nokv.recipes.lease_terms import Predecessors, Terms, Written
 from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, decode_job, job_id_at
 

@@ -17,12 +17,13 @@ from nokv.client.limits import BytesLike, as_bytes
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
-from nokv.recipes._async.claiming import Hints, NextJobs, Undecodable
+from nokv.recipes._async.claiming import NextJobs
 from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job
 from nokv.recipes._async.lease import AsyncLease, Keeper
 from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
+from nokv.recipes.claims import Hints, Undecodable
 from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, decode_job
 

@@ -111,6 +111,8 @@ def redirected(db: Client | AsyncClient, store: MemoryStore | str) -> Iterator[N
         db.__dict__ = own
         if isinstance(twin, Client):
             twin.close()
+        else:  # its loop may have ended
+            twin._net.is_closing = True
 
 
 def _store(store: MemoryStore | None, regions: int, splits: Sequence[bytes], clock: Callable[[], float]) -> MemoryStore:

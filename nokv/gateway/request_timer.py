@@ -37,7 +37,7 @@ class RequestTimer:
 
     Args:
         now: the clock of the event loop, in seconds.
-        finishes_abandoned: a request that has started commits even if its client gives up.
+        finishes_abandoned: the requests that have arrived run even if their client gives up.
     """
 
     def __init__(self, now: Callable[[], float], *, finishes_abandoned: bool = False) -> None:
@@ -132,6 +132,7 @@ class RequestTimer:
         """
         if self._wake is not None and not self._may_block:
             raise ConnectionError("the gateway stops")
-        is_late = self.is_closed and (self._wake is not None or self._now() - self._active_s > CLOSED_S)
-        if (self._has_left or self._is_lost or is_late) and not self.must_finish:
+        is_gone = self._has_left or self._is_lost or self._now() - self._active_s > CLOSED_S
+        is_dropped = self._wake is not None or (is_gone and not self._finishes_abandoned)
+        if self.is_closed and is_dropped and not self.must_finish:
             raise ConnectionError("the client has disconnected")

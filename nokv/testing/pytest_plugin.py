@@ -44,6 +44,7 @@ faults, for example a killed node.
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -88,6 +89,7 @@ def nokv_clock(pytestconfig: pytest.Config) -> "ManualClock":
     """The clock of the store in memory. It begins at the present time, and moves only when a test calls `advance`."""
     from nokv.testing.memory.clock import ManualClock
 
+    import_module("nokv.testing.memory.clients")  # the clock would be behind by the time of this import
     return ManualClock(float(pytestconfig.getini("nokv_clock_start") or time.time()))
 
 

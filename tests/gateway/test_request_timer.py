@@ -57,3 +57,13 @@ def test_nothing_starts_after_the_client_has_disconnected(clock: ManualClock) ->
     lost.closed(is_lost=True)
     with pytest.raises(ConnectionError):
         lost.check()
+
+
+def test_with_the_option_a_request_that_has_arrived_starts_without_its_client(clock: ManualClock) -> None:
+    timer = RequestTimer(clock, finishes_abandoned=True)
+    timer.closed(has_left=True)
+    clock.advance(1)
+    timer.check()
+    assert not timer.has_given_up
+    with timer.blocked(lambda: None), pytest.raises(ConnectionError):
+        timer.check()

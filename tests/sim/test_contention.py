@@ -273,3 +273,27 @@ def test_a_single_add_is_not_starved_by_transactions_that_add_in_several_regions
         assert max(single) < 0.25
 
     run(scenario)
+
+
+def test_transactions_in_the_queue_of_a_hot_key_hold_no_places_of_their_client() -> None:
+    world = calm(workers=1)
+
+    async def slow(tx: nokv.AsyncTxn) -> None:
+        await tx.put(b"hot", await tx.get(b"hot", b"") + b"x")
+        await asyncio.sleep(0.1)
+
+    async def main() -> None:
+        db = world.clients.connect(0, 20, call_window=16)
+        tasks = [asyncio.create_task(db.run(slow)) for _ in range(40)]
+        await asyncio.sleep(1)
+        async with asyncio.timeout(0.3):
+            await db.run(lambda tx: tx.put(b"other", b""))
+        await asyncio.gather(*tasks)
+        assert await db.get(b"hot") == b"x" * 40
+
+    world.cluster.start()
+    try:
+        world.loop.run_for(2 * US_PER_S)
+        world.loop.run_until_complete(main(), within_us=60 * US_PER_S)
+    finally:
+        world.loop.end()

@@ -170,7 +170,7 @@ class AsyncClient:
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
-        self._admission = admission = admission_of(sender.net, self.config.call_window)
+        self._admission = admission = admission_of(sender.net, self.config)
         self._txn_parts = TxnParts(
             self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
         )

@@ -6,8 +6,9 @@ would advance together, and all would time out before their ends. ops/bench/over
   Nor does a call that waits for a lock, a leader or a connection.
 - Calls inside a transaction, and renewals in the background, never wait.
 - A call is *late* if its time would not suffice any more. It fails without any effect.
-- Calls begin in the order of their deadlines. While more wait than can finish, they need twice the time. Otherwise
-  every call would begin with just enough time, and the smallest delay would leave its outcome unknown.
+- Calls begin in their order, but one with less than the usual time goes ahead by the difference.
+- While more calls wait than can finish, they need twice the time. Otherwise every call would begin with just enough
+  time, and the smallest delay would leave its outcome unknown.
 - While other calls can still finish, late calls fail at a limited rate, because each error takes CPU time.
 """
 
@@ -16,11 +17,12 @@ import math
 from bisect import insort
 from collections import deque
 from contextvars import ContextVar
-from operator import itemgetter
-from typing import Final, cast
+from operator import attrgetter
+from typing import Final, NamedTuple, cast
 from weakref import ref
 
 from nokv.client.call_context import ATTEMPT_S, CallContext, Enclosing
+from nokv.client.config import ClientConfig
 from nokv.client.connections.async_net import AsyncNet, settle
 from nokv.client.connections.forks import Forkable
 from nokv.client.errors import BusyError, NokvError, TimeoutError
@@ -39,6 +41,16 @@ REFUSALS_MAX: Final = 1024
 _LOADS: Final = (type(None), BusyError)
 """The last failures of calls that load the cluster, and wait for nothing else."""
 _enclosing: Final[ContextVar["ref[Enclosing] | None"]] = ContextVar("nokv_transaction", default=None)
+
+
+class _Waiter(NamedTuple):
+    """A call in the queue, which is ordered by `rank`."""
+
+    rank: float
+    deadline: float
+    timeout_s: float
+    weight: int
+    turn: asyncio.Future[bool]
 
 
 class Window:
@@ -75,17 +87,16 @@ class Window:
 
 
 class AsyncAdmission(Forkable):
-    """The queue of one client. `window`: the calls that begin at once."""
+    """The queue of one client."""
 
-    def __init__(self, net: AsyncNet, window: int) -> None:
-        self._net, self._minimum = net, window
+    def __init__(self, net: AsyncNet, config: ClientConfig) -> None:
+        self._net, self._minimum, self._usual_s = net, config.call_window, min(config.timeout, config.txn_timeout)
         self.begin_anew()
         net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable."""
-        self._waiting: deque[tuple[float, float, asyncio.Future[bool], int]] = deque()
-        """The deadline, the timeout, the turn and the weight of each call, by deadline."""
+        self._waiting: deque[_Waiter] = deque()
         self._late: deque[asyncio.Future[bool]] = deque()
         self._window = Window(self._minimum, self._minimum, 0.0)
         self._begun, self._timeout_s, self._tick_s = 0, 0.0, -math.inf
@@ -114,10 +125,11 @@ class AsyncAdmission(Forkable):
             self._window = Window(max(self._minimum, min(self._window.size, self._begun)), self._minimum, now)
             calls[self] = 0  # closing waits for the queue
             loop.call_soon(self._tick)
-        if self._waiting and deadline < self._waiting[-1][0]:
-            insort(self._waiting, (deadline, deadline - now, turn, weight), key=itemgetter(0))
+        waiter = _Waiter(min(deadline, now + self._usual_s), deadline, deadline - now, weight, turn)
+        if self._waiting and waiter.rank < self._waiting[-1].rank:
+            insort(self._waiting, waiter, key=attrgetter("rank"))
         else:
-            self._waiting.append((deadline, deadline - now, turn, weight))
+            self._waiting.append(waiter)
         if not await turn:
             text = f"the client is overloaded, so the call was not begun: {ahead:,} others came first"
             remedy = f"Their last failure: {self._failure}" if self._failure else "Make fewer calls at the same time"
@@ -144,11 +156,11 @@ class AsyncAdmission(Forkable):
         else:
             self._window.add_ended(self._begun - begun, self._timeout_s, now)
         admitted = self._admit(math.inf if net.is_closed else self._window.size - in_flight, now)
-        is_busy = self._waiting or 8 * (in_flight + admitted) > self._minimum
-        refusals = (
-            int((now - self._tick_s) * REFUSALS_PER_S) + (self._begun - begun) // 2 + 1 if is_busy else REFUSALS_MAX
-        )
-        for _ in range(min(len(self._late), refusals, REFUSALS_MAX // 4 if is_busy else REFUSALS_MAX)):
+        refusals = REFUSALS_MAX
+        if self._waiting or 8 * (in_flight + admitted) > self._minimum:  # other calls can still finish
+            earned = int((now - self._tick_s) * REFUSALS_PER_S) + (self._begun - begun) // 2 + 1
+            refusals = min(earned, REFUSALS_MAX // 4)
+        for _ in range(min(len(self._late), refusals)):
             settle(self._late.popleft(), False)
         self._begun, self._tick_s = begun + admitted, now
         net.loop.call_later(TICK_S, self._tick if self._waiting or self._late else self._leave)
@@ -156,13 +168,17 @@ class AsyncAdmission(Forkable):
     def _admit(self, places: float, now: float) -> int:
         """Set the late calls aside, and begin others. Returns the places that these take."""
         waiting, admitted, window = self._waiting, 0, self._window
-        capacity = (waiting[-1][0] - now) * window.rate / waiting[-1][3] if waiting else 0
-        while waiting and now + window.needed_s(waiting[0][1]) * (1 + (len(waiting) > capacity)) > waiting[0][0]:
-            self._late.append(waiting.popleft()[2])
-        while waiting and admitted < places:
-            _deadline, self._timeout_s, turn, weight = waiting.popleft()
-            admitted += 0 if turn.done() else weight
-            settle(turn, True)
+        capacity = (waiting[-1].deadline - now) * window.rate / waiting[-1].weight if waiting else 0
+        while waiting:
+            first, margin = waiting[0], 2 if len(waiting) > capacity else 1
+            if now + margin * window.needed_s(first.timeout_s) > first.deadline:
+                self._late.append(first.turn)
+            elif admitted >= places:
+                break
+            elif not first.turn.done():
+                admitted, self._timeout_s = admitted + first.weight, first.timeout_s
+                first.turn.set_result(True)
+            waiting.popleft()
         return admitted
 
     def _leave(self) -> None:
@@ -174,6 +190,6 @@ class AsyncAdmission(Forkable):
             self._net.call_ended()
 
 
-def admission_of(net: AsyncNet, window: int) -> AsyncAdmission | None:
-    """The queue of a client. With `window` 0 it has none."""
-    return AsyncAdmission(net, window) if window else None
+def admission_of(net: AsyncNet, config: ClientConfig) -> AsyncAdmission | None:
+    """The queue of a client, if it has one."""
+    return AsyncAdmission(net, config) if config.call_window else None

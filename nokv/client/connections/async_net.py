@@ -14,13 +14,14 @@ in flight.
 
 import asyncio
 import math
+import sys
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context
-from functools import partial
-from typing import Any, Final, TypeVar
+from functools import partial, wraps
+from typing import Any, Final, TypeVar, cast
 
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
@@ -34,6 +35,7 @@ from nokv.proto.region import Region
 RenewTimestamp = Callable[[], Awaitable[None]]
 """Takes a new timestamp for a request that has waited long; see `Writes`."""
 
+S = TypeVar("S")
 T = TypeVar("T")
 
 _READY: Final = LinkState.READY
@@ -382,3 +384,27 @@ def _mark_retrieved(task: "asyncio.Task[None]") -> None:
 def current_owner() -> object:
     """The current task. Iterators and transactions compare it with the task that first used them."""
     return asyncio.current_task()
+
+
+class _AcrossLoops(AsyncGenerator[T, None]):
+    """A generator that no event loop knows. A loop closes its generators when it ends, which would look like the end
+    of the items in the next loop."""
+
+    def __init__(self, steps: AsyncGenerator[T, None]) -> None:
+        self._steps = steps
+
+    def asend(self, value: None) -> Coroutine[Any, Any, T]:
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(firstiter=None)
+        try:
+            return self._steps.asend(value)
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+
+    def athrow(self, *error: Any) -> Coroutine[Any, Any, T]:
+        return self._steps.athrow(*error)
+
+
+def across_loops(method: Callable[[S], AsyncIterator[T]]) -> Callable[[S], AsyncIterator[T]]:
+    """Let the generator of `__aiter__` continue in the next event loop."""
+    return wraps(method)(lambda self: _AcrossLoops(cast("AsyncGenerator[T, None]", method(self))))

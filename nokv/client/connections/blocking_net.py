@@ -26,7 +26,7 @@ from contextlib import suppress
 from functools import partial
 from operator import setitem
 from queue import Empty, SimpleQueue
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from nokv.client.connections.connection import BlockingDial, Dial, DirectConnection, Endpoint
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
@@ -45,6 +45,8 @@ RenewTimestamp = Callable[[], None]
 
 THREADS_MAX: Final = 32_768
 """A higher `max_inflight` has no effect: a thread waits for one request at a time."""
+
+T = TypeVar("T")
 
 
 class _Slot:
@@ -346,3 +348,8 @@ def current_owner() -> object:
     them."""
     # The process id counts, too. Otherwise a child could continue a transaction of its parent, and both would commit.
     return _owners.by_pid[os.getpid()]
+
+
+def across_loops(method: T) -> T:
+    """The generator of a blocking client depends on no event loop."""
+    return method

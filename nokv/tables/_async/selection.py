@@ -14,6 +14,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.connections.async_net import across_loops
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError, is_disk_full
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
@@ -83,6 +84,7 @@ class AsyncSelection(SelectionBase[Target, R]):
         self._on_error = codec_error_handler(errors)
         self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
 
+    @across_loops
     async def __aiter__(self) -> AsyncIterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
         after, size = None, FIRST_CHUNK

@@ -12,6 +12,7 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.connections.blocking_net import across_loops
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError, is_disk_full
 from nokv.client.hooks import observed
 from nokv.client.lookup import NO_RANGE, Query
@@ -81,6 +82,7 @@ class Selection(SelectionBase[Target, R]):
         self._on_error = codec_error_handler(errors)
         self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
 
+    @across_loops
     def __iter__(self) -> Iterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
         after, size = None, FIRST_CHUNK

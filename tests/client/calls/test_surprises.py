@@ -134,3 +134,20 @@ def test_requests_in_one_thread_of_a_pool_wait_for_each_other_at_a_shared_lock(n
     contextvars.Context().run(lock.release)
     assert second.run(lock.acquire, timeout=0)
     lock.release()
+
+
+def test_a_lookup_continues_in_the_next_event_loop() -> None:
+    table = nokv.AsyncTable(db := AsyncMemoryClient(), "t", nokv.Json(dict), key="id")
+
+    async def begin():
+        await table.create()
+        await table.put_many({"id": number} for number in range(100))
+        await anext(records)
+
+    async def rest():
+        async with db:
+            return [record["id"] async for record in records]
+
+    records = aiter(table.scan())
+    asyncio.run(begin())
+    assert asyncio.run(rest()) == list(range(1, 100))

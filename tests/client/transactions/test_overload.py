@@ -107,6 +107,26 @@ def test_calls_inside_a_begun_transaction_do_not_wait_behind_new_ones(sim):
     sim.run(scenario())
 
 
+def test_steady_reads_do_not_overtake_a_transaction(sim):
+    async def read(db):
+        while True:
+            await db.get(b"a")
+
+    async def scenario():
+        async with sim.client(call_window=4) as db:
+            await db.connect()
+            sim.net.reply_s = 0.01
+            readers = [asyncio.create_task(read(db)) for _ in range(500)]
+            await asyncio.sleep(0.001)
+            async with asyncio.timeout(1):
+                await db.run(write, b"b")
+            for task in readers:
+                task.cancel()
+            assert await db.get(b"b") == b"x"
+
+    sim.run(scenario())
+
+
 def test_transactions_that_wait_for_each_other_hold_no_places(sim):
     async def scenario():
         barrier = asyncio.Barrier(50)

@@ -214,6 +214,7 @@ class Reservations(Forkable):
             return WaitOutcome.NO_QUEUE
         reservation.priority = reservation.priority or await self._oracle.get_timestamp(ctx)
         reservation.trace = reservation.trace or ctx.trace
+        ctx.admitted_s = -math.inf  # it holds no place in the client's window while it waits for other writers
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
         redirects, outcome, strict = 0, WaitOutcome.NO_QUEUE, reservation.strictness is Strictness.STRICT

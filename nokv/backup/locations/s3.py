@@ -126,7 +126,7 @@ class Server:
         if status == 412:
             return WriteConflictError(f"another program has changed {url}")
         text = f"{url}: {self._name} answers {error.operation_name} with {code or status} ({detail.get('Message')})"
-        if code == "NoSuchUpload":
+        if code == "NoSuchUpload" or (status == 409 and error.operation_name == "CompleteMultipartUpload"):
             return _UploadLostError(text)
         if code in ("ExpiredToken", "TokenRefreshRequired"):
             return CredentialsExpiredError(f"{text}: renew the credentials")

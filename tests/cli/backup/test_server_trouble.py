@@ -302,3 +302,21 @@ def test_an_archived_object_is_not_blamed_on_the_credentials(bucket: HttpBucket,
     bucket.serve = lambda _request: refusal(403, "InvalidObjectState")
     with pytest.raises(StorageConfigError, match="archive storage class"):
         place.read()
+
+
+def test_a_conflict_at_the_completion_of_an_upload_begins_a_new_upload(
+    bucket: HttpBucket, place: Location, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def serve(request: Request) -> Reply:
+        if request.method == "POST" and "uploadId" in request.query:
+            completed.append(request.query["uploadId"])
+            if completed[-1] == completed[0]:
+                return refusal(409, "ConditionalRequestConflict")
+        return bucket.apply(request)
+
+    monkeypatch.setattr(s3, "UPLOAD_BYTES", 1000)
+    bucket.serve, completed = serve, list[str]()
+
+    (place / "large").upload(content := Random(0).randbytes(2500))
+
+    assert (place / "large").content()[:] == content and len(completed) == 2

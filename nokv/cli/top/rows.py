@@ -539,7 +539,9 @@ def node_rows(
         if isinstance(answer, StatusReply):
             node = answer.node
             node_row = _node_row(store, node, old.get(node.store_id), by_store.get(node.store_id, []), seconds)
-            rows.append(_with_gateway(node_row, (answer.summary or NO_SUMMARY).gateway))
+            summary = answer.summary or NO_SUMMARY  # it has the memory of all processes, not only of the workers
+            node_row = msgspec.structs.replace(node_row, rss_bytes=summary.rss_bytes or node_row.rss_bytes)
+            rows.append(_with_gateway(node_row, summary.gateway))
         else:
             rows.append(_silent_row(store, answer))
     return tuple(rows)

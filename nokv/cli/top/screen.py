@@ -5,6 +5,7 @@ the order of rows changes, the cursor stays on its row. If the cluster does not 
 screen, with their age.
 """
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import ClassVar, Final
@@ -24,12 +25,14 @@ from nokv.cli.top.detail import describe
 from nokv.cli.top.events import Event, events
 from nokv.cli.top.history import History
 from nokv.cli.top.rows import Board, ClusterSample, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow, compare
-from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, brief
+from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, brief, fitted
 from nokv.status.health import ClusterHealth, HealthState, problem_lines
 
 EVENTS_MAX: Final = 1_000
 """Maximum number of events that are kept. A cluster with problems produces about this number in an hour."""
 DELAYS_S: Final = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
+MARGIN_CHARS: Final = 3
+"""For the scroll bar and the arrow of the order."""
 SPARK_COLUMN: Final = "60s"
 SPARK_CHARS: Final = 15
 CLOCK_S: Final = 0.5
@@ -108,6 +111,8 @@ class Top(App[None]):
         self._take_sample = take_sample
         self._updates_max = updates_max
 
+        self._hidden: list[str] = []
+
         # Choices of the user: view, interval, and for each view its filter, sort order and columns
         self.view: View = VIEWS[view]
         self.delay_s = delay_s
@@ -144,7 +149,7 @@ class Top(App[None]):
         yield Sparkline([0.0], id="trend")
         yield Static("", id="health", markup=False)
         yield Tabs(*(Tab(f"{at} {name}", id=name) for at, name in enumerate(VIEWS, start=1)), active=self.view.name)
-        table: DataTable[Text] = DataTable(cursor_type="row", zebra_stripes=True)
+        table: DataTable[Text] = DataTable(cursor_type="row", zebra_stripes=True, cell_padding=0)
         with Vertical():
             yield table
         yield Static("", id="note", markup=False)
@@ -250,21 +255,18 @@ class Top(App[None]):
     def _show_table(self, rows: list[Row]) -> None:
         table: DataTable[Text] = self.query_one(DataTable)
         chosen = self._key_of(self.chosen()) if self._rows else None
-        columns = self.columns[self.view.name]
-        sort = self.sorts[self.view.name]
-        titles = []
-        for column in columns:
-            arrow = "" if column.name != sort.lstrip("-") else "↓" if sort.startswith("-") else "↑"
-            titles.append(Text(column.title + arrow, justify="left" if column.digits is None else "right"))
-        spark = self.view.name in ("workers", "regions")
+        wanted, sort, width = self.columns[self.view.name], self.sorts[self.view.name], self.size.width - MARGIN_CHARS
+        widths = fitted(wanted, rows, width if wanted is self.view.columns else math.inf, raw=self.raw)
+        spark = self.view.name in ("workers", "regions") and sum(widths.values()) + SPARK_CHARS < width
+        self._hidden = [column.name for column in wanted if column not in widths]
         table.clear(columns=True)
-        table.add_columns(*titles, *([Text(SPARK_COLUMN)] if spark else []))
+        for column, chars in widths.items():
+            arrow = "" if column.name != sort.lstrip("-") else "↓" if sort.startswith("-") else "↑"
+            table.add_column(_cell(column, column.title + arrow), width=chars + len(arrow))
+        table.add_columns(*([Text(f" {SPARK_COLUMN}")] if spark else []))
         for row in rows:
-            cells = [
-                Text(column.show(row, raw=self.raw), justify="left" if column.digits is None else "right")
-                for column in columns
-            ]
-            table.add_row(*(_styled(cell, row) for cell in cells), *([self._spark(row)] if spark else []))
+            cells = [_styled(_cell(column, column.show(row, raw=self.raw)), row) for column in widths]
+            table.add_row(*cells, *([Text(" ") + self._spark(row)] if spark else []))
         self._rows = rows
         keys = [self._key_of(row) for row in rows]
         if chosen in keys:
@@ -277,7 +279,8 @@ class Top(App[None]):
     def _show_note(self) -> None:
         row = self.chosen()
         assert self.board is not None
-        self.query_one("#note", Static).update("" if row is None else describe(row, self.board))
+        hidden = f"\nno space for the columns {', '.join(self._hidden)}: press f to choose" if self._hidden else ""
+        self.query_one("#note", Static).update("" if row is None else describe(row, self.board) + hidden)
 
     def chosen(self) -> Row | None:
         """The selected row."""
@@ -399,6 +402,10 @@ class Top(App[None]):
         self.query_one("#entry", Input).remove_class("shown")
         self.query_one(DataTable).focus()
         self._show()
+
+
+def _cell(column: Column, text: str) -> Text:
+    return Text(f" {text}", justify="left") if column.digits is None else Text(text, justify="right")
 
 
 def _styled(cell: Text, row: Row) -> Text:

@@ -21,6 +21,8 @@ from nokv.cli.top.events import Event
 from nokv.cli.top.rows import Board, NodeRow, RegionRow, TxnRow, UserRow, WorkerRow
 
 MIB: Final = 1 << 20
+SPARE: Final = ("pid", "proposals", "log", "map", "epoch", "batch", "frames", "rss")
+"""The columns that a narrow screen leaves out, in this order."""
 Value = float | str
 Row = WorkerRow | RegionRow | TxnRow | NodeRow | UserRow | Event
 SomeRow = TypeVar("SomeRow", bound=Row)
@@ -80,6 +82,15 @@ class View(Struct, frozen=True):
         """
         listed = [name.strip() for name in names.split(",") if name.strip()]
         return tuple(self.column(name) for name in listed) or self.columns
+
+
+def fitted(columns: Sequence[Column], rows: Sequence[Row], width: float, *, raw: bool) -> dict[Column, int]:
+    """The widths of the columns, with a space before each. SPARE columns are left out until the others fit."""
+    widths = {one: 1 + max([len(one.title), *(len(one.show(row, raw=raw)) for row in rows)]) for one in columns}
+    for spare in (one for name in SPARE for one in columns if one.name == name):
+        if sum(widths.values()) > width:
+            del widths[spare]
+    return widths
 
 
 def brief(value: float) -> str:

@@ -169,7 +169,7 @@ function drawCharts() {
     const key = one.name.replace(" ", "_");
     return { ...one, text: int(txns.outcomes[key]), key: `txn-${key}`, value: txns.outcomes[key] };
   }));
-  const lag = txns.gc_lag_ms === null ? "no safe point yet" : `garbage collection is ${span(txns.gc_lag_ms)} behind`;
+  const lag = txns.gc_lag_ms === null ? "no safe point yet" : `old versions of the last ${span(txns.gc_lag_ms)} are kept`;
   replace("txn-locks", metric("locks", `${int(txns.locks)} locks`, txns.locks), ", oldest ",
     metric("oldest-lock", txns.locks ? span(txns.oldest_lock_age_ms) : "–", txns.oldest_lock_age_ms), `; ${lag}`);
 }

@@ -61,6 +61,15 @@ async def test_the_screen_explains_why_the_selected_worker_is_slow() -> None:
         assert "entries/s" in text_of(app), "the busiest regions of the worker are listed"
 
 
+async def test_a_screen_of_120_characters_shows_the_last_column_and_names_the_missing_ones() -> None:
+    app = Top(source(), delay_s=0.2)
+    async with app.run_test(size=(120, 30)) as pilot:
+        await until(app, lambda: "no space for the columns pid" in text_of(app))
+        await pilot.pause()
+        table = app.query_one(DataTable)
+        assert str(table.ordered_columns[-1].label).strip() == "DISK%" and table.virtual_size.width <= 118
+
+
 async def test_the_screen_shows_problems_of_the_cluster_and_their_remedies() -> None:
     app = Top(source(), delay_s=0.01)
     async with app.run_test(size=(150, 30)):

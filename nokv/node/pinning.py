@@ -1,11 +1,11 @@
 """Assigns CPUs to workers, and reads which CPUs this machine has.
 
 A worker is one busy thread. On a CPU of its own it keeps its caches. But if another process uses that CPU, a pinned
-worker must wait even while other CPUs are idle. So `auto` pins workers only to CPUs that are reserved for this node.
+worker must wait even while other CPUs are idle. So `auto` pins workers only to CPUs that an operator has chosen for it.
 All of these conditions must hold:
 
 - The affinity mask leaves out CPUs of the machine, as with systemd's AllowedCPUs, taskset, or the static CPU manager of
-  Kubernetes. A quota only limits the time of a process, on whatever CPUs it runs, and reserves no CPU.
+  Kubernetes. Only the last one also keeps other processes away. A quota limits the time on whatever CPUs.
 - There is a worker for each CPU of the mask. Otherwise several nodes with the same mask would take the same first CPUs.
 - No other node has pinned its workers to one of these CPUs.
 

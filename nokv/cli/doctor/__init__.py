@@ -10,7 +10,7 @@ A finding is one line with one of these levels, the name of the check, and comma
     ok       checked and fine
     warn     it works, but slower or less safely than it should
     fail     broken or about to break; the exit code is 3
-    unknown  it could not be checked, with the reason
+    unknown  it could not be checked, with the reason; the exit code is 3 with --strict, or for the probe of the disk
 
 - The doctor changes nothing in a node or on a disk, except for a small test file if that is allowed. It prints
   commands but runs none.

@@ -21,6 +21,8 @@ class ProcessFacts(Struct, frozen=True):
     cpus: tuple[int, ...]
     open_files_max: int
     wanted_cpu: int | None = None
+    has_settings: bool = True
+    """False: the settings of its node could not be read, so `wanted_cpu` is unknown."""
 
     @property
     def name(self) -> str:
@@ -38,11 +40,18 @@ class DiskFacts(Struct, frozen=True):
     free_bytes_min: int
     map_step_bytes: int
     sync_us: tuple[int, ...] = ()
-    """Durations of small synced writes, if writing a test file was allowed."""
+    """Durations of small synced writes, if they were measured. The last one may not have ended."""
+    error: str = ""
+    """Why nothing is known about the disk."""
+    probe_error: str = ""
+    """Why no sync could be measured, although the user has asked for it."""
 
 
 class HostFacts(Struct, frozen=True):
-    """The facts about this machine. `quota_cpus`: the CPU quota of the cgroup; None: no limit."""
+    """The facts about this machine. The CPUs are those of its running nodes, if it has any.
+
+    `quota_cpus`: the CPU quota of the cgroup; None: no limit.
+    """
 
     python: str
     libraries: dict[str, str]

@@ -13,6 +13,7 @@ STEAL_MAX: Final = 0.05
 """Share of the CPU time that a hypervisor may take. Above it, delays cause needless elections."""
 SWAP_USED_MAX: Final = 64 << 20
 SYNC_SLOW_US: Final = 10_000
+PROBE: Final = "sync-time"
 MIB: Final = 1 << 20
 SLOW_FILESYSTEMS: Final = frozenset({"overlay", "overlayfs", "aufs", "nfs", "nfs4", "cifs", "fuse", "9p"})
 VOLATILE_FILESYSTEMS: Final = frozenset({"tmpfs", "ramfs"})
@@ -48,13 +49,15 @@ def _open_files(facts: HostFacts) -> list[Finding]:
     if not facts.processes and facts.open_files_max < OPEN_FILES_MIN:
         text = f"open files limit {facts.open_files_max} < {OPEN_FILES_MIN}"
         return [fail("open-files", text, f"ulimit -n {OPEN_FILES_GOOD}", f"LimitNOFILE={OPEN_FILES_GOOD} in the unit")]
-    return [ok("open-files", "open files limits are high enough")]
+    return [ok("open-files", f"open files limits are high enough{'' if facts.processes else ' in this shell'}")]
 
 
 def _affinity(facts: HostFacts) -> list[Finding]:
     workers = [process for process in facts.processes if process.kind == "worker"]
     if not workers:
         return []
+    if unread := sorted({process.store_id for process in workers if not process.has_settings}):
+        return [unknown("affinity", f"the settings of node {unread[0]} cannot be read")]
     wrong = [process for process in workers if _is_misplaced(process)]
     if wrong:
         names = "; ".join(f"{p.name} runs on CPU {_cpu_list(p.cpus)} instead of {p.wanted_cpu}" for p in wrong)
@@ -134,7 +137,9 @@ def _clock(facts: HostFacts) -> list[Finding]:
 
 
 def _disk(disk: DiskFacts) -> list[Finding]:
-    found = []
+    found = [unknown(PROBE, disk.probe_error)] if disk.probe_error else []
+    if disk.error:
+        return [unknown("disk-space", disk.error), *found]
     if disk.free_bytes < disk.free_bytes_min:
         text = (
             f"{disk.path}: {disk.free_bytes // MIB:,} MiB free, below storage.free_bytes_min of "
@@ -155,11 +160,13 @@ def _disk(disk: DiskFacts) -> list[Finding]:
         text = f"{disk.path} is on {disk.filesystem}: syncs may be slow, or not real"
         found.append(warn("filesystem", text, "nokv-node start --data-dir DIR   # on a local disk"))
     if disk.sync_us:
-        worst_us = sorted(disk.sync_us)[int(0.99 * (len(disk.sync_us) - 1))]
+        worst_us = max(
+            sorted(disk.sync_us)[int(0.99 * (len(disk.sync_us) - 1))], sum(disk.sync_us) // len(disk.sync_us)
+        )
         text = f"{disk.path}: a synced write takes {worst_us / 1000:.1f} ms (p99 of {len(disk.sync_us)})"
         slow = worst_us > SYNC_SLOW_US
         fix = "nokv-node start --data-dir DIR   # on a faster disk"
-        found.append(warn("sync-time", f"{text}: commits are slow", fix) if slow else ok("sync-time", text))
+        found.append(warn(PROBE, f"{text}: commits are slow", fix) if slow else ok(PROBE, text))
     return found
 
 

@@ -6,24 +6,31 @@ Nothing is changed, except that `probe` writes and removes a small file. A fact 
 import ctypes
 import os
 import platform
+import re
 import resource
 import tempfile
+import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 import psutil
 
-from nokv.cli.doctor.facts import DiskFacts, HostFacts, ProcessFacts
-from nokv.config import ConfigError, NodeConfig, from_json, parse_cpu_list
+from nokv.cli.doctor.facts import ClusterFacts, DiskFacts, HostFacts, ProcessFacts
+from nokv.config import ConfigError, from_json, parse_cpu_list
 from nokv.node import pinning
-from nokv.node.local_nodes import find_local, node_process, run_dir_of
+from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
-from nokv.proto.control import StatusReply
+from nokv.node.settings import Settings
+from nokv.proto.settings import SettingsReply
 from nokv.runtime.variant import variant
+from nokv.settings.dependent_defaults import Values
+from nokv.settings.values import flatten
 
 LIBRARIES: Final = {"lmdb": "lmdb", "pyzmq": "zmq", "msgspec": "msgspec", "uvloop": "uvloop", "psutil": "psutil",
                     "google-crc32c": "google_crc32c"}  # fmt: skip
@@ -31,24 +38,28 @@ LIBRARIES: Final = {"lmdb": "lmdb", "pyzmq": "zmq", "msgspec": "msgspec", "uvloo
 STEAL_S: Final = 0.5
 """How long the CPU time that a hypervisor takes is measured: 50 clock ticks on each CPU."""
 PROBES: Final = 20
+PROBE_S: Final = 10.0
+"""Time for all probes, because a disk may hang."""
 PROBE_BYTES: Final = 4096
 _TIME_ERROR: Final = 5
 """Return value of adjtimex(2): the clock is not synchronised."""
 
 
-def host_facts(
-    config: NodeConfig, answers: Mapping[str, StatusReply | str], data_dirs: Iterable[Path], *, probe: bool
-) -> HostFacts:
-    """Collect the facts. `config`: the settings that a node started here would have. `answers`: the status of the
-    nodes, from which the processes on this machine are found."""
-    cpus = pinning.read_cpus()
-    processes = tuple(
-        found
-        for at, answer in answers.items()
-        if isinstance(answer, StatusReply) and find_local({at: answer})
-        for found in _local(answer)
-    )
-    workers = sum(process.kind == "worker" for process in processes)
+def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[Path], *, probe: bool) -> HostFacts:
+    """Collect the facts about the nodes that run on this machine, or else about a node that is started here with the
+    settings `own`. `data_dirs` replace the data directories of both."""
+    config, values = own.config, flatten(own.config)
+    answers, replies = (cluster.answers, cluster.settings) if cluster else ({}, {})
+    nodes = [(node, settings_of(node, replies.get(at))) for at in answers for node in find_local({at: answers[at]})]
+    processes = tuple(found for node, settings in nodes for found in _processes(node, settings))
+    workers, cpus = sum(process.kind == "worker" for process in processes), _cpus([node for node, _ in nodes])
+    disks = [_disk(path, values, probe=probe) for path in data_dirs]
+    if not disks:
+        disks = [_disk_of(node, settings, probe=probe) for node, settings in nodes]
+        is_meant = own.origins["node.data_dir"] != "default" or not (cluster and cluster.replies)
+        if is_meant and all(disk.path != str(Path(config.node.data_dir).absolute()) for disk in disks):
+            disks.append(_disk(Path(config.node.data_dir), values, probe=probe))
+        disks = disks or [_unknown_disk("no node of the cluster runs on this machine", probe=probe)]
     return HostFacts(
         python=platform.python_version(),
         libraries={name: _library(name, module) for name, module in LIBRARIES.items()},
@@ -64,7 +75,7 @@ def host_facts(
         clock_synchronised=_clock_synchronised(),
         open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         processes=processes,
-        disks=tuple(_disk(path, config, probe=probe) for path in data_dirs),
+        disks=tuple(disks),
         modules=variant(),
     )
 
@@ -87,47 +98,51 @@ def _read(path: str | Path) -> str:
 # ---- processes ------------------------------------------------------------------------------------------------------
 
 
-def _local(answer: StatusReply) -> list[ProcessFacts]:
-    """The processes of a node, if it runs on this machine."""
-    node = answer.node
-    routers = node.router_pids or (node.router_pid,)
-    wanted = [("manifest", 0, node.manifest_pid), *(("router", index, pid) for index, pid in enumerate(routers))]
-    wanted += [("worker", worker.worker_id, worker.pid) for worker in node.workers]
-    plan = plan_of(max(routers), len(node.workers))
-    found = []
-    for kind, index, pid in wanted:
-        process = node_process(kind, pid)
-        if process is None:
-            continue
-        try:
-            # Each thread has an affinity of its own.
-            cpus = tuple(sorted({cpu for allowed in pinning.read_affinity(pid).values() for cpu in allowed}))
-            files = process.rlimit(psutil.RLIMIT_NOFILE)[0]
-        except psutil.Error:
-            continue
-        cpu = plan.cpu_of[index] if plan is not None and kind == "worker" else None
-        found.append(ProcessFacts(node.store_id, kind, index, pid, cpus, files if files >= 0 else 1 << 30, cpu))
-    return found
+def settings_of(node: LocalNodeProcess, reply: SettingsReply | str | None = None) -> Values | None:
+    """The settings of a running node by dotted path. Only its own account can read them without its `reply`."""
+    if isinstance(reply, SettingsReply):
+        return reply.values
+    run_dir = None if node.router is None else run_dir_of(node.router)
+    with suppress(OSError, ConfigError):
+        return None if run_dir is None else flatten(from_json((run_dir / EFFECTIVE_NAME).read_bytes()))
+    return None
 
 
-def plan_of(router_pid: int, workers: int = 0) -> pinning.PinPlan | None:
-    """The pinning according to the node's settings; None if they cannot be read. `workers` 0: as in the settings."""
-    router = node_process("router", router_pid)
-    run_dir = None if router is None else run_dir_of(router)
-    if router is None or run_dir is None:
+def plan_of(node: LocalNodeProcess, settings: Values | None) -> pinning.PinPlan | None:
+    """The pinning according to the node's settings; None if they are unknown."""
+    if settings is None:
         return None
-    try:
-        config = from_json((run_dir / EFFECTIVE_NAME).read_bytes())
-        supervisor = router.parent()
-        if supervisor is None:
-            return None
-        if config.node.pin in ("auto", "none"):
-            cpus = pinning.read_cpus(supervisor.pid)
+    with suppress(OSError, ConfigError):
+        if (pin := settings["node.pin"]) in ("auto", "none"):
+            cpus = pinning.read_cpus(node.supervisor.pid)
         else:  # use the configured list, even if the node is no longer allowed to use these CPUs
-            cpus = pinning.Cpus(parse_cpu_list("node.pin", config.node.pin), {})
-        return pinning.plan(config.node.pin, workers or config.node.workers, cpus)
-    except (psutil.Error, OSError, ConfigError):
-        return None
+            cpus = pinning.Cpus(parse_cpu_list("node.pin", pin), {})
+        return pinning.plan(pin, settings["node.workers"], cpus)
+    return None
+
+
+def _processes(node: LocalNodeProcess, settings: Values | None) -> Iterator[ProcessFacts]:
+    plan = plan_of(node, settings)
+    others = [("manifest", 0, node.manifest), *(("router", at, one) for at, one in enumerate(node.routers))]
+    for kind, index, process in (*others, *(("worker", at, one) for at, one in node.workers.items())):
+        # Unlike prlimit(2), this file is open to other accounts.
+        if process is None or not (files := re.search(r"open files +(\w+)", _read(f"/proc/{process.pid}/limits"))):
+            continue
+        # Each thread has an affinity of its own.
+        cpus = tuple(sorted({cpu for allowed in pinning.read_affinity(process.pid).values() for cpu in allowed}))
+        cpu = plan.cpu_of[index] if plan is not None and kind == "worker" else None
+        files_max = int(files[1]) if files[1].isdigit() else 1 << 30
+        yield ProcessFacts(node.store_id, kind, index, process.pid, cpus, files_max, cpu, plan is not None)
+
+
+def _cpus(nodes: Sequence[LocalNodeProcess]) -> pinning.Cpus:
+    """The CPUs that the nodes have together, or else those of this process."""
+    with suppress(OSError):  # a node has ended
+        if each := [pinning.read_cpus(node.supervisor.pid) for node in nodes]:
+            numbers = tuple(sorted({number for one in each for number in one.numbers}))
+            quota = sum(one.quota or 0 for one in each) if all(one.quota for one in each) else None
+            return pinning.Cpus(numbers, {cpu: core for one in each for cpu, core in one.core_of.items()}, quota)
+    return pinning.read_cpus()
 
 
 # ---- the machine ----------------------------------------------------------------------------------------------------
@@ -170,19 +185,34 @@ def _clock_synchronised() -> bool | None:
 # ---- disks ----------------------------------------------------------------------------------------------------------
 
 
-def _disk(path: Path, config: NodeConfig, *, probe: bool) -> DiskFacts:
+def _disk_of(node: LocalNodeProcess, settings: Values | None, *, probe: bool) -> DiskFacts:
+    if settings is None:
+        return _unknown_disk(f"the settings of node {node.store_id} cannot be read", probe=probe)
+    return _disk(Path(settings["node.data_dir"]), settings, probe=probe, must_exist=True)
+
+
+def _unknown_disk(why: str, *, probe: bool, path: str = "") -> DiskFacts:
+    return DiskFacts(path, "", 0, 0, 0, 0, error=why, probe_error=why if probe else "")
+
+
+def _disk(path: Path, settings: Values, *, probe: bool, must_exist: bool = False) -> DiskFacts:
     place = path.absolute()
-    while not place.exists():
-        place = place.parent
-    found = os.statvfs(place)
+    try:
+        while not must_exist and not place.exists():
+            place = place.parent
+        found = os.statvfs(place)
+    except OSError as error:
+        return _unknown_disk(f"{path} cannot be read: {error.strerror}", probe=probe, path=str(path))
+    sync_us, probe_error = _probe(place) if probe else ((), "")
     return DiskFacts(
         path=str(path),
         filesystem=filesystem_of(place),
         free_bytes=found.f_bavail * found.f_frsize,
         total_bytes=found.f_blocks * found.f_frsize,
-        free_bytes_min=config.storage.free_bytes_min,
-        map_step_bytes=config.storage.map_bytes_step,
-        sync_us=_probe(place) if probe else (),
+        free_bytes_min=settings["storage.free_bytes_min"],
+        map_step_bytes=settings["storage.map_bytes_step"],
+        sync_us=sync_us,
+        probe_error=probe_error,
     )
 
 
@@ -192,17 +222,22 @@ def filesystem_of(path: Path) -> str:
     return next((kinds[directory] for directory in (path, *path.parents) if directory in kinds), "")
 
 
-def _probe(place: Path) -> tuple[int, ...]:
-    """Durations in microseconds of small synced writes to a temporary file."""
-    times = []
-    try:
-        with tempfile.TemporaryFile(dir=place) as file:
-            for _ in range(PROBES):
-                file.write(bytes(PROBE_BYTES))
-                file.flush()
-                began = time.perf_counter()
-                os.fdatasync(file.fileno())
-                times.append(int((time.perf_counter() - began) * 1e6))
-    except OSError:
-        return ()
-    return tuple(times)
+def _probe(place: Path) -> tuple[tuple[int, ...], str]:
+    """Durations in microseconds of small synced writes to a temporary file, or why there are none."""
+    marks, errors = [time.perf_counter()], list[str]()
+
+    def measure() -> None:
+        try:
+            with tempfile.TemporaryFile(dir=place, buffering=0) as file:
+                marks[0] = time.perf_counter()
+                for _ in range(PROBES):
+                    file.write(bytes(PROBE_BYTES))
+                    os.fdatasync(file.fileno())
+                    marks.append(time.perf_counter())
+        except OSError as error:
+            errors.append(f"no file can be written in {place}: {error.strerror}")
+
+    (thread := threading.Thread(target=measure, daemon=True)).start()
+    thread.join(PROBE_S)
+    ends = [*marks, time.perf_counter()] if thread.is_alive() else marks
+    return ((), errors[0]) if errors else (tuple(int((end - began) * 1e6) for began, end in pairwise(ends)), "")

@@ -22,7 +22,7 @@ from nokv.cli.doctor.data_checks import check_data
 from nokv.cli.doctor.data_facts import data_facts
 from nokv.cli.doctor.facts import ClusterFacts
 from nokv.cli.doctor.finding import Finding, Level, worst
-from nokv.cli.doctor.host_checks import check_host
+from nokv.cli.doctor.host_checks import PROBE, check_host
 from nokv.cli.doctor.host_facts import host_facts
 from nokv.config import ConfigError, NodeConfig
 from nokv.node.settings import load
@@ -59,6 +59,7 @@ READ_TIMEOUT_S = 10.0
 @click.option(
     "--fix-script", is_flag=True, help="Print only the suggested commands, as a script to review. Nothing is run."
 )
+@click.option("--strict", is_flag=True, help="Exit with 3 if any check could not be made.")
 @timeout_option(1.0)
 @json_option
 def doctor(
@@ -72,6 +73,7 @@ def doctor(
     deep: bool,
     probe_disk: bool,
     fix_script: bool,
+    strict: bool,
     timeout: float,
     as_json: bool,
 ) -> int:
@@ -95,9 +97,7 @@ def doctor(
                 replicas=replicas,
                 tso_window_ms=config.manifest.tso_window_ms,
             )
-    places = data_dirs or (Path(config.node.data_dir),)
-    answers = cluster.answers if cluster is not None else {}
-    findings = check_host(host_facts(config, answers, places, probe=probe_disk))
+    findings = check_host(host_facts(own, cluster, data_dirs, probe=probe_disk))
     findings += check_settings(own.warnings, cluster.settings if cluster is not None else {})
     if cluster is not None:
         findings += check_cluster(cluster)
@@ -112,7 +112,9 @@ def doctor(
     if not place and not os.environ.get("NOKV_URL") and config.listen.client != DEFAULT_CLIENT:
         place = f"--url nokv://{config.listen.client}"
     findings = [replace(one, fix=tuple(complete(command, place) for command in one.fix)) for one in findings]
-    return show(findings, as_json=as_json, fix_script=fix_script)
+    unchecked = {one.check for one in findings if one.level is Level.UNKNOWN} - (set() if replicas else {"replicas"})
+    code = show(findings, as_json=as_json, fix_script=fix_script)
+    return EXIT_DEGRADED if PROBE in unchecked or (strict and unchecked) else code
 
 
 def show(findings: Sequence[Finding], *, as_json: bool, fix_script: bool) -> int:

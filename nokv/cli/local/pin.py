@@ -18,7 +18,7 @@ from nokv.cli.common.doubts import warn_of_ignored
 from nokv.cli.common.entry import CommandError, exit_on
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json, table
-from nokv.cli.doctor.host_facts import plan_of
+from nokv.cli.doctor.host_facts import plan_of, settings_of
 from nokv.cli.inspect.debug import locals_of
 from nokv.config import ConfigError
 from nokv.node import pinning
@@ -42,6 +42,8 @@ class Pinned(Struct, frozen=True):
     """The CPUs on which each thread must run. Empty: any CPU."""
     threads_elsewhere: int = 0
     """Number of threads that may run on CPUs outside `allowed`."""
+    is_checked: bool = True
+    """False: the settings of the node cannot be read, for example from another account."""
 
     @property
     def right(self) -> bool:
@@ -132,10 +134,10 @@ def show(url: str, topology: str, timeout: float, as_json: bool) -> int:
 @timeout_option(1.0)
 @json_option
 def verify(url: str, topology: str, timeout: float, as_json: bool) -> int:
-    """Like show; exit code 3 if a thread of a node runs on a wrong CPU."""
+    """Like show; exit code 3 if a thread of a node runs on a wrong CPU, or if that cannot be checked."""
     found = _pinned(url, topology, timeout)
     _print(found, as_json=as_json)
-    return EXIT_FINE if all(worker.right for worker in found) else EXIT_DEGRADED
+    return EXIT_FINE if all(worker.right and worker.is_checked for worker in found) else EXIT_DEGRADED
 
 
 @pin.command("apply")
@@ -165,7 +167,8 @@ def systemd(cpus: str | None) -> None:
         if spelled in ("auto", "none"):
             raise ConfigError("--cpus", f"systemd needs a list such as 0-3,6, not {spelled}")
         pinning.plan(spelled, 1, pinning.read_cpus())
-    click.echo(f"# /etc/systemd/system/nokv.service.d/cpus.conf\n[Service]\nAllowedCPUs={spelled}")
+    note = "# This reserves nothing: keep other services off these CPUs with their own AllowedCPUs or CPUAffinity."
+    click.echo(f"# /etc/systemd/system/nokv.service.d/cpus.conf\n{note}\n[Service]\nAllowedCPUs={spelled}")
 
 
 def _pinned(url: str, topology: str, timeout: float) -> list[Pinned]:
@@ -175,7 +178,7 @@ def _pinned(url: str, topology: str, timeout: float) -> list[Pinned]:
 
 def placement_of(node: LocalNodeProcess) -> list[Pinned]:
     """The actual and the intended CPUs of the processes of a node."""
-    planned = None if node.router is None else plan_of(node.router.pid)
+    planned = plan_of(node, settings_of(node))
     cpu_of = [() if cpu is None else (cpu,) for cpu in planned.cpu_of] if planned else []
     everywhere = pinning.read_affinity(node.supervisor.pid).get(node.supervisor.pid, ()) if any(cpu_of) else ()
     found = []
@@ -186,7 +189,7 @@ def placement_of(node: LocalNodeProcess) -> list[Pinned]:
     for name, other in (("supervisor", node.supervisor), ("manifest", node.manifest), *routers):
         if other is not None:
             found.append(_placed(node.store_id, name, other.pid, everywhere))
-    return found
+    return found if planned else [msgspec.structs.replace(one, is_checked=False) for one in found]
 
 
 def _placed(store_id: int, name: str, pid: int, allowed: tuple[int, ...], *, worker_id: int = -1) -> Pinned:
@@ -210,7 +213,7 @@ def _print(found: list[Pinned], *, as_json: bool) -> int:
             one.pid,
             ",".join(map(str, one.cpus)),
             ",".join(map(str, one.allowed)) or "-",
-            "ok" if one.right else one.remedy,
+            ("ok" if one.right else one.remedy) if one.is_checked else "not checked: use the account of the node",
         )
         for one in found
     ]

@@ -1,0 +1,83 @@
+"""`doctor` and `pin verify` look at the running node, from any directory and account, or say that they could not."""
+
+import json
+import os
+import threading
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from nokv.cli.doctor import host_facts
+from nokv.cli.inspect.doctor import doctor
+from nokv.cli.local.pin import verify
+from nokv.testing.cluster import LocalCluster
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(nodes=1, workers=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(host_facts, "STEAL_S", 0.01)
+
+
+def run(command, *arguments):
+    result = CliRunner().invoke(command, [*arguments, "--timeout", "20"], standalone_mode=False, catch_exceptions=False)
+    return result.return_value, result.stdout
+
+
+def findings(cluster, *arguments):
+    code, text = run(doctor, "--url", cluster.url, "--json", *arguments)
+    return code, {one["check"]: f"{one['level']} {one['text']}" for one in json.loads(text)["findings"]}
+
+
+def test_the_disk_and_the_cpus_are_those_of_the_node(cluster):
+    allowed = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(allowed)})
+    try:
+        _code, found = findings(cluster, "--probe-disk")
+    finally:
+        os.sched_setaffinity(0, allowed)
+
+    data_dir = str(cluster.nodes[0].log_path.parent / "node-1")
+    assert data_dir in found["disk-space"] and data_dir in found["sync-time"]
+    usable = host_facts.pinning.read_cpus(cluster.nodes[0].children("worker")[0].ppid()).usable
+    assert found["oversubscription"] == f"ok 1 workers, {usable} usable CPUs"
+
+
+def test_a_sync_that_does_not_end_counts_with_its_time_so_far(cluster, monkeypatch):
+    released = threading.Event()
+    monkeypatch.setattr(host_facts, "PROBE_S", 0.1)
+    monkeypatch.setattr(os, "fdatasync", lambda _file: released.wait())
+
+    _code, found = findings(cluster, "--probe-disk")
+
+    released.set()
+    assert found["sync-time"].startswith("warn")
+
+
+def test_no_disk_is_approved_on_a_machine_without_a_node(cluster, monkeypatch):
+    monkeypatch.setattr(host_facts, "find_local", lambda _answers: [])
+
+    code, found = findings(cluster, "--probe-disk")
+
+    assert code == 3 and found["sync-time"] == found["disk-space"]
+    assert found["sync-time"] == "unknown no node of the cluster runs on this machine"
+    assert findings(cluster, "--strict")[0] == 3
+
+
+def test_an_account_that_cannot_read_the_run_directory_gets_no_ok_from_pin_verify(cluster, monkeypatch):
+    assert run(verify, "--url", cluster.url)[0] == 0
+    monkeypatch.setattr(host_facts, "run_dir_of", lambda _router: Path("/nonexistent"))
+
+    code, text = run(verify, "--url", cluster.url)
+
+    assert code == 3 and "not checked" in text and " ok" not in text
+    assert findings(cluster)[1]["affinity"].startswith("ok"), "doctor has the settings from the node itself"

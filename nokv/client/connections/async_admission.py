@@ -31,6 +31,8 @@ from nokv.client.hooks import in_background
 TICK_S: Final = 0.001
 TARGET_PART: Final = 1 / 24
 """The part of its timeout that a begun call should take."""
+NOISE_FACTOR: Final = 1.3
+"""Durations that differ by less count as equal."""
 WINDOW_LIFE_S: Final = 1.0
 """How long a grown window applies after the last wait. Later calls may cost more."""
 REFUSALS_PER_S: Final = 1000
@@ -76,7 +78,7 @@ class Window:
             self.rate = self._ended / (now - self._since_s)
             self.call_s = self.size / self.rate
             self._shortest_s = min(self._shortest_s, self.call_s)
-            is_slower = self.call_s > 1.3 * self._shortest_s
+            is_slower = self.call_s > NOISE_FACTOR * self._shortest_s
             factor = max(TARGET_PART * timeout_s, self._shortest_s) / self.call_s if is_slower else 2
             self.size = max(self._minimum, int(self.size * min(2.0, factor)))
             self.begin_period(now)

@@ -3,7 +3,7 @@
 Errors have the same texts as in Redis, because some clients compare them.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from math import isnan, nan
 from typing import Final
 
@@ -20,6 +20,19 @@ SYNTAX_ERROR: Final = "ERR syntax error"
 
 class CommandError(ValueError):
     """The command is refused and has no effect. The text of this exception is the error reply without its dash."""
+
+
+def wrong_number(*names: bytes) -> CommandError:
+    """The error for a known command, or its subcommand, with too few or too many arguments."""
+    return CommandError(f"ERR wrong number of arguments for '{b'|'.join(names).decode().lower()}' command")
+
+
+def subcommand_error(request: Sequence[bytes], known: Container[bytes] = ()) -> CommandError:
+    """The error for a request that fits no subcommand: it names an unknown one, or has a wrong number of arguments."""
+    if request[1].upper() in known:
+        return wrong_number(*request[:2])
+    shown = request[1][:128].decode(errors="replace")
+    return CommandError(f"ERR unknown subcommand '{shown}'. Try {request[0].upper().decode()} HELP.")
 
 
 def subcommand_syntax_error(request: Sequence[bytes]) -> CommandError:

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Final
 
-from nokv.gateway.arguments import CommandError
+from nokv.gateway.arguments import CommandError, subcommand_error, wrong_number
 from nokv.gateway.call import Request
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import Database, copy_options
@@ -26,10 +26,8 @@ def check_words(request: Request) -> None:
         raise CommandError(request[1].decode() if isinstance(request, Oversized) else _unknown(request))
     if not entry.accepts(request):
         if entry.lacks_subcommand(request):
-            shown = request[1][:SHOWN_BYTES_MAX].decode(errors="replace")
-            raise CommandError(f"ERR unknown subcommand '{shown}'. Try {name.decode()} HELP.")
-        name = b"|".join(request[: 2 if entry.subcommands else 1])
-        raise CommandError(f"ERR wrong number of arguments for '{name.decode().lower()}' command")
+            raise subcommand_error(request)
+        raise wrong_number(*request[: 2 if entry.subcommands else 1])
 
 
 def can_repeat(request: Request) -> bool:

@@ -10,7 +10,14 @@ from typing import Final
 import psutil
 
 import nokv
-from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, subcommand_syntax_error
+from nokv.gateway.arguments import (
+    SYNTAX_ERROR,
+    CommandError,
+    number_in,
+    subcommand_error,
+    subcommand_syntax_error,
+    wrong_number,
+)
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.commands import sort
 from nokv.gateway.commands.info import COMMAND_INFO
@@ -60,7 +67,7 @@ _NAME: Final = re.compile(rb"[!-~]*")
 
 async def ping(_call: Call, request: Request) -> Reply:
     if len(request) > 2:
-        raise CommandError("ERR wrong number of arguments for 'ping' command")
+        raise wrong_number(b"ping")
     return request[1] if len(request) == 2 else Status("PONG")
 
 
@@ -92,11 +99,7 @@ async def config(call: Call, request: Request) -> Reply:
         case b"SET", [_, _, *_] as words:
             await _check_settings(call, words)
             return OK
-        case b"HELP", []:
-            return _help(request)
-        case b"GET" | b"SET" | b"HELP", _:
-            raise _wrong_number(request)
-    raise _unknown_subcommand(request)
+    return _help(request)
 
 
 async def _check_settings(call: Call, words: Request) -> None:
@@ -148,10 +151,8 @@ async def acl(call: Call, request: Request) -> Reply:
     match request[1].upper(), request[2:]:
         case b"WHOAMI", []:
             return call.session.login.name.encode()
-        case b"HELP", []:
-            return _help(request)
         case b"WHOAMI" | b"HELP", _:
-            raise _wrong_number(request)
+            return _help(request)
     raise CommandError("ERR unknown command 'ACL' with these arguments: manage users with `nokv-node access`")
 
 
@@ -187,15 +188,8 @@ async def client(call: Call, request: Request) -> Reply:
                 raise CommandError(SYNTAX_ERROR)
         case b"REPLY", [switch] if switch.upper() == b"ON":
             pass
-        case b"HELP", []:
-            return _help(request)
-        case (
-            b"ID" | b"GETNAME" | b"SETNAME" | b"SETINFO" | b"INFO" | b"NO-EVICT" | b"NO-TOUCH" | b"UNBLOCK" | b"HELP",
-            _,
-        ):
-            raise _wrong_number(request)
         case _:
-            raise _unknown_subcommand(request)
+            return _help(request, b"NO-EVICT", b"NO-TOUCH")
     return OK
 
 
@@ -275,8 +269,6 @@ async def command(_call: Call, request: Request) -> Reply:
             return [name.lower() for name in _filtered(kind, word)]
         case b"LIST", _:
             raise CommandError(SYNTAX_ERROR)
-        case b"HELP", []:
-            return _help(request)
         case b"GETKEYS", [name, _, *_]:
             entry = COMMAND_INFO.get(name)
             if entry is None:
@@ -286,9 +278,7 @@ async def command(_call: Call, request: Request) -> Reply:
             if not (found := entry.keys_of(request[2:])) and "movablekeys" not in entry.flags:
                 raise CommandError("ERR The command has no key arguments")
             return [*found, *(sort.destinations(request[2:]) if name == b"SORT" else ())]
-        case b"COUNT" | b"GETKEYS" | b"HELP", _:
-            raise _wrong_number(request)
-    raise _unknown_subcommand(request)
+    return _help(request)
 
 
 def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
@@ -388,11 +378,7 @@ async def sentinel(call: Call, request: Request) -> Reply:
             if subcommand == b"MASTER" and not is_up:  # node-redis asks its next address only after an error
                 raise CommandError("CLUSTERDOWN the gateway reaches no quorum: ask another gateway")
             return masters[name] if subcommand == b"MASTER" else []
-        case b"HELP", []:
-            return _help(request)
-        case b"MASTERS" | b"GET-MASTER-ADDR-BY-NAME" | b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS" | b"HELP", _:
-            raise _wrong_number(request)
-    raise _unknown_subcommand(request)
+    return _help(request, b"SLAVES")
 
 
 def _sentinel_state(host: str, port: int) -> Reply:
@@ -418,19 +404,12 @@ SUBCOMMANDS: Final = {
 """The subcommands that HELP names."""
 
 
-def _help(request: Request) -> Reply:
-    name = request[0].upper()
-    return [Status(f"{name.decode()} {subcommand}") for subcommand in SUBCOMMANDS[name]]
-
-
-def _wrong_number(request: Request) -> CommandError:
-    command, subcommand = (word.decode("latin-1").lower() for word in request[:2])
-    return CommandError(f"ERR wrong number of arguments for '{command}|{subcommand}' command")
-
-
-def _unknown_subcommand(request: Request) -> CommandError:
-    name, subcommand = request[0].decode("latin-1").upper(), request[1].decode("utf-8", "replace")
-    return CommandError(f"ERR unknown subcommand '{subcommand[:128]}'. Try {name} HELP.")
+def _help(request: Request, *unlisted: bytes) -> Reply:
+    """Answer HELP, and refuse any other request that no subcommand has accepted."""
+    usages = SUBCOMMANDS[name := request[0].upper()]
+    if len(request) > 2 or request[1].upper() != b"HELP":
+        raise subcommand_error(request, {b"HELP", *unlisted, *(usage.split()[0].encode() for usage in usages)})
+    return [Status(f"{name.decode()} {usage}") for usage in usages]
 
 
 COMMANDS: Final = {

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from functools import lru_cache
 from typing import Final
 
-from nokv.gateway.arguments import CommandError, subcommand_syntax_error
+from nokv.gateway.arguments import CommandError, subcommand_error, subcommand_syntax_error, wrong_number
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.patterns import pattern_of
 from nokv.gateway.resp import Push, Reply, Status
@@ -58,12 +58,9 @@ async def pubsub(call: Call, request: Request) -> Reply:
             return found
         case b"HELP", []:
             return [Status(f"PUBSUB {usage}") for usage in ("CHANNELS [pattern]", "NUMPAT", "NUMSUB [channel ...]")]
-        case b"NUMPAT" | b"HELP" as name, _:
-            raise CommandError(f"ERR wrong number of arguments for 'pubsub|{name.decode().lower()}' command")
         case b"CHANNELS", _:
             raise subcommand_syntax_error(request)
-    shown = request[1][:128].decode("utf-8", "replace")
-    raise CommandError(f"ERR unknown subcommand '{shown}'. Try PUBSUB HELP.")
+    raise subcommand_error(request, (b"NUMPAT", b"HELP"))
 
 
 async def answer_subscriber(session: SessionState, channels: Channels, request: Request) -> AsyncIterator[Reply]:
@@ -109,7 +106,7 @@ def _check_ping(request: Request) -> None:
             "(P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
         )
     if len(request) > 2:
-        raise CommandError("ERR wrong number of arguments for 'ping' command")
+        raise wrong_number(b"ping")
 
 
 async def refuse_in_transaction(_call: Call, _request: Request) -> Reply:

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 import nokv
-from nokv.gateway.arguments import CommandError, number_in
+from nokv.gateway.arguments import CommandError, number_in, subcommand_error
 from nokv.gateway.call import Call, Command, Request, Scope
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.read_ahead import ReadAhead
@@ -302,9 +302,7 @@ async def script(call: Call, request: Request) -> Reply:
             return OK
         case b"HELP", []:
             return list(map(Status, _HELP))
-        case b"EXISTS" | b"LOAD" | b"KILL" | b"HELP", _:
-            raise CommandError(f"ERR wrong number of arguments for 'script|{request[1].decode().lower()}' command")
-    raise CommandError(f"ERR unknown subcommand '{request[1][:128].decode(errors='replace')}'. Try SCRIPT HELP.")
+    raise subcommand_error(request, (b"EXISTS", b"LOAD", b"KILL", b"HELP"))
 
 
 COMMANDS: Final = {

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.gateway.arguments import CommandError, number_in
+from nokv.gateway.arguments import CommandError, number_in, wrong_number
 from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.commands.strings import float_in, float_sum
 from nokv.gateway.data.collection import Collection
@@ -154,7 +154,7 @@ async def hrandfield(call: Call, request: Request) -> Reply:
 async def hset(call: Call, request: Request) -> Reply:
     """HSET and HMSET."""
     if len(request) % 2:
-        raise CommandError(f"ERR wrong number of arguments for '{request[0].decode().lower()}' command")
+        raise wrong_number(request[0])
     fields = call.store.open(request[1], Kind.HASH)
     length = fields.length
     async for chunk in chunks(call, range(2, len(request), 2)):

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, timeout_in
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, timeout_in, wrong_number
 from nokv.gateway.call import Blocked, Call, Command, Request
 from nokv.gateway.data.collection import PAGE_PAIRS_MAX, Collection
 from nokv.gateway.data.layout import Kind, encode
@@ -197,7 +197,7 @@ async def push(call: Call, request: Request) -> Reply:
 async def pop(call: Call, request: Request) -> Reply:
     """LPOP and RPOP."""
     if len(request) > 3:
-        raise CommandError(f"ERR wrong number of arguments for '{request[0].decode().lower()}' command")
+        raise wrong_number(request[0])
     left, count = _end_and_count(request)
     if (items := call.store.find(request[1], Kind.LIST)) is None:
         return NO_LIST if len(request) == 3 else None

@@ -187,6 +187,12 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     """HOST:PORT of all gateways that Sentinel clients use, separated by commas."""
     finish_abandoned: bool = False
     """Commit a running command whose client has given up. A client that repeats the command then applies it twice."""
+    worker_keys: str = (
+        r"unacked(_index|_mutex)?\Z|_kombu\.|\.pidbox|celery-task(set)?-meta-"
+        r"|(?<![A-Za-z])rq:(?!queue:|scheduled:|deferred:)"
+    )
+    """Regular expression that is searched in key names. Writes of these keys may use the reserve of a full quota or
+    disk. The default finds the records of Celery and RQ workers. "": no keys."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):

@@ -149,6 +149,7 @@ class Services:
     cursors: Cursors
     key_counts: KeyCounts
     identity: Identity
+    worker_keys: re.Pattern[bytes]
     started_ms: int
     scripts: ScriptCache
     lua: LuaPool

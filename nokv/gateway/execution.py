@@ -1,6 +1,7 @@
 """Executes requests: those on keys as jobs of a batch (batching/), and all others at once."""
 
 import asyncio
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -28,6 +29,7 @@ from nokv.gateway.lua.pool import LuaPool
 from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.notes import Notes
 from nokv.gateway.outcomes import error_reply
+from nokv.gateway.patterns import NO_NAME
 from nokv.gateway.requests import can_repeat, check_words
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
 from nokv.gateway.waiting.channels import Channels
@@ -60,6 +62,7 @@ class Commands:
     Args:
         now_ms: the wall clock.
         bulk_db: a second client for large transactions and for commands on all keys.
+        worker_keys: see batching/draining.py.
     """
 
     def __init__(
@@ -71,17 +74,19 @@ class Commands:
         *,
         bulk_db: AsyncClient | None = None,
         identity: Identity | None = None,
+        worker_keys: re.Pattern[bytes] = NO_NAME,
     ) -> None:
         random, bulk_db = random or Random(), bulk_db or db
         self._metrics: Final = metrics
         self.now_ms: Final = now_ms
         self.waiters: Final = Waiters(db)
-        self._queues: Final = Queues(Transactions(db, bulk_db, now_ms, _prefetch, self.waiters.committed))
+        self._queues: Final = Queues(Transactions(db, bulk_db, now_ms, _prefetch, self.waiters.committed, worker_keys))
         self.services: Final = Services(
             db=bulk_db,
             cursors=Cursors(random, Notes(db)),
             key_counts=KeyCounts(bulk_db),
             identity=identity or Identity(),
+            worker_keys=worker_keys,
             started_ms=now_ms(),
             scripts=ScriptCache(),
             lua=LuaPool(),
@@ -268,7 +273,7 @@ async def _load_and_run(call: Call, request: Request) -> Reply:
     """See Services.run."""
     name = request[0].upper()
     call.session.timer.allow_time_for((name,))
-    call.session.script_growths.add(growth_of(request))
+    call.session.script_growths.add(growth_of(request, call.services.worker_keys))
     await call.store.load(COMMAND_INFO[name].keys_of(request))
     try:
         return await COMMANDS[name].run(call, request)

@@ -18,7 +18,7 @@ _SET_PARTS: Final = re.compile(_SET_PART, re.DOTALL)
 _PARTS: Final = re.compile(
     rb"(?P<stars>\*+)|\[(?P<negated>\^?)(?P<set>(?:%b)*)\]?|(?P<any>\?)|\\?(?P<byte>.)" % _SET_PART, re.DOTALL
 )
-_NOTHING: Final = b"(?!)"
+NO_NAME: Final = re.compile(b"(?!)")
 
 
 def pattern_of(glob: bytes, name_bytes_max: int = LONG_NAME_BYTES_MAX) -> re.Pattern[bytes]:
@@ -37,7 +37,7 @@ def pattern_of(glob: bytes, name_bytes_max: int = LONG_NAME_BYTES_MAX) -> re.Pat
             continue
         needed_bytes += 1
         if needed_bytes > name_bytes_max:
-            return re.compile(_NOTHING)
+            return NO_NAME
         if match["set"] is not None:
             parts[-1] += _set_of(match["set"], negated=bool(match["negated"]))
         else:
@@ -62,4 +62,4 @@ def _set_of(content: bytes, *, negated: bool) -> bytes:
         members[low : high + 1] = b"\1" * (high + 1 - low)
     runs = re.finditer(b"\0+" if negated else b"\1+", members)
     ranges = b"".join(rb"\x%02x-\x%02x" % (run.start(), run.end() - 1) for run in runs)
-    return b"[%b]" % ranges if ranges else _NOTHING
+    return b"[%b]" % ranges if ranges else NO_NAME.pattern

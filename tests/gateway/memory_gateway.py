@@ -1,10 +1,12 @@
 """A gateway to a store in memory, for tests: without sockets, and as a server on a port."""
 
+import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 
 from nokv.client.hooks import Hooks
+from nokv.config import RedisSection
 from nokv.gateway.call import Identity
 from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.share import Resources, Share
@@ -36,7 +38,8 @@ class MemoryGateway:
 
     def other_gateway(self) -> Commands:
         """A gateway that shares only the client with the earlier ones."""
-        return Commands(self.db, self.metrics, lambda: int(self.clock() * 1000), Random(1))
+        worker_keys = re.compile(RedisSection().worker_keys.encode())
+        return Commands(self.db, self.metrics, lambda: int(self.clock() * 1000), Random(1), worker_keys=worker_keys)
 
     def connect(self, commands: Commands | None = None) -> Session:
         """A new connection, by default to the first gateway."""

@@ -1,11 +1,13 @@
 """A full quota and a full disk refuse the commands that add data, and accept the work of consumers."""
 
 import asyncio
+import re
 
 import pytest
 
 from nokv.access.draining import Purpose
 from nokv.gateway.batching import queues, transactions
+from nokv.gateway.execution import Commands
 from nokv.gateway.resp import ErrorReply
 from nokv.gateway.types import lists
 from tests.client.fakes.full_store import FULL_DISK, FULL_QUOTA
@@ -48,6 +50,15 @@ async def test_the_work_of_consumers_continues(full, lines):
 )
 async def test_new_data_is_refused(full, lines):
     assert codes(await full(*lines.split("; ")))[-1] == "OOM"
+
+
+async def test_the_keys_of_workers_are_a_setting(full):
+    session = full.connect(Commands(full.db, full.metrics, lambda: 0, worker_keys=re.compile(rb"arq:result:")))
+    script = "EVAL \"return redis.call('SET', 'arq:result:2', 'r')\" 0"
+    for line in ("SET arq:result:1 r", script):
+        assert await full(line, session=session) == ["OK"]
+    for line in ("SET arq:job:1 j", "SET celery-task-meta-1 r"):
+        assert codes(await full(line, session=session)) == ["OOM"]
 
 
 async def test_each_command_of_a_pipeline_or_a_batch_is_judged_by_itself(full):

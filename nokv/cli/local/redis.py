@@ -40,6 +40,9 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
     "--advertise", metavar="HOST:PORT", default="", help="Address that Sentinel clients get for this gateway."
 )
 @click.option("--finish-abandoned", is_flag=True, help="Commit a running command even if its client has given up.")
+@click.option(
+    "--worker-keys", metavar="REGEX", default=RedisSection().worker_keys, help="Keys that a full quota still accepts."
+)
 @click.option("--insecure-bind", is_flag=True, help="Allow addresses outside loopback without TLS or a token.")
 def redis(url: str, topology: str, addr: str, insecure_bind: bool, **options: Any) -> None:
     """Serve the Redis protocol in front of a cluster."""

@@ -1,8 +1,8 @@
 """Decides which commands may use the reserve of a full quota or disk (nokv.access.draining).
 
-These are the commands that Redis accepts with full memory, moves, and the records that the workers of Celery and RQ
-keep about their jobs. Such a worker loses its job or exits if a record is refused. It writes the records on other
-connections than its pops, and also before its first pop, so only their names identify them.
+These are the commands that Redis accepts with full memory, moves, and the records that the workers of job queues keep
+about their jobs. Such a worker loses its job or exits if a record is refused. It writes the records on other
+connections than its pops, and also before its first pop, so only their names identify them (`redis.worker_keys`).
 """
 
 import re
@@ -15,10 +15,6 @@ _TAKING: Final = frozenset(
     b"LPOP RPOP BLPOP BRPOP LMPOP BLMPOP LMOVE BLMOVE RPOPLPUSH BRPOPLPUSH LREM HDEL SPOP SREM SMOVE "
     b"ZPOPMIN ZPOPMAX BZPOPMIN BZPOPMAX ZMPOP BZMPOP ZREM XACK XDEL".split()
 )
-_WORKER_RECORD: Final = re.compile(
-    rb"unacked(_index|_mutex)?\Z|_kombu\.|\.pidbox|celery-task(set)?-meta-"
-    rb"|(?<![A-Za-z])rq:(?!queue:|scheduled:|deferred:)"
-)
 
 
 def records_popped_task(request: Sequence[bytes]) -> bool:
@@ -26,10 +22,10 @@ def records_popped_task(request: Sequence[bytes]) -> bool:
     return request[0].upper() == b"HSET" and request[1].endswith(b"unacked")
 
 
-def growth_of(request: Sequence[bytes]) -> int:
+def growth_of(request: Sequence[bytes], worker_keys: re.Pattern[bytes]) -> int:
     """1 if a valid request adds data, -1 if it takes elements out of a collection, otherwise 0."""
     name = request[0].upper()
     if name in _TAKING:
         return -1
     info = COMMAND_INFO[name]
-    return int("denyoom" in info.flags and not all(map(_WORKER_RECORD.search, info.keys_of(request))))
+    return int("denyoom" in info.flags and not all(map(worker_keys.search, info.keys_of(request))))

@@ -2,6 +2,7 @@
 declares its keys and what it does with them, so that it can share a transaction with other jobs."""
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from enum import Enum
 from typing import Final
@@ -63,11 +64,10 @@ class Job:
         """When a full disk has first refused the job, on the monotonic clock."""
         self.result: Final[asyncio.Future[list[Reply]]] = asyncio.Future()
 
-    @property
-    def drains(self) -> bool:
+    def drains(self, worker_keys: re.Pattern[bytes]) -> bool:
         """Whether the job, as it has last run, may use the reserve of a full quota or disk. A block or a script that
         both takes elements and adds data counts as a move."""
-        growths = {*map(growth_of, self.requests), *self.session.script_growths}
+        growths = {growth_of(request, worker_keys) for request in self.requests} | self.session.script_growths
         return 1 not in growths or (-1 in growths and (self.is_block or len(self.requests) == 1))
 
     def fail(self, error: Exception) -> None:

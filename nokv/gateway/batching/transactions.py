@@ -5,6 +5,7 @@ After a refusal by a full quota or disk, the jobs that drain data run again with
 """
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -67,7 +68,9 @@ class Transactions:
         now_ms: Callable[[], int],
         prefetch: Callable[[Keyspace, Iterable[Request]], Awaitable[None]],
         committed: Callable[[Keyspace], None],
+        worker_keys: re.Pattern[bytes],
     ) -> None:
+        self._worker_keys: Final = worker_keys
         self._db: Final = db
         self._bulk_db: Final = bulk_db
         self._now_ms: Final = now_ms
@@ -86,7 +89,7 @@ class Transactions:
                 continue
             except nokv.NokvError as error:
                 is_full = is_disk_full(error) or isinstance(error, nokv.QuotaExceededError)
-                if is_full and not drains and (draining := [job for job in jobs if job.drains]):
+                if is_full and not drains and (draining := [job for job in jobs if job.drains(self._worker_keys)]):
                     postponed += await self.execute(draining, drains=True)
                     continue
                 if is_full and drains and len(jobs) == 1 and any(map(records_popped_task, jobs[0].requests)):

@@ -8,6 +8,7 @@ share this module, so the same rules protect both.
 import asyncio
 import gc
 import logging
+import re
 import signal
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -22,6 +23,7 @@ from nokv.gateway.call import Identity
 from nokv.gateway.data.sweeper import sweep_for_ever
 from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
+from nokv.gateway.patterns import NO_NAME
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
 from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
@@ -60,6 +62,10 @@ class GatewayService:
         self._users: Final = Users(lambda: clocks.boot_ms() / 1000, always_required=needs_login)
         self._finishes_abandoned: Final = settings.finish_abandoned
         self._identity: Final = self._identity_of(settings)
+        try:
+            self._worker_keys: Final = re.compile(settings.worker_keys.encode()) if settings.worker_keys else NO_NAME
+        except re.error as error:
+            raise ProcessRefused(f"{self._name('worker_keys')} is invalid: {error}", EXIT_CONFIG) from error
         self.metrics: Final = GatewayMetrics()
         self._page: Final = self._page_of(settings, insecure_bind=insecure_bind) if settings.metrics_addr else None
 
@@ -89,7 +95,9 @@ class GatewayService:
     async def _serve_until_signal(
         self, db: "nokv.AsyncClient", bulk_db: "nokv.AsyncClient", on_listening: Callable[[str], Awaitable[None]]
     ) -> None:
-        commands = Commands(db, self.metrics, clocks.wall_ms, bulk_db=bulk_db, identity=self._identity)
+        commands = Commands(
+            db, self.metrics, clocks.wall_ms, bulk_db=bulk_db, identity=self._identity, worker_keys=self._worker_keys
+        )
         server = Server(
             self._host,
             self._port,

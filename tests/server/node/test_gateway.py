@@ -43,6 +43,7 @@ def command(*arguments: str) -> int:
         ("127.0.0.1:6379 --set redis.tls_cert=missing.pem", "needs both"),
         ("127.0.0.1:6379 --set redis.tls_cert=missing.pem --set redis.tls_key=missing.pem", "missing.pem"),
         ("127.0.0.1:6379 --set redis.sentinel_names=a,", "redis.sentinel_names contains an empty name"),
+        ("127.0.0.1:6379 --set redis.worker_keys=a(", "redis.worker_keys is invalid: missing"),
         ("127.0.0.1:6379 --set redis.sentinels=a:1,b:0", "redis.sentinels: no client can reach b:0"),
         ("127.0.0.1:6379 --set redis.advertise=0.0.0.0:6379", "no client can reach"),
         ("127.0.0.1:6379 --set redis.key_file=gateway.key", "no CURVE keys"),

@@ -88,7 +88,7 @@ class Commands:
             identity=identity or Identity(),
             worker_keys=worker_keys,
             started_ms=now_ms(),
-            scripts=ScriptCache(),
+            scripts=ScriptCache(db),
             lua=LuaPool(),
             prefetch=_prefetch,
             channels=Channels(db),

@@ -220,8 +220,32 @@ async def test_one_user_does_not_get_all_processes(gateway: MemoryGateway, monke
     await asyncio.wait(tasks)
 
 
+async def test_a_loaded_script_runs_on_other_gateways_until_any_of_them_flushes() -> None:
+    gateway, sha = MemoryGateway(), cache.sha_of(b"return 7").decode()
+    async with gateway.db:
+        second, third, fourth = (gateway.connect(gateway.other_gateway()) for _ in range(3))
+        await gateway('SCRIPT LOAD "return 7"')
+        assert await gateway(f"EVALSHA {sha} 0", session=second) == [7]
+        assert await gateway(f"SCRIPT EXISTS {sha} {'0' * 40}", "SCRIPT FLUSH", session=third) == [[1, 0], "OK"]
+        for session in third, fourth:
+            assert await gateway(f"SCRIPT EXISTS {sha}", session=session) == [[0]]
+        await gateway('SCRIPT LOAD "return 7"')
+        assert await gateway(f"EVALSHA {sha} 0", session=third) == [7]
+
+
+async def test_shared_scripts_belong_to_one_user_and_have_a_limit() -> None:
+    small, large = b"return 1", b"return 2".ljust(cache.SHARED_BYTES_MAX + 1)
+    async with MemoryGateway().db as db:
+        first, second = cache.ScriptCache(db), cache.ScriptCache(db)
+        for text in small, large:
+            await first.share("ada", text)
+        await first.flush("bob")
+        asked = ("bob", small), ("ada", small), ("ada", large)
+        assert [bool(await second.find(user, cache.sha_of(text))) for user, text in asked] == [False, True, False]
+
+
 def test_a_full_cache_drops_the_oldest_scripts_of_its_largest_user(monkeypatch: pytest.MonkeyPatch) -> None:
-    scripts, kept = [cache.Script(b"return %d" % number) for number in range(4)], cache.ScriptCache()
+    scripts, kept = [cache.Script(b"return %d" % number) for number in range(4)], cache.ScriptCache(MemoryGateway().db)
     monkeypatch.setattr(cache, "CACHE_BYTES_MAX", 3 * scripts[0].size_bytes)
     owned = list(zip("abbb", scripts, strict=True))
     for user, script in owned:

@@ -270,10 +270,10 @@ async def evaluate(call: Call, request: Request) -> Reply:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         call.session.login.check((b"GETDEL", request[3]), call.database)  # all of them read and write their key
         return await builtin.run(call, request[3], request[4:])
-    found = call.services.scripts.get(call.session.login.name, sha)
-    if found is None and not has_text:
+    cache, user = call.services.scripts, call.session.login.name
+    found = cache.get(user, sha) or await (_load(call, request[1]) if has_text else cache.find(user, sha))
+    if found is None:
         raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
-    found = found or await _load(call, request[1])
     if _is_read_only(request) and found.flags is not None and b"no-writes" not in found.flags:
         raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
     return await _Run(call, found, request).result(key_count)
@@ -282,19 +282,23 @@ async def evaluate(call: Call, request: Request) -> Reply:
 async def script(call: Call, request: Request) -> Reply:
     """SCRIPT and its subcommands."""
     cache, user = call.services.scripts, call.session.login.name
-
-    def exists(sha: bytes) -> bool:
-        return sha.decode("latin-1") in SCRIPTS or cache.get(user, sha) is not None
-
     match request[1].upper(), request[2:]:
         case b"EXISTS", [_, *_] as names:
-            return [int(exists(name.lower())) for name in names]
+            found: list[Reply] = []
+            for sha in map(bytes.lower, names):
+                is_known = sha.decode("latin-1") in SCRIPTS or cache.get(user, sha)
+                found.append(int(bool(is_known or (call.session.timer.left_s() and await cache.find(user, sha)))))
+            return found
         case b"LOAD", [text]:
-            return sha if exists(sha := sha_of(text)) else (await _load(call, text)).sha
+            if (sha := sha_of(text)).decode() not in SCRIPTS:
+                if cache.get(user, sha) is None:
+                    await _load(call, text)
+                await cache.share(user, text)
+            return sha
         case b"FLUSH", options:
             if [option.upper() for option in options] not in ([], [b"SYNC"], [b"ASYNC"]):
                 raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-            cache.flush(user)
+            await cache.flush(user)
             return OK
         case b"KILL", []:
             if not call.services.lua.kill(user):

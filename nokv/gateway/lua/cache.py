@@ -1,4 +1,8 @@
-"""Keeps scripts for EVALSHA. Each user has its own, so SCRIPT EXISTS and SCRIPT FLUSH do not concern other users."""
+"""Keeps scripts for EVALSHA. Each user has its own, so SCRIPT EXISTS and SCRIPT FLUSH do not concern other users.
+
+SCRIPT LOAD also leaves a note for the other gateways. Its subject contains the user's number of flushes, so SCRIPT
+FLUSH hides all earlier notes. EVAL leaves no note, because its clients send the text again after NOSCRIPT.
+"""
 
 from collections import Counter, OrderedDict, defaultdict
 from hashlib import sha1
@@ -6,12 +10,17 @@ from typing import Final
 
 import nokv
 from nokv.gateway.arguments import CommandError
+from nokv.gateway.notes import Notes
 
 SCRIPT_BYTES_MAX: Final = 4 << 20
 CACHE_BYTES_MAX: Final = 64 << 20
 """Beyond this size, the user with the most loses its least recently used script. Clients load it after NOSCRIPT."""
 TRACE_BYTES_MAX: Final = 8 << 10
 """Memory for `Script.trace`. Each script counts with it."""
+SHARED_BYTES_MAX: Final = 256 << 10
+"""A larger script gets no note, because it would displace many cursors."""
+SHARED_TTL_S: Final = 365 * 86_400.0
+"""Programs load their scripts once. Nodes drop the oldest notes when they need the memory."""
 
 _FLAGS: Final = frozenset({b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"})
 
@@ -56,7 +65,10 @@ def _flags_of(text: bytes) -> frozenset[bytes]:
 class ScriptCache:
     """The scripts of all users."""
 
-    def __init__(self) -> None:
+    def __init__(self, db: nokv.AsyncClient) -> None:
+        self._notes: Final = Notes(db)
+        self._all_notes: Final = Notes(db)
+        """It writes nothing, so it also reads the notes of this gateway."""
         self._scripts: Final[defaultdict[str, OrderedDict[bytes, Script]]] = defaultdict(OrderedDict)
         self._bytes: Final[Counter[str]] = Counter()
 
@@ -79,7 +91,26 @@ class ScriptCache:
         """The number of scripts of a user."""
         return len(self._scripts.get(user, ()))
 
-    def flush(self, user: str) -> None:
-        """Forget the scripts of a user."""
+    async def share(self, user: str, text: bytes) -> None:
+        """Let other gateways find a script that compiles."""
+        if len(text) <= SHARED_BYTES_MAX:
+            await self._notes.write(await self._subject(user, sha_of(text)), text, SHARED_TTL_S)
+
+    async def find(self, user: str, sha: bytes) -> Script | None:
+        """Like `get`, but also finds the scripts that other gateways share."""
+        if self.get(user, sha) is None and len(sha) == 40:
+            for text in await self._notes.read(await self._subject(user, sha)):
+                self.add(user, Script(text))
+        return self.get(user, sha)
+
+    async def _subject(self, user: str, sha: bytes) -> bytes:
+        return b"script %b %d %b" % (sha, await self._flushes(user), user.encode())
+
+    async def _flushes(self, user: str) -> int:
+        return max(map(int, await self._all_notes.read(b"flushes " + user.encode())), default=0)
+
+    async def flush(self, user: str) -> None:
+        """Forget the scripts of a user. Other gateways keep only those that they have in their own cache."""
+        await self._notes.write(b"flushes " + user.encode(), b"%d" % (await self._flushes(user) + 1), SHARED_TTL_S)
         self._scripts.pop(user, None)
         self._bytes.pop(user, None)

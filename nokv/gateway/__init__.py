@@ -13,7 +13,8 @@
     data/                 strings and collections as keys of the store
     lua/                  scripts, in child processes
     waiting/              blocked commands and subscribers
-    notes                 shares cursors and the counts of subscribers with other gateways
+    notes                 shares cursors, scripts and the counts of subscribers with other gateways
+    peers                 tells Sentinel clients which other gateways are alive
     security/             certificates, passwords, and the rights of the user who has logged in
     call                  the arguments of these functions, with the state of the connection
     outcomes              finds out whether a write without an answer was applied

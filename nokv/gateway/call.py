@@ -72,7 +72,7 @@ class SessionState:
         self.name = b""
         self.library = b""
         self.library_version = b""
-        self.has_subscribed = False
+        self.has_subscribed = self.has_sent_info = False
         self.is_closing = False
         """Whether the client has sent QUIT. Requests after QUIT are ignored."""
 
@@ -139,6 +139,12 @@ class Identity:
     run_id: str = field(default_factory=lambda: os.urandom(20).hex())
     sentinel_hosts: set[str] = field(default_factory=set)
     """The hosts that have found this gateway with SENTINEL, and so can find another gateway."""
+    replicas: list[tuple[str, int]] = field(default_factory=list)
+    """The other `sentinels` that are alive (peers.py)."""
+
+    def address_for(self, session: SessionState) -> tuple[str, int]:
+        """The address of this gateway for a client."""
+        return self.address or session.server_address
 
 
 @dataclass(frozen=True)

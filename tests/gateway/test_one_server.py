@@ -119,7 +119,7 @@ async def test_a_gateway_lists_the_other_sentinels() -> None:
         identity = Identity(address=("a", 7), sentinels=[("a", 7), ("b", 8)])
         gateway.session = gateway.connect(Commands(db, gateway.metrics, lambda: 0, identity=identity))
         other = {b"name": b"b:8", b"ip": b"b", b"port": b"8", b"flags": b"sentinel"}
-        assert await gateway("SENTINEL SENTINELS mymaster", "SENTINEL REPLICAS mymaster") == [[other], []]
+        assert await gateway("SENTINEL SENTINELS mymaster") == [[other]]
 
 
 async def test_a_sentinel_client_that_is_never_silent_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:

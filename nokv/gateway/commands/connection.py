@@ -295,7 +295,7 @@ def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
 
 async def info(call: Call, request: Request) -> Reply:
     """INFO: all sections, or the requested ones. The counters of all connections need the right to monitor."""
-    session = call.session
+    session, identity = call.session, call.services.identity
     metrics, process = session.metrics, psutil.Process()
     rss, cpu, clients_max = process.memory_info().rss, os.times(), session.share.resources.connections.size
     uptime_s = (call.now_ms - call.services.started_ms) // 1000
@@ -332,10 +332,14 @@ async def info(call: Call, request: Request) -> Reply:
         "Keyspace": {},
     }
     if session.login.rights.monitor:
-        sections["Server"].update(process_id=process.pid, run_id=call.services.identity.run_id)
+        sections["Server"].update(process_id=process.pid, run_id=identity.run_id)
         sections["Memory"].update(used_memory=rss, used_memory_human=f"{rss / (1 << 20):.2f}M", used_memory_rss=rss)
     else:
         del sections["Clients"], sections["Stats"], sections["CPU"], sections["Keyspace"]
+    is_ready_check = session.library.startswith(b"ioredis") and len(request) == 1 and not session.has_sent_info
+    if is_ready_check and (identity.sentinels or session.client_host in identity.sentinel_hosts):
+        del sections["Replication"]["role"]  # ioredis refuses any other role than the one that it has asked for
+    session.has_sent_info = True
     wanted = {word.decode("latin-1").lower() for word in request[1:]}
     if wanted and wanted.isdisjoint(("all", "default", "everything")):
         sections = {name: fields for name, fields in sections.items() if name.lower() in wanted}
@@ -359,10 +363,11 @@ async def sentinel(call: Call, request: Request) -> Reply:
     identity, is_up = call.services.identity, call.session.login.users.reaches_quorum
     if is_up and len(identity.sentinel_hosts) < SENTINEL_HOSTS_MAX:
         identity.sentinel_hosts.add(call.session.client_host)
-    host, port = identity.address or call.session.server_address
+    host, port = identity.address_for(call.session)
+    replicas = (identity.replicas or [(host, port)]) if is_up else []  # some clients never read from a master
     nodes = len(call.services.channels.db.cluster.known_nodes())  # they vote, as sentinels do
     fields = {"ip": host, "port": port, "runid": identity.run_id, "flags": "master" if is_up else "s_down,master"}
-    fields |= {"num-slaves": 0, "num-other-sentinels": max(0, nodes - 1), "quorum": nodes // 2 + 1}
+    fields |= {"num-slaves": len(replicas), "num-other-sentinels": max(0, nodes - 1), "quorum": nodes // 2 + 1}
     state = {name.encode(): str(value).encode() for name, value in fields.items()}
     masters: dict[bytes, Reply] = {name: {b"name": name, **state} for name in map(str.encode, identity.sentinel_names)}
     match request[1].upper(), request[2:]:
@@ -374,15 +379,15 @@ async def sentinel(call: Call, request: Request) -> Reply:
             if name not in masters:
                 raise CommandError("ERR No such master with that name")
             if subcommand == b"SENTINELS":
-                return [_sentinel_state(*other) for other in identity.sentinels if other != (host, port)]
+                return [_instance(*other, b"sentinel") for other in identity.sentinels if other != (host, port)]
             if subcommand == b"MASTER" and not is_up:  # node-redis asks its next address only after an error
                 raise CommandError("CLUSTERDOWN the gateway reaches no quorum: ask another gateway")
-            return masters[name] if subcommand == b"MASTER" else []
+            return masters[name] if subcommand == b"MASTER" else [_instance(*one, b"slave") for one in replicas]
     return _help(request, b"SLAVES")
 
 
-def _sentinel_state(host: str, port: int) -> Reply:
-    return {b"name": f"{host}:{port}".encode(), b"ip": host.encode(), b"port": b"%d" % port, b"flags": b"sentinel"}
+def _instance(host: str, port: int, flags: bytes) -> Reply:
+    return {b"name": f"{host}:{port}".encode(), b"ip": host.encode(), b"port": b"%d" % port, b"flags": flags}
 
 
 SUBCOMMANDS: Final = {

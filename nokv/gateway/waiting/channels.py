@@ -13,7 +13,7 @@ import asyncio
 import logging
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from contextvars import Context
 from itertools import count, groupby
@@ -246,7 +246,11 @@ class Channels:
                     ts = changes[0].commit_ts
                     records = sorted((one.key, one.value) for one in changes if one.value is not None)
                     for _key, parts in groupby(records, lambda pair: pair[0][: len(self._prefix) + 8]):
-                        await self._deliver(b"".join([part.removeprefix(CONTINUED) for _, part in parts]), ts)
+                        record = b"".join([part.removeprefix(CONTINUED) for _, part in parts])
+                        try:
+                            await self.deliver(*_decode(record), ts)
+                        except msgspec.DecodeError as error:
+                            log.warning("a record under %r is not a message: %s", MESSAGES, error)
                     self._delivered_ts = ts
                     self._delivered.set()
         except nokv.NokvError as error:
@@ -263,13 +267,11 @@ class Channels:
             announcing.cancel()
             await self._notes.write(SUBJECT, encode(self.own_counts()), COUNTS_TTL_S)
 
-    async def _deliver(self, record: bytes, ts: int) -> None:
+    async def deliver(
+        self, channel: bytes, message: bytes, ts: int = 1 << 64, only: Container[Subscriber] | None = None
+    ) -> None:
+        """Send a message to the subscribers of this gateway that are older than `ts`, or `only` to some of them."""
         if not self.subscribers:
-            return
-        try:
-            channel, message = _decode(record)
-        except msgspec.DecodeError as error:
-            log.warning("a record under %r is not a message: %s", MESSAGES, error)
             return
         first = next(iter(next(iter(self.subscribers.values()))))
         users, time_slice = first.login.users, first.share.time_slice()
@@ -281,7 +283,7 @@ class Channels:
             for subscriber in list(self.subscribers.get(topic, ())):
                 if time_slice.is_over:
                     await time_slice.pause()
-                if ts <= subscriber.topics.get(topic, ts):
+                if ts <= subscriber.topics.get(topic, ts) or (only is not None and subscriber not in only):
                     continue
                 if subscriber.login.rights.read.has(channel):
                     subscriber.outlet.push(push)

@@ -10,6 +10,7 @@ import gc
 import logging
 import re
 import signal
+import socket
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from itertools import count
@@ -24,6 +25,7 @@ from nokv.gateway.data.sweeper import sweep_for_ever
 from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.patterns import NO_NAME
+from nokv.gateway.peers import Peers
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
 from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
@@ -42,6 +44,7 @@ START_ATTEMPTS: Final = 3
 """Number of requests for the users at the start, when the control plane may be electing a leader."""
 RETRY_S: Final = 0.2
 ATTEMPTS_PER_WARNING: Final = 10
+_ANY_HOST: Final = ("0.0.0.0", "::", "*")
 
 
 class GatewayService:
@@ -111,9 +114,11 @@ class GatewayService:
         async def serve(stack: AsyncExitStack) -> None:
             await self._connect(db)
             port = await self._listen(stack, server)
+            host = socket.gethostname() if self._host.strip("[]") in _ANY_HOST else self._host.strip("[]")
             async with asyncio.TaskGroup() as tasks:  # a bug in a task must end the gateway
                 tasks.create_task(self._users.follow(db.access.read, server.release_sentinel_clients))
                 tasks.create_task(sweep_for_ever(bulk_db))
+                tasks.create_task(Peers(commands.services, self._users, server.sessions, (host, port)).follow())
                 await on_listening(f"{self._host}:{port}")
 
         async with db, bulk_db, AsyncExitStack() as stack:
@@ -202,7 +207,7 @@ class GatewayService:
 
     def _reachable(self, setting: str, text: str) -> tuple[str, int]:
         host, port = _place(text)
-        if host.strip("[]") in ("0.0.0.0", "::", "*") or not port:
+        if host.strip("[]") in _ANY_HOST or not port:
             raise ProcessRefused(f"{self._name(setting)}: no client can reach {text}", EXIT_CONFIG)
         return host.strip("[]"), port
 

@@ -1,0 +1,93 @@
+"""Lets Sentinel clients find a gateway, and leave it when its machine falls silent. Each gateway is a sentinel that
+names itself as the master, and learns from notes which other gateways are alive.
+
+- Only a gateway whose notes have been seen can be announced as silent. Version 0.5 writes none.
+- Silence is counted in reads of a gateway with a quorum, so its own outage or pause announces nothing.
+- Events go only to the subscribers of this gateway, because every other gateway sends its own.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from nokv.gateway.call import Services, SessionState
+from nokv.gateway.notes import Notes
+from nokv.gateway.security.users import Users
+
+SUBJECT: Final = b"gateways"
+ROUND_S: Final = 1.0
+NOTE_TTL_S: Final = 3.0
+SILENT_ROUNDS: Final = 7
+"""Reads without a gateway's note until it is announced. They take longer than noticing the loss of the quorum."""
+
+
+class Peer(msgspec.Struct, array_like=True, frozen=True):
+    """The note of a gateway."""
+
+    run_id: str
+    address: tuple[str, int]
+    names: list[str]
+    """The masters as which clients may use it. Without any, its silence must not make ioredis reconnect."""
+    has_stopped: bool = False
+
+
+class Peers:
+    """Watches the other gateways for the gateway at `address`, and keeps `Identity.replicas` current."""
+
+    def __init__(
+        self, services: Services, users: Users, sessions: Mapping[int, SessionState], address: tuple[str, int]
+    ) -> None:
+        self._identity, self._channels = services.identity, services.channels
+        self._users, self._sessions, self._address = users, sessions, services.identity.address or address
+        self._notes: Final = Notes(services.channels.db)
+        self._known: dict[str, tuple[Peer, int]] = {}
+        """By run id, with the number of reads that have missed the note."""
+
+    async def follow(self) -> None:
+        """Exchange notes until the task is cancelled. The clients of a stopped gateway need no event."""
+        try:
+            while True:
+                await self.exchange()
+                await asyncio.sleep(ROUND_S)
+        finally:
+            if self._identity.sentinels or self._identity.sentinel_hosts:
+                await self._write(has_stopped=True)
+
+    async def exchange(self) -> None:
+        """Renew this gateway's note, read the others, and announce the changes."""
+        identity = self._identity
+        is_needed = identity.sentinels or identity.sentinel_hosts or self._channels.subscribers
+        if not (is_needed and self._users.reaches_quorum):
+            self._known = {run_id: (peer, 0) for run_id, (peer, _) in self._known.items() if is_needed}
+            return
+        await self._write(has_stopped=False)
+        peers = [msgspec.msgpack.decode(note, type=Peer) for note in await self._notes.read(SUBJECT)]
+        known = {run_id: (peer, missed + 1) for run_id, (peer, missed) in self._known.items()}
+        known |= {peer.run_id: (peer, 0) for peer in peers}
+        self._known = {
+            run_id: one for run_id, one in known.items() if one[1] < SILENT_ROUNDS and not one[0].has_stopped
+        }
+        listed, serving = set(identity.replicas), {peer.address for peer in peers if not peer.has_stopped}
+        identity.replicas[:] = [address for address in identity.sentinels if address in serving]
+        silent = [peer for peer, missed in known.values() if missed == SILENT_ROUNDS]
+        down = {peer.address for peer in silent if peer.address in identity.sentinels} - serving
+        for name in identity.sentinel_names:  # node-redis updates its replicas after +slave and +sdown
+            for channel, addresses in (b"+slave", set(identity.replicas) - listed), (b"+sdown", down):
+                for host, port in addresses:
+                    await self._announce(channel, f"slave {host}:{port} {host} {port} @ {name}")
+            for host, port in {peer.address for peer in silent if name in peer.names}:
+                await self._announce(b"+switch-master", f"{name} {host} {port}")
+
+    async def _write(self, *, has_stopped: bool) -> None:
+        names = list(self._identity.sentinel_names) if self._identity.sentinel_hosts else []
+        note = Peer(self._identity.run_id, self._address, names, has_stopped)
+        await self._notes.write(SUBJECT, msgspec.msgpack.encode(note), NOTE_TTL_S)
+
+    async def _announce(self, channel: bytes, text: str) -> None:
+        """Send an event. It ends with the master's address, which depends on the connection."""
+        subscribed = [session for session in self._sessions.values() if session.subscriber.topics]
+        for host, port in {self._identity.address_for(session) for session in subscribed}:
+            group = {one.subscriber for one in subscribed if self._identity.address_for(one) == (host, port)}
+            await self._channels.deliver(channel, f"{text} {host} {port}".encode(), only=group)

@@ -215,6 +215,7 @@ def redis_programs(rng: Random) -> Iterator[Command]:
     command = ".venv/bin/python", "-m", "ops.redis_programs"
     yield *command, "--restarts=10", "celery-acks-late"
     yield *command, "--sentinel", "celery-acks-late"
+    yield ".venv/bin/python", "-m", "ops.redis_programs.silence"
     # Programs for Node.js run apart, so that a machine without npm skips only them.
     for installer in ("pip", "npm"):
         names = [name for name, program in REDIS_PROGRAMS.items() if program.libraries.installer == installer]

@@ -63,19 +63,25 @@ def restarting_node(directory: Path, restarts: int) -> Iterator[Server]:
 
 
 @contextmanager
-def sentinels(directory: Path) -> Iterator[Server]:
-    """Run three nodes with their own gateways. The leader's gateway is listed first, and dies with its node."""
+def sentinels(directory: Path, *, falls_silent: bool = False) -> Iterator[Server]:
+    """Run three nodes with their own gateways. The leader's gateway is listed first, and dies with its node.
+    `falls_silent`: their processes are suspended instead."""
+
+    def suspend() -> None:
+        silence.enter_context(suspended(*leader.processes()))
+
     with closing(PortLease(3)) as lease:
+        listed = ",".join(f"127.0.0.1:{port}" for port in lease.ports)
         nodes = LocalCluster(nodes=3, data_dir=directory, settings={"schedule.spread_leaders": False})
         ports = dict(zip(nodes.nodes, lease.ports, strict=True))
         for node, port in ports.items():
-            node.add_arguments("--redis", f"127.0.0.1:{port}")
-        with nodes:
+            node.add_arguments("--redis", f"127.0.0.1:{port}", "--set", f"redis.sentinels={listed}")
+        with nodes, ExitStack() as silence:
             for node, port in ports.items():
                 _wait_for_port(node.is_running, port)
             leader = _only_leader(nodes)
             first = ports.pop(leader)
-            yield Server(first, leader.kill, sentinels=[first, *ports.values()])
+            yield Server(first, suspend if falls_silent else leader.kill, sentinels=[first, *ports.values()])
 
 
 @contextmanager

@@ -51,6 +51,7 @@ def test_a_worker_that_has_ended_fails_the_program(run: Run, worker: subprocess.
 
 def test_soak_runs_each_program() -> None:
     commands = [*soak.WITH_PROCESSES["redis programs"](Random(1)), *soak.backlogs(Random(1))]
+    assert (".venv/bin/python", "-m", "ops.redis_programs.silence") in commands
     assert {word for command in commands for word in command[3:]} == {
         *PROGRAMS,
         "--outage-s=8",

@@ -129,7 +129,7 @@ async def test_a_sentinel_client_that_is_never_silent_is_disconnected(monkeypatc
     server = Server("127.0.0.1", 0, gateway.commands, gateway.metrics, users=gateway.users)
     async with gateway.db, asyncio.timeout(30):
         reader, writer = await asyncio.open_connection("127.0.0.1", await server.start())
-        writer.write(b"SENTINEL REPLICAS mymaster\r\n")
+        writer.write(b"SENTINEL SENTINELS mymaster\r\n")
         await reader.readline()
         server.release_sentinel_clients(35)
         assert await reader.read() == b""

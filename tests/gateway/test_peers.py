@@ -52,6 +52,7 @@ class Gateway:
 async def gateways() -> AsyncIterator[tuple[Gateway, Gateway]]:
     store = MemoryGateway()
     async with store.db:
+        await store.db.connect()
         a, b = Gateway(store, "a"), Gateway(store, "b")
         await a.ask("PSUBSCRIBE +*")
         yield a, b

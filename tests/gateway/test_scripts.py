@@ -223,6 +223,7 @@ async def test_one_user_does_not_get_all_processes(gateway: MemoryGateway, monke
 async def test_a_loaded_script_runs_on_other_gateways_until_any_of_them_flushes() -> None:
     gateway, sha = MemoryGateway(), cache.sha_of(b"return 7").decode()
     async with gateway.db:
+        await gateway.db.connect()
         second, third, fourth = (gateway.connect(gateway.other_gateway()) for _ in range(3))
         await gateway('SCRIPT LOAD "return 7"')
         assert await gateway(f"EVALSHA {sha} 0", session=second) == [7]
@@ -236,6 +237,7 @@ async def test_a_loaded_script_runs_on_other_gateways_until_any_of_them_flushes(
 async def test_shared_scripts_belong_to_one_user_and_have_a_limit() -> None:
     small, large = b"return 1", b"return 2".ljust(cache.SHARED_BYTES_MAX + 1)
     async with MemoryGateway().db as db:
+        await db.connect()
         first, second = cache.ScriptCache(db), cache.ScriptCache(db)
         for text in small, large:
             await first.share("ada", text)

@@ -41,7 +41,7 @@ class KeySet:
         at = bisect_right(bounds, start)
         return at % 2 == 1 and (at == len(bounds) or b"" < end <= bounds[at])
 
-    def first_missing(self, keys: Sequence[bytes]) -> bytes | None:
+    def first_missing(self, keys: Iterable[bytes]) -> bytes | None:
         """The first of the keys that is not in the set, or None."""
         bounds = self._bounds
         for key in keys:

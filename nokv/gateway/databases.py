@@ -11,6 +11,7 @@ from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 from nokv.gateway.notes import Notes
+from nokv.proto.region import prefix_end
 
 DATABASES: Final = 16
 """Number of databases, which is the default of Redis."""
@@ -34,7 +35,7 @@ class Database:
     def ranges(self, prefix: bytes = b"") -> list[tuple[bytes, bytes | None]]:
         """The ranges (start, end) of the database's keys that begin with `prefix`, in key order."""
         start = self.prefix + prefix
-        end = _end_of(start)
+        end = prefix_end(start) or None
         if self.number:
             return [(start, end)]
         parts = [(start, min(end or PREFIX, PREFIX)), (max(start, PREFIX_END), end)]
@@ -78,12 +79,6 @@ def copy_options(options: Sequence[bytes], database: Database) -> tuple[Database
         else:
             raise CommandError(SYNTAX_ERROR)
     return database, replace
-
-
-def _end_of(prefix: bytes) -> bytes | None:
-    """The first key after all keys that begin with `prefix`. None if no key can follow the keys with this prefix."""
-    short = prefix.rstrip(b"\xff")
-    return short[:-1] + bytes([short[-1] + 1]) if short else None
 
 
 class Cursors:

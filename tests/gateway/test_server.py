@@ -20,6 +20,7 @@ from redis.retry import Retry
 
 import nokv
 from nokv.gateway import server as server_module
+from nokv.gateway.security.users import Users
 from nokv.testing import LocalCluster
 from nokv.testing.ports import PortLease
 from tests.gateway.memory_gateway import serving
@@ -94,10 +95,11 @@ async def test_hello_changes_the_protocol_from_its_reply_on() -> None:
         assert found.endswith(b"$-1\r\n+OK\r\n")
 
 
-async def test_an_idle_connection_is_closed_without_an_error() -> None:
+async def test_a_connection_without_a_login_is_closed_without_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client would take the error for the reply to its next command."""
-    async with serving(idle_s=0.05) as (port, _metrics):
-        assert await talk(port, b"PING\r\n*1\r\n") == b"+PONG\r\n"
+    monkeypatch.setattr(server_module, "LOGIN_S", 0.05)
+    async with serving(users=Users(lambda: 0.0, always_required=True)) as (port, _metrics):
+        assert await talk(port, b"RESET\r\n*1\r\n") == b"+RESET\r\n"
 
 
 async def test_a_client_that_reads_no_replies_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:

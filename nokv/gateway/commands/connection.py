@@ -10,14 +10,7 @@ from typing import Final
 import psutil
 
 import nokv
-from nokv.gateway.arguments import (
-    SYNTAX_ERROR,
-    CommandError,
-    number_in,
-    subcommand_error,
-    subcommand_syntax_error,
-    wrong_number,
-)
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, subcommand_error, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.commands import sort
 from nokv.gateway.commands.info import COMMAND_INFO
@@ -67,7 +60,7 @@ _NAME: Final = re.compile(rb"[!-~]*")
 
 async def ping(_call: Call, request: Request) -> Reply:
     if len(request) > 2:
-        raise wrong_number(b"ping")
+        raise CommandError("ERR wrong number of arguments for 'ping' command")
     return request[1] if len(request) == 2 else Status("PONG")
 
 
@@ -115,10 +108,7 @@ async def _check_settings(call: Call, words: Request) -> None:
 
 async def _settings(call: Call, patterns: Request) -> Reply:
     found: set[bytes] = set()
-    time_slice = call.session.share.time_slice()
-    for word in patterns:
-        if time_slice.is_over:
-            await time_slice.pause()
+    async for word in call.session.share.time_slice().paced(patterns):
         found.update(filter(pattern_of(word.lower(), _NAME_BYTES_MAX).fullmatch, SETTINGS))
     return {name: value for name, value in SETTINGS.items() if name in found}
 
@@ -206,10 +196,7 @@ def _unblock(session: SessionState, word: bytes, reason: bytes) -> int:
 
 async def _descriptions(call: Call, sessions: Iterable[SessionState]) -> Text:
     lines = bytearray()
-    time_slice = call.session.share.time_slice()
-    for session in sessions:
-        if time_slice.is_over:
-            await time_slice.pause()
+    async for session in call.session.share.time_slice().paced(sessions):
         lines += session.description(call.now_ms)
         call.session.share.hold(Buffer.REPLIES, len(lines))
     return Text(lines)

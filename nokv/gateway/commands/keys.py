@@ -105,23 +105,13 @@ async def move(call: Call, request: Request) -> Reply:
 
 
 async def ttl(call: Call, request: Request) -> Reply:
-    """TTL returns seconds, and PTTL milliseconds. -1: the key does not expire. -2: there is no such key."""
+    """TTL and EXPIRETIME return seconds, from now or since 1970, and PTTL and PEXPIRETIME milliseconds.
+    -1: the key does not expire. -2: there is no such key."""
     if not (expire_ms := call.store.expire_ms(request[1])):
         return -2 if call.store.kind(request[1]) is None else -1
-    left_ms = max(0, expire_ms - call.store.now_ms)
-    return left_ms if request[0][:1].upper() == b"P" else (left_ms + 500) // 1000
-
-
-async def expiretime(call: Call, request: Request) -> Reply:
-    """EXPIRETIME returns seconds since 1970, and PEXPIRETIME milliseconds. -1: the key does not expire. -2: there is
-    no such key."""
-    if call.store.kind(request[1]) is None:
-        return -2
-    expire_ms = call.store.expire_ms(request[1])
-    if not expire_ms:
-        return -1
-    expire_ms += call.now_ms - call.store.now_ms
-    return expire_ms if request[0][:1].upper() == b"P" else (expire_ms + 500) // 1000
+    name, left_ms = request[0].upper(), expire_ms - call.store.now_ms
+    time_ms = call.now_ms + left_ms if name.endswith(b"TIME") else max(0, left_ms)
+    return time_ms if name.startswith(b"P") else (time_ms + 500) // 1000
 
 
 async def expire(call: Call, request: Request) -> Reply:
@@ -316,8 +306,8 @@ COMMANDS: Final = {
     b"COPY": Command(copy),
     b"TTL": Command(ttl),
     b"PTTL": Command(ttl),
-    b"EXPIRETIME": Command(expiretime),
-    b"PEXPIRETIME": Command(expiretime),
+    b"EXPIRETIME": Command(ttl),
+    b"PEXPIRETIME": Command(ttl),
     b"EXPIRE": Command(expire),
     b"PEXPIRE": Command(expire),
     b"EXPIREAT": Command(expire),

@@ -24,9 +24,7 @@ async def publish(call: Call, request: Request) -> Reply:
     receivers = await channels.publish(call.store, channel, request[2], time_slice)
     for other in await channels.other_counts(COUNTS_PAUSE_S):
         receivers += other.channels.get(channel, 0)
-        for glob, users in other.patterns.items():
-            if time_slice.is_over:
-                await time_slice.pause()
+        async for glob, users in time_slice.paced(other.patterns.items()):
             if _cached_pattern(glob, CHANNEL_BYTES_MAX).fullmatch(channel):
                 receivers += sum(call.session.login.users.may_read(user, channel) for user in users)
     return receivers
@@ -42,16 +40,11 @@ async def pubsub(call: Call, request: Request) -> Reply:
         case b"CHANNELS" | b"NUMPAT" as name, globs if len(globs) <= (name == b"CHANNELS"):
             pattern = pattern_of(globs[0] if globs else b"*", CHANNEL_BYTES_MAX)
             groups = [one.patterns if name == b"NUMPAT" else one.channels for one in (local.own_counts(), *others)]
-            for topic in dict.fromkeys(topic for group in groups for topic in group):
-                if time_slice.is_over:
-                    await time_slice.pause()
-                if readable.has(topic) and pattern.fullmatch(topic):
-                    found.append(topic)
+            topics = time_slice.paced(dict.fromkeys(topic for group in groups for topic in group))
+            found = [topic async for topic in topics if readable.has(topic) and pattern.fullmatch(topic)]
             return len(found) if name == b"NUMPAT" else found
         case b"NUMSUB", channels:
-            for channel in channels:
-                if time_slice.is_over:
-                    await time_slice.pause()
+            async for channel in time_slice.paced(channels):
                 count = len(local.subscribers.get(Topic(channel, False), ()))
                 count += sum(other.channels.get(channel, 0) for other in others)
                 found += channel, count if readable.has(channel) else 0
@@ -84,10 +77,7 @@ async def answer_subscriber(session: SessionState, channels: Channels, request: 
         names = names or [topic.name for topic in subscriber.topics if topic.is_pattern == is_pattern]
         if not names:
             yield Push([name.lower(), None, len(subscriber.topics)])
-    time_slice = session.share.time_slice()
-    for channel in names:
-        if time_slice.is_over:
-            await time_slice.pause()
+    async for channel in session.share.time_slice().paced(names):
         if adds:
             await channels.listen()
             channels.subscribe(subscriber, Topic(channel, is_pattern))

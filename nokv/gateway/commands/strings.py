@@ -5,15 +5,7 @@ from contextlib import suppress
 from decimal import Decimal, InvalidOperation, localcontext
 from typing import Final
 
-from nokv.gateway.arguments import (
-    SYNTAX_ERROR,
-    CommandError,
-    invalid_expiry,
-    number_in,
-    set_options,
-    ttl_ms_of,
-    wrong_number,
-)
+from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, invalid_expiry, number_in, set_options, ttl_ms_of
 from nokv.gateway.call import Call, Command, Request
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import BOXED, Kind
@@ -207,7 +199,7 @@ async def setrange(call: Call, request: Request) -> Reply:
 
 def _pairs(request: Request) -> list[tuple[bytes, bytes]]:
     if len(request) % 2 == 0:
-        raise wrong_number(request[0])
+        raise CommandError(f"ERR wrong number of arguments for '{request[0].decode().lower()}' command")
     return list(zip(request[1::2], request[2::2], strict=True))
 
 

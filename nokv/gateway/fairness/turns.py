@@ -8,7 +8,7 @@ work runs in short turns, and pauses while small commands are in progress.
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from time import perf_counter
 from typing import Final, TypeVar
@@ -104,6 +104,13 @@ class TimeSlice:
     def extend(self, waited_s: float) -> None:
         """Do not count time in which the loop has waited for the cluster."""
         self._end_s += waited_s
+
+    async def paced(self, items: Iterable[T]) -> AsyncIterator[T]:
+        """The items of a loop, which pauses whenever its slice is over."""
+        for item in items:
+            if self.is_over:
+                await self.pause()
+            yield item
 
     async def pause(self) -> None:
         """Wait for the next turn."""

@@ -52,11 +52,7 @@ def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -
         check_keys(rights.read if is_read else rights.write, keys)
     if name in (b"PUBLISH", b"SUBSCRIBE"):
         allowed, channels = (rights.write, request[1:2]) if name == b"PUBLISH" else (rights.read, request[1:])
-        if (channel := allowed.first_missing(channels)) is not None:
-            raise PermissionRefusedError(
-                "NOPERM this user has no permissions to access one of the channels used as arguments",
-                key=printable(channel),
-            )
+        check_keys(allowed, channels, "channels")
     if name in _WRITES_ALL:
         ranges = database.ranges() if name == b"FLUSHDB" else [(b"", None)]
         if not all(rights.write.has_range(start, end or b"") for start, end in ranges):
@@ -64,14 +60,12 @@ def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -
             raise PermissionRefusedError(f"NOPERM this user has no permissions to run the '{command}' command")
 
 
-def check_keys(allowed: KeySet, keys: Iterable[bytes]) -> None:
-    """Check that all keys are allowed.
+def check_keys(allowed: KeySet, keys: Iterable[bytes], what: str = "keys") -> None:
+    """Check that all keys, or channels, are allowed.
 
     Raises:
         PermissionRefusedError: a key is not.
     """
-    for key in keys:
-        if not allowed.has(key):
-            raise PermissionRefusedError(
-                "NOPERM this user has no permissions to access one of the keys used as arguments", key=printable(key)
-            )
+    if (key := allowed.first_missing(keys)) is not None:
+        text = f"NOPERM this user has no permissions to access one of the {what} used as arguments"
+        raise PermissionRefusedError(text, key=printable(key))

@@ -205,22 +205,17 @@ async def pop(call: Call, request: Request) -> Reply:
     return values if len(request) == 3 else values[0]
 
 
-async def blocking_pop(call: Call, request: Request) -> Reply:
-    """BLPOP and BRPOP."""
-    keys, timeout_s = request[1:-1], timeout_in(request[-1])
+async def pop_first(call: Call, request: Request) -> Reply:
+    """BLPOP, BRPOP, LMPOP and BLMPOP, which pop from the first key that has a list."""
+    if is_single := (name := request[0].upper()) in (b"BLPOP", b"BRPOP"):
+        keys, end, count = request[1:-1], b"LEFT" if name == b"BLPOP" else b"RIGHT", 1
+    else:
+        keys, end, count = multi_pop_arguments(request, ENDS)
+    timeout_s = None if name == b"LMPOP" else timeout_in(request[-1 if is_single else 1])
     for key in call.keys_to_try(request, keys, Kind.LIST):
         if (items := call.store.find(key, Kind.LIST)) is not None:
-            return [call.database.name_of(key), *await _take(call, items, 1, left=request[0].upper() == b"BLPOP")]
-    return Blocked(keys, timeout_s, request) if call.may_block else NO_LIST
-
-
-async def lmpop(call: Call, request: Request) -> Reply:
-    """LMPOP and BLMPOP."""
-    keys, end, count = multi_pop_arguments(request, ENDS)
-    timeout_s = timeout_in(request[1]) if request[0].upper() == b"BLMPOP" else None
-    for key in call.keys_to_try(request, keys, Kind.LIST):
-        if (items := call.store.find(key, Kind.LIST)) is not None:
-            return [call.database.name_of(key), await _take(call, items, count, left=end == b"LEFT")]
+            values = await _take(call, items, count, left=end == b"LEFT")
+            return [call.database.name_of(key), values[0] if is_single else values]
     return Blocked(keys, timeout_s, request) if call.may_block and timeout_s is not None else NO_LIST
 
 
@@ -402,8 +397,7 @@ def _searched(items: Collection, requests: Sequence[Request]) -> Iterator[bytes]
 COMMANDS: Final = {
     **dict.fromkeys((b"LPUSH", b"RPUSH", b"LPUSHX", b"RPUSHX"), Command(push)),
     **dict.fromkeys((b"LPOP", b"RPOP"), Command(pop, _popped)),
-    **dict.fromkeys((b"BLPOP", b"BRPOP"), Command(blocking_pop, _popped)),
-    **dict.fromkeys((b"LMPOP", b"BLMPOP"), Command(lmpop, _popped)),
+    **dict.fromkeys((b"BLPOP", b"BRPOP", b"LMPOP", b"BLMPOP"), Command(pop_first, _popped)),
     **dict.fromkeys(
         (b"LMOVE", b"BLMOVE", b"RPOPLPUSH", b"BRPOPLPUSH"), Command(lmove, partial(_popped, only_source=True))
     ),

@@ -280,9 +280,7 @@ class Channels:
         for topic in await self._topics_of(channel, time_slice):
             words = [b"pmessage", topic.name] if topic.is_pattern else [b"message"]
             push = Push([*words, channel, message])
-            for subscriber in list(self.subscribers.get(topic, ())):
-                if time_slice.is_over:
-                    await time_slice.pause()
+            async for subscriber in time_slice.paced(list(self.subscribers.get(topic, ()))):
                 if ts <= subscriber.topics.get(topic, ts) or (only is not None and subscriber not in only):
                     continue
                 if subscriber.login.rights.read.has(channel):
@@ -296,13 +294,8 @@ class Channels:
         subscriber.outlet.disconnect()
 
     async def _topics_of(self, channel: bytes, time_slice: TimeSlice) -> list[Topic]:
-        topics = [Topic(channel, False)]
-        for topic, pattern in list(self._patterns.items()):
-            if time_slice.is_over:
-                await time_slice.pause()
-            if pattern.fullmatch(channel):
-                topics.append(topic)
-        return topics
+        patterns = time_slice.paced(list(self._patterns.items()))
+        return [Topic(channel, False), *[topic async for topic, pattern in patterns if pattern.fullmatch(channel)]]
 
 
 def check_channel(name: bytes) -> None:

@@ -119,10 +119,8 @@ async def _union(call: Call, arguments: _Arguments) -> dict[bytes, float]:
     aggregate, time_slice = _AGGREGATES[arguments.aggregate], call.session.share.time_slice()
     for source in arguments.inputs:
         async for page in source.pages(call):
-            for member, score in page.items():
+            async for member, score in time_slice.paced(page.items()):
                 scores[member] = aggregate(scores[member], score) if member in scores else score
-            if time_slice.is_over:
-                await time_slice.pause()
     return scores
 
 
@@ -132,14 +130,12 @@ async def _filter_first(call: Call, arguments: _Arguments, *, subtracts: bool) -
     aggregate, time_slice = _AGGREGATES[arguments.aggregate], call.session.share.time_slice()
     async for page in arguments.inputs[0].pages(call):
         kept = page
-        for source in arguments.inputs[1:]:
+        async for source in time_slice.paced(arguments.inputs[1:]):
             found = await source.among(list(kept))
             if subtracts:
                 kept = {member: score for member, score in kept.items() if member not in found}
             else:
                 kept = {member: aggregate(kept[member], score) for member, score in found.items()}
-            if time_slice.is_over:
-                await time_slice.pause()
         scores |= kept
         if 0 < arguments.limit <= len(scores):
             break

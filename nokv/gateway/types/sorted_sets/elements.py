@@ -134,26 +134,19 @@ async def zpop(call: Call, request: Request) -> Reply:
     return reply_of(call, items, with_scores=True) if len(request) > 2 else [items[0].member, items[0].score]
 
 
-async def bzpop(call: Call, request: Request) -> Reply:
-    """BZPOPMIN and BZPOPMAX."""
-    keys, timeout_s = request[1:-1], timeout_in(request[-1])
-    for key in call.keys_to_try(request, keys, Kind.ZSET):
-        if (zset := SortedSet.find(call, key)) is not None:
-            [item] = await zset.pop(call, 1, reverse=request[0].upper() == b"BZPOPMAX")
-            return [call.database.name_of(key), item.member, item.score]
-    return Blocked(keys, timeout_s, request) if call.may_block else NO_LIST
-
-
-async def zmpop(call: Call, request: Request) -> Reply:
-    """ZMPOP and BZMPOP."""
-    blocks = request[0].upper() == b"BZMPOP"
-    keys, end, count = multi_pop_arguments(request, (b"MIN", b"MAX"))
-    timeout_s = timeout_in(request[1]) if blocks else 0
+async def pop_first(call: Call, request: Request) -> Reply:
+    """BZPOPMIN, BZPOPMAX, ZMPOP and BZMPOP, which pop from the first key that has a sorted set."""
+    if is_single := (name := request[0].upper()).startswith(b"BZPOP"):
+        keys, end, count = request[1:-1], name.removeprefix(b"BZPOP"), 1
+    else:
+        keys, end, count = multi_pop_arguments(request, (b"MIN", b"MAX"))
+    timeout_s = None if name == b"ZMPOP" else timeout_in(request[-1 if is_single else 1])
     for key in call.keys_to_try(request, keys, Kind.ZSET):
         if (zset := SortedSet.find(call, key)) is not None:
             items = await zset.pop(call, count, reverse=end == b"MAX")
-            return [call.database.name_of(key), [[member, score] for score, member in items]]
-    return Blocked(keys, timeout_s, request) if blocks and call.may_block else NO_LIST
+            pairs: list[list[Reply]] = [[member, score] for score, member in items]
+            return [call.database.name_of(key), *(pairs[0] if is_single else [pairs])]
+    return Blocked(keys, timeout_s, request) if call.may_block and timeout_s is not None else NO_LIST
 
 
 async def zrandmember(call: Call, request: Request) -> Reply:
@@ -218,10 +211,7 @@ COMMANDS: Final = {
     b"ZREVRANK": Command(zrank, _ranked),
     b"ZPOPMIN": Command(zpop),
     b"ZPOPMAX": Command(zpop),
-    b"BZPOPMIN": Command(bzpop),
-    b"BZPOPMAX": Command(bzpop),
-    b"ZMPOP": Command(zmpop),
-    b"BZMPOP": Command(zmpop),
+    **dict.fromkeys((b"BZPOPMIN", b"BZPOPMAX", b"ZMPOP", b"BZMPOP"), Command(pop_first)),
     b"ZRANDMEMBER": Command(zrandmember),
     b"ZSCAN": Command(zscan),
 }

@@ -180,9 +180,8 @@ class SortedSet:
 
     async def put(self, call: Call, items: Iterable[Item], old: Mapping[bytes, float | None]) -> None:
         """Add or move distinct members. `old` has the scores of those that exist."""
-        collection, moved, time_slice = self.collection, list[bytes](), call.session.share.time_slice()
-        changes: list[Change] = []
-        for item in items:
+        collection, moved, changes = self.collection, list[bytes](), list[Change]()
+        async for item in call.session.share.time_slice().paced(items):
             rest = item.member[HEAD_BYTES:]
             self._state.reference = self._state.reference or rest[:REFERENCE_BYTES_MAX]
             if (old_score := old.get(item.member)) is None:
@@ -195,8 +194,6 @@ class SortedSet:
             collection.put(member_subkey(item.member), position)
             self._bounds.include(position)
             changes.append((position, 1))
-            if time_slice.is_over:
-                await time_slice.pause()
         await self._bounds.removed(collection, moved)
         await self.index.update(changes)
         collection.state = encode(self._state)
@@ -227,13 +224,11 @@ class SortedSet:
             return False
         if not items:
             return False
-        changes, time_slice = list[Change](), call.session.share.time_slice()
-        for item in items:
+        changes: list[Change] = []
+        async for item in call.session.share.time_slice().paced(items):
             self.collection.delete(position := self.position(item))
             changes.append((position, -1))
             self.collection.delete(member_subkey(item.member))
-            if time_slice.is_over:
-                await time_slice.pause()
         self.collection.length -= len(items)
         await self.index.update(changes)
         return self.length > 0

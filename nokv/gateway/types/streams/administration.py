@@ -146,15 +146,13 @@ async def _describe_stream(call: Call, stream: Stream, request: Request) -> Repl
 
 
 async def _describe_group(call: Call, group: Group, count: int) -> Reply:
-    consumers, time_slice = list[Reply](), call.session.share.time_slice()
-    for consumer in await group.consumers():
+    consumers: list[Reply] = []
+    async for consumer in call.session.share.time_slice().paced(await group.consumers()):
         own = await group.pending(count, consumer=consumer.name)
         rows: Reply = [[text_of(entry_id), one.time_ms, one.count] for entry_id, one in own.items()]
         consumers.append(
             {b"name": consumer.name, b"seen-time": consumer.seen_ms, b"pel-count": consumer.pending, b"pending": rows}
         )
-        if time_slice.is_over:
-            await time_slice.pause()
     pending = await group.pending(count)
     return {
         b"name": group.state.name,

@@ -166,9 +166,4 @@ class Stream:
 
 async def replies_of(call: Call, entries: Sequence[Entry]) -> list[Reply]:
     """Any number of entries in a reply."""
-    replies, time_slice = list[Reply](), call.session.share.time_slice()
-    for entry in entries:
-        replies.append(entry.reply())
-        if time_slice.is_over:
-            await time_slice.pause()
-    return replies
+    return [entry.reply() async for entry in call.session.share.time_slice().paced(entries)]

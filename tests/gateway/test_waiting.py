@@ -76,7 +76,7 @@ async def gateways(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Gateways]:
         both = Gateways(clients)
         for _ in range(2):
             commands = Commands(await servers.enter_async_context(AsyncMemoryClient(store)), both.metrics, lambda: 0)
-            await commands.db.connect()
+            await commands.services.db.connect()
             one = server.Server("127.0.0.1", 0, commands, both.metrics, users=both.users)
             both.ports.append(await one.start())
             both.servers.append(one)

@@ -69,16 +69,12 @@ class Disk(Protocol):
         """Cut a file to its first `length` bytes."""
         ...
 
-    def rename(self, old: str, new: str) -> None:
-        """Give a file another name, replacing a file of that name, atomically."""
-        ...
-
     def remove(self, name: str) -> None:
         """Delete a file."""
         ...
 
     def sync_directory(self) -> None:
-        """Make created, renamed and removed names durable."""
+        """Make created and removed names durable."""
         ...
 
     def record_damage(self, text: str) -> None:
@@ -254,15 +250,6 @@ class RealDisk:
         except OSError as error:
             raise_os_error(error, f"truncating {self.path / name}")
 
-    def rename(self, old: str, new: str) -> None:
-        """Give a file another name, atomically."""
-        try:
-            os.replace(self.path / old, self.path / new)
-        except OSError as error:
-            raise_os_error(error, f"renaming {self.path / old}")
-        self._release(new)
-        self._release(old)
-
     def remove(self, name: str) -> None:
         """Delete a file. Another thread frees its space, which takes about half a millisecond for each MiB."""
         try:
@@ -278,7 +265,7 @@ class RealDisk:
         threading.Thread(target=os.close, args=(handle,), name="free", daemon=True).start()
 
     def sync_directory(self) -> None:
-        """Make created, renamed and removed names durable."""
+        """Make created and removed names durable."""
         sync_directory(self.path)
 
     def record_damage(self, text: str) -> None:
@@ -392,13 +379,6 @@ class OverlayDisk:
     def truncate(self, name: str, length: int) -> None:
         """Cut a file, in memory only."""
         del self._lift(name)[length:]
-
-    def rename(self, old: str, new: str) -> None:
-        """Give a file another name, in memory only."""
-        content = self._lift(old)
-        self.remove(old)
-        self._names.add(new)
-        self._above[new] = content
 
     def remove(self, name: str) -> None:
         """Delete a file, in memory only."""

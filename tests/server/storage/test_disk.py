@@ -40,17 +40,15 @@ def test_files_can_be_created_appended_to_and_read(disk: Disk) -> None:
     disk.close()
 
 
-def test_files_can_be_truncated_renamed_and_removed(disk: Disk) -> None:
+def test_files_can_be_truncated_and_removed(disk: Disk) -> None:
     for name in ("a", "b"):
         disk.create(name)
         disk.append(name, name.encode() * 10)
     disk.truncate("a", 4)
     disk.append("a", b"!")
     assert disk.read("a", 0, 100) == b"aaaa!"
-    disk.rename("a", "b")
+    disk.remove("a")
     assert disk.names() == ["b"]
-    disk.append("b", b"?")
-    assert disk.read("b", 0, 100) == b"aaaa!?"
     disk.remove("b")
     assert disk.names() == []
     disk.create("b")
@@ -67,7 +65,6 @@ def test_missing_and_existing_files_are_errors(disk: Disk) -> None:
         lambda: disk.append("x", b"1"),
         lambda: disk.sync("x"),
         lambda: disk.truncate("x", 0),
-        lambda: disk.rename("x", "y"),
         lambda: disk.remove("x"),
     ):
         with pytest.raises(StorageError):
@@ -153,7 +150,7 @@ def test_other_failures_are_not_a_full_disk(tmp_path: Path, monkeypatch: pytest.
         assert not isinstance(caught.value, OutOfSpaceError)
 
 
-@pytest.mark.parametrize("change", [("remove", "a"), ("rename", "a", "b"), ("close",)], ids=lambda change: change[0])
+@pytest.mark.parametrize("change", [("remove", "a"), ("close",)], ids=lambda change: change[0])
 def test_a_handle_stays_open_until_its_sync_has_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, ...]
 ) -> None:
@@ -290,12 +287,12 @@ def test_changes_of_names_happen_in_order_or_not_at_all() -> None:
         disk.append("old", b"1")
         disk.sync("old")
         disk.sync_directory()
-        disk.rename("old", "new")
+        disk.create("new")
+        disk.remove("old")
         disk.create("late")
-        disk.remove("new")
         disk.crash(random.Random(seed))
         left.add(tuple(disk.names()))
-    assert left == {("old",), ("new",), ("late", "new"), ("late",)}
+    assert left == {("old",), ("new", "old"), ("new",), ("late", "new")}
 
 
 def test_the_same_seed_gives_the_same_crash() -> None:

@@ -88,13 +88,6 @@ class MemoryDisk:
             file.durable_bytes = length
         del file.data[length:]
 
-    def rename(self, old: str, new: str) -> None:
-        """Give a file another name, replacing a file of that name."""
-        self._maybe_fail("rename")
-        self._files[new] = self._file(old)
-        del self._files[old]
-        self._names_left.append(dict(self._files))
-
     def remove(self, name: str) -> None:
         """Delete a file."""
         self._maybe_fail("remove")
@@ -103,7 +96,7 @@ class MemoryDisk:
         self._names_left.append(dict(self._files))
 
     def sync_directory(self) -> None:
-        """Make created, renamed and removed names durable."""
+        """Make created and removed names durable."""
         self._maybe_fail("sync_directory")
         self._names_left = [dict(self._files)]
 

@@ -8,7 +8,6 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
@@ -35,7 +34,6 @@ from nokv.proto.kv import (
     ScanReply,
     SequenceReply,
     SequenceRequest,
-    are_within,
 )
 from nokv.proto.region import Region, RegionEpoch
 
@@ -70,26 +68,6 @@ class _BatchCommit(OnePhaseCommit):
 
     def _primaries(self) -> Iterable[bytes]:
         return [mutation.key for mutation in self._write.mutations]
-
-
-class _Operation(OnePhaseCommit):
-    """Sends a request whose mutations the region computes. The `Write` only names its primary and its TTL."""
-
-    def __init__(
-        self, parts: CommitParts, ctx: CallContext, write: Write, body: AtomicRequest | SequenceRequest
-    ) -> None:
-        self._body = body
-        super().__init__(parts, ctx, write)
-
-    def _kinds(self) -> tuple[int, int]:
-        is_atomic = isinstance(self._body, AtomicRequest)
-        return (Kind.KV_ATOMIC_PREFETCHED, Kind.KV_ATOMIC) if is_atomic else (Kind.KV_SEQUENCE, 0)
-
-    def _lies_in(self, region: Region) -> bool:
-        return isinstance(self._body, AtomicRequest) or are_within(self._body.spans, region.start, region.end)
-
-    def _request(self, epoch: RegionEpoch) -> Struct:
-        return replace(self._body, epoch=epoch, start_ts=self._progress.start_ts)
 
 
 class Writes:
@@ -180,9 +158,9 @@ class Writes:
     async def _operate(
         self, ctx: CallContext, primary: bytes, body: AtomicRequest | SequenceRequest, ttl_ms: int = 0
     ) -> Reply | Declined:
-        write = Write((Mutation(MutationOp.LOCK, primary, b"", ttl_ms),))
+        write = Write((Mutation(MutationOp.LOCK, primary, b"", ttl_ms),), operation=body)
         try:
-            return await _Operation(self._parts, ctx, write, body).run()
+            return await OnePhaseCommit(self._parts, ctx, write).run()
         except NokvError as error:
             write.identify(error)
             raise

@@ -18,10 +18,12 @@ from msgspec.structs import replace
 from nokv.client.errors import LimitError, NokvError, error_of
 from nokv.client.limits import Limits
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
+from nokv.proto import kv
 from nokv.proto.errors import ErrorDetail, ReadConflict
+from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import SPANS_MAX, Condition, Mutation, MutationOp, Secondaries, Until, WithExpiry, are_within
-from nokv.proto.region import Region, printable
+from nokv.proto.region import Region, RegionEpoch, printable
 
 ONE_PHASE_KEYS_MAX: Final = 4096
 ONE_PHASE_BYTES_MAX: Final = 4 << 20
@@ -103,6 +105,8 @@ class Write(Struct, frozen=True):
     """The `leased` keys are known to keep their values below this timestamp."""
     secondaries: Secondaries = ()
     """For the last request of the general protocol: the locks in other regions, which its leader has committed."""
+    operation: kv.AtomicRequest | kv.SequenceRequest | None = None
+    """A request whose mutations the region computes. `mutations` then only names its primary and its TTL."""
     progress: Progress = field(default_factory=Progress)
 
     @property
@@ -153,6 +157,8 @@ class Write(Struct, frozen=True):
     def lies_in(self, region: Region) -> bool:
         """Whether the region has all keys that the write changes or depends on."""
         start, end = region.start, region.end
+        if self.operation is not None:
+            return isinstance(self.operation, kv.AtomicRequest) or are_within(self.operation.spans, start, end)
         for mutation in self.mutations:
             if mutation.key < start or (end and mutation.key >= end):
                 return False
@@ -178,6 +184,30 @@ class Write(Struct, frozen=True):
         if self.stable and not region.covers_all([one.key for one in self.stable]):
             return None
         return replace(self, mutations=[inserts.get(one.key, one) for one in self.mutations], conditions=inside)
+
+    def request_kinds(self) -> tuple[int, int]:
+        """The stamped and the plain kind of a commit in one request. 0: no plain request can express the write."""
+        if self.operation is not None:
+            is_atomic = isinstance(self.operation, kv.AtomicRequest)
+            return (Kind.KV_ATOMIC_PREFETCHED, Kind.KV_ATOMIC) if is_atomic else (Kind.KV_SEQUENCE, 0)
+        if self.conditions or self.stable or self.leased:
+            return Kind.KV_LEASED_WRITE if self.leased else Kind.KV_CONDITIONAL_WRITE, 0
+        if self.reads.spans or self.mutations[0].op is MutationOp.UPDATE:
+            return Kind.KV_CONDITIONAL_WRITE, Kind.KV_EXTENDED_ONE_PHASE if self.snapshot_ts else 0
+        return Kind.KV_CONDITIONAL_WRITE if self.secondaries else Kind.KV_ONE_PHASE_PREFETCHED, Kind.KV_ONE_PHASE
+
+    def request_body(self, kind: int, epoch: RegionEpoch, min_commit_ts: Ts) -> Struct:
+        """The body of a commit in one request. `kind` is one of `request_kinds`."""
+        if self.operation is not None:
+            return replace(self.operation, epoch=epoch, start_ts=self.progress.start_ts)
+        common = epoch, tuple(self.mutations), self.progress.start_ts, not self.snapshot_ts, min_commit_ts
+        if kind in (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE):
+            reads = self.reads.spans if self.snapshot_ts else ()  # the snapshot of a blind request is its commit
+            conditions = (*self.conditions, *self.stable, *self.leased)
+            return kv.ConditionalWriteRequest(*common, reads, conditions, Ts(0), self.secondaries)
+        if kind == Kind.KV_EXTENDED_ONE_PHASE:
+            return kv.ExtendedOnePhaseRequest(*common, self.reads.spans)
+        return kv.OnePhaseRequest(*common)
 
     def error_for(self, detail: ErrorDetail) -> NokvError:
         """The error for a final refusal of a commit in one request."""

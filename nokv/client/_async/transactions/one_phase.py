@@ -11,8 +11,6 @@ take only this step, and the general protocol uses it for its last region.
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-import msgspec
-
 from nokv.client._async.admin.data_format import request_format
 from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import DECODERS, RequestSender
@@ -29,8 +27,7 @@ from nokv.client.transactions.write import Declined, Outcome, Write
 from nokv.proto import kv
 from nokv.proto.errors import CommitTsTooLow, ErrorDetail, KeyIsLocked, OutcomeUnknown, RolledBack
 from nokv.proto.frame import Kind
-from nokv.proto.ids import Ts
-from nokv.proto.region import Region, RegionEpoch
+from nokv.proto.region import Region
 
 Reply = kv.OnePhaseReply | kv.AtomicReply | kv.SequenceReply
 
@@ -54,7 +51,7 @@ class _TooSlowError(Exception):
 
 
 class OnePhaseCommit:
-    """The attempts to commit one write in one request. Subclasses send other kinds of requests."""
+    """The attempts to commit one write in one request."""
 
     def __init__(
         self, parts: CommitParts, ctx: CallContext, write: Write, precedence: Precedence | None = None
@@ -64,7 +61,7 @@ class OnePhaseCommit:
         self._write = write
         self._progress: Final = write.progress
         self._precedence = precedence
-        self._stamped_kind, self._plain_kind = self._kinds()
+        self._stamped_kind, self._plain_kind = write.request_kinds()
         self._kind = self._stamped_kind
         self._min_commit_ts = max(write.min_commit_ts, write.stamp_ts)
         self._refused_outcome = Outcome.NOT_APPLIED
@@ -111,43 +108,18 @@ class OnePhaseCommit:
 
     # ---- the request ------------------------------------------------------------------------------------------------
 
-    def _kinds(self) -> tuple[int, int]:
-        """The stamped and the plain kind of the request. 0: no plain request can express the write."""
-        write = self._write
-        if write.conditions or write.stable or write.leased:
-            return Kind.KV_LEASED_WRITE if write.leased else Kind.KV_CONDITIONAL_WRITE, 0
-        if write.reads.spans or write.mutations[0].op is kv.MutationOp.UPDATE:
-            return Kind.KV_CONDITIONAL_WRITE, Kind.KV_EXTENDED_ONE_PHASE if write.snapshot_ts else 0
-        return Kind.KV_CONDITIONAL_WRITE if write.secondaries else Kind.KV_ONE_PHASE_PREFETCHED, Kind.KV_ONE_PHASE
-
-    def _lies_in(self, region: Region) -> bool:
-        return self._write.lies_in(region)
-
-    def _request(self, epoch: RegionEpoch) -> msgspec.Struct:
-        write = self._write
-        common = epoch, tuple(write.mutations), self._progress.start_ts, not write.snapshot_ts, self._min_commit_ts
-        if self._kind in (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE):
-            reads = write.reads.spans if write.snapshot_ts else ()  # the snapshot of a blind request is its commit
-            conditions = (*write.conditions, *write.stable, *write.leased)
-            return kv.ConditionalWriteRequest(*common, reads, conditions, Ts(0), write.secondaries)
-        return (
-            kv.OnePhaseRequest(*common)
-            if self._plain_kind == Kind.KV_ONE_PHASE
-            else kv.ExtendedOnePhaseRequest(*common, write.reads.spans)
-        )
-
     def _primaries(self) -> Iterable[bytes]:
         """The keys whose status shows the outcome of the request."""
         return (self._write.mutations[0].key,)
 
     def _build(self, region: Region) -> bytes:
-        if region is not self._region and not self._lies_in(region):
+        if region is not self._region and not self._write.lies_in(region):
             raise ManyRegionsError
         may_commit = self._ctx.maybe_applied or self._refused_outcome is Outcome.BLOCKED
         if self._until_s and not may_commit and self._parts.sender.net.now() > self._until_s:
             raise _TooSlowError
         self._progress.outcome = Outcome.UNKNOWN
-        return kv.encode_request(self._request(region.epoch))
+        return kv.encode_request(self._write.request_body(self._kind, region.epoch, self._min_commit_ts))
 
     # ---- attempts ---------------------------------------------------------------------------------------------------
 
@@ -155,7 +127,7 @@ class OnePhaseCommit:
         """Choose the kind and the timestamps of the first request."""
         sender, write, progress = self._parts.sender, self._write, self._progress
         self._region = (await sender.route_of(self._ctx, write.mutations[0].key)).region
-        if not self._lies_in(self._region):
+        if not write.lies_in(self._region):
             return Declined.MANY_REGIONS
         progress.start_ts = write.snapshot_ts or progress.start_ts
         if write.stamp_ts and self._plain_kind:

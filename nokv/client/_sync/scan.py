@@ -15,7 +15,7 @@ from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import WrongThreadError
 from nokv.client.results import KV, pairs_of
-from nokv.client.routing.key_range import Cursor, KeyRange, successor
+from nokv.client.routing.key_range import Cursor, KeyRange
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
@@ -137,16 +137,15 @@ class TxnScan(Iterator[KV]):
 
         # Volatile
         self._stored: Scan | None = None
-        self._wanted = wanted
         self._left = limit
         self._peeked: KV | None = None
-        self._exhausted = wanted.is_empty
+        self._exhausted = False
 
     def __next__(self) -> KV:
         self._use()
         while self._left != 0:
             stored = self._peek()
-            own = self._buffer.next_written(self._wanted, reverse=self._reverse)
+            own = self._buffer.next_written(self._scanned.rest, reverse=self._reverse)
             if stored is None and own is None:
                 self._scanned.reached = None
                 break
@@ -159,7 +158,7 @@ class TxnScan(Iterator[KV]):
 
     def _peek(self) -> KV | None:
         """The next stored pair, or None after the last one."""
-        if self._peeked is None and not self._exhausted:
+        if self._peeked is None and not self._exhausted and not self._scanned.rest.is_empty:
             if self._stored is None:
                 self._view.start()
                 self._stored = self._scan(ts=self._view.ts, limit=None)
@@ -169,29 +168,13 @@ class TxnScan(Iterator[KV]):
 
     def _merge(self, stored: KV | None, own: Mutation | None) -> KV | None:
         """Take the stored pair or the buffered write, whichever comes first, and advance. Returns None for a delete."""
-        if own is None or (stored is not None and stored.key != own.key and self._is_before(stored.key, own.key)):
+        if own is None or (stored is not None and (stored.key > own.key if self._reverse else stored.key < own.key)):
             assert stored is not None
             self._peeked = None
-            self._continue_after(stored.key)
+            self._scanned.advance(stored.key)
             return stored
         value = self._own_value(own)
         if stored is not None and stored.key == own.key:
             self._peeked = None
-        self._continue_after(own.key)
+        self._scanned.advance(own.key)
         return None if value is None else KV(own.key, b"" if self._keys_only else value)
-
-    def _is_before(self, one: bytes, other: bytes) -> bool:
-        return one > other if self._reverse else one < other
-
-    def _continue_after(self, key: bytes) -> None:
-        wanted, scanned = self._wanted, self._scanned
-        scanned.pairs += 1
-        if scanned.reached is not None:  # a write after the end of the scan may be returned too
-            scanned.reached = key
-        if not self._reverse:
-            self._wanted = KeyRange(successor(key), wanted.end)
-        elif key == wanted.start:
-            self._exhausted, self._peeked = True, None
-            self._wanted = KeyRange(b"\0", b"\0")
-        else:
-            self._wanted = KeyRange(wanted.start, key)

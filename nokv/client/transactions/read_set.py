@@ -38,7 +38,7 @@ def checked_isolation(isolation: object) -> Isolation:
 class ScannedRange:
     """The part of its range that a scan has read."""
 
-    __slots__ = ("_reverse", "_wanted", "pairs", "reached")
+    __slots__ = ("_reverse", "_wanted", "pairs", "reached", "rest")
 
     def __init__(self, wanted: KeyRange, *, reverse: bool) -> None:
         self._wanted: Final = wanted
@@ -46,6 +46,15 @@ class ScannedRange:
         self.reached: bytes | None = b""
         """The last key that the scan has passed. b"": none yet. None: the scan has reached the end of its range."""
         self.pairs = 0
+        self.rest = wanted
+        """The keys that `advance` has not passed yet."""
+
+    def advance(self, key: bytes) -> None:
+        """Record that the scan has passed a key."""
+        self.pairs += 1
+        if self.reached is not None:  # a write after the end of the scan may be returned too
+            self.reached = key
+        self.rest = KeyRange(self._wanted.start, key) if self._reverse else KeyRange(successor(key), self._wanted.end)
 
     def read(self) -> KeyRange | None:
         """The keys that the results depend on."""

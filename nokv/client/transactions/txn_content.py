@@ -4,21 +4,29 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, Literal, NamedTuple
 
-from nokv.client.limits import checked_key
+from nokv.client.connections.link import Session
+from nokv.client.errors import LimitError, UsageError
+from nokv.client.limits import BytesLike, checked_key
+from nokv.client.lookup import Found, Query
+from nokv.client.transactions.commit_machine import lock_ttl_ms
 from nokv.client.transactions.read_set import (
     WRITTEN_READS_MAX,
     Isolation,
     ReadSet,
     ReadSpans,
+    ScannedRange,
     checked_isolation,
     read_spans,
 )
 from nokv.client.transactions.write import Write
 from nokv.client.transactions.write_buffer import WriteBuffer
+from nokv.proto.ids import Ts
 from nokv.proto.kv import Condition, Mutation, WithExpiry
+from nokv.proto.updates import Step
 
 TxnState = Literal["open", "committed", "rolled_back", "unknown"]
 
+KNOWN_BYTES_MAX: Final = 1 << 20
 ASSUMED_KEYS_MAX: Final = 256
 """Keys whose values a transaction assumes at a time. Their conditions must fit into the log entry of the commit."""
 
@@ -33,10 +41,58 @@ class Assumption(NamedTuple):
     """Reads the values, and makes the right writes. In the asynchronous client, it is a coroutine function."""
 
 
+class ViewContent:
+    """The timestamp of a transaction's snapshot, and the values that the transaction has read from it."""
+
+    def __init__(self) -> None:
+        self.ts = Ts(0)
+        """0: no snapshot was taken yet."""
+        self.begun_s = 0.0
+        """When `ts` was issued."""
+        self.is_large = False
+        """Whether its calls may take all of its time. A timeout of one call would waste much work."""
+        self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
+        """The stable keys that were read for each set, with their values."""
+        self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
+        """Key -> its value and expiry."""
+        self._known_bytes = 0
+
+    def _record(
+        self, query: Query, found: Found, known: Mapping[bytes, tuple[bytes | None, int | None]], reads: ReadSet | None
+    ) -> None:
+        """Remember the values that a read has fetched, add the `known` values to them, and add all to `reads`."""
+        size_bytes = 0
+        for key, value in found.values.items():
+            size_bytes += 100 + len(key) + len(value or b"")
+        if self._known_bytes + size_bytes > KNOWN_BYTES_MAX:
+            self._known, self._known_bytes = {}, 0
+        if size_bytes <= KNOWN_BYTES_MAX:
+            self._known_bytes += size_bytes
+            for key, value in found.values.items():
+                self._known[key] = value, found.expiries.get(key, 0)
+        for key, (value, expire_ms) in known.items():
+            found.values[key] = value
+            if expire_ms != 0:
+                found.expiries[key] = expire_ms
+        if reads is not None:
+            for key, value in found.values.items():
+                if key == query.stable and key not in found.expiries:
+                    self.stable_reads[key, reads] = value
+                else:
+                    reads.add_key(key, found.expiries.get(key, 0))
+            if query.limit:
+                reads.add_scan(scanned := ScannedRange(query.range, reverse=query.reverse))
+                scanned.pairs = len(found.pairs)
+                scanned.reached = found.pairs[-1].key if scanned.pairs == query.limit else None
+
+
 class TxnContent:
     """The reads, the writes and the outcome of a transaction."""
 
-    def __init__(self, isolation: Isolation) -> None:
+    def __init__(self, view: ViewContent, session: Session, now: Callable[[], float], isolation: Isolation) -> None:
+        self._view = view
+        self._session = session
+        self._now = now
         self._isolation = isolation
         self._buffer = WriteBuffer()
         self._earlier: WriteBuffer | None = None
@@ -67,6 +123,19 @@ class TxnContent:
     def was_entered(self) -> bool:
         """Whether its block was entered."""
         return self._owner is not None
+
+    @property
+    def start_ts(self) -> int:
+        """The timestamp of the snapshot that it reads.
+
+        Raises:
+            UsageError: the block has not been entered yet, or a lazy transaction has no snapshot yet.
+        """
+        if not self._view.ts:
+            if self.was_entered:
+                raise UsageError("the lazy transaction has no snapshot yet: call start() first")
+            raise UsageError("the transaction is not open: enter its with block first")
+        return self._view.ts
 
     @property
     def commit_ts(self) -> int | None:
@@ -146,6 +215,19 @@ class TxnContent:
     def _check_usable(self) -> None:
         """Raises an error unless the transaction is open and belongs to the caller."""
         raise NotImplementedError
+
+    def _check_age(self) -> None:
+        """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""
+        ttl_ms = lock_ttl_ms(self._now() - self._view.begun_s, self._buffer.size_bytes)
+        limit_ms = self._session.limits.lock_ttl_ms_max
+        if ttl_ms > limit_ms:
+            raise LimitError("lock_ttl_ms_max", limit_ms, ttl_ms)
+
+    def _update(self, key: BytesLike, step: Step) -> None:
+        self._check_usable()
+        limits = self._session.limits
+        key = checked_key(key, limits.key_bytes_max)
+        self._buffer.update(key, step, limits)
 
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
         """The set for a read with this level. None: the commit does not depend on the read."""

@@ -19,7 +19,7 @@ from nokv.client.hooks import observed_transaction
 from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
-from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES, lock_ttl_ms
+from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES
 from nokv.client.transactions.read_set import Isolation, ReadSet, range_with
 from nokv.client.transactions.txn_content import TxnContent
 from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, ConditionError, Progress, Write
@@ -27,7 +27,7 @@ from nokv.client.transactions.write_buffer import mutations_of, updated, value_o
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import GetReply, Mutation, MutationOp, Until
-from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
+from nokv.proto.updates import Add, Append, Max, Min, decode_steps, has_bounds
 
 D = TypeVar("D")
 
@@ -42,6 +42,8 @@ class Txn(TxnContent):
     `client.attempts` try again.
     """
 
+    _view: TxnView
+
     def __init__(
         self,
         parts: TxnParts,
@@ -52,19 +54,17 @@ class Txn(TxnContent):
         managed: bool = False,
     ) -> None:
         """The whole transaction must end by `deadline`. A `managed` transaction is committed only by its block."""
-        super().__init__(isolation)
+        super().__init__(TxnView(parts, deadline), parts.sender.session, parts.sender.net.now, isolation)
 
         # Constant
         self._parts, self._hooks = parts, parts.hooks
         self._net = parts.sender.net
-        self._session = parts.sender.session
         self._deadline = deadline
         self._managed = managed
         self.attempt = attempt
         """The number of the attempt, from 1."""
 
         # Volatile
-        self._view = TxnView(parts, deadline)
         self._observers = parts.hooks
         """Empty if the observers see all attempts as one transaction."""
         self._observation: ExitStack | None = None
@@ -75,21 +75,6 @@ class Txn(TxnContent):
         started = f", started at {self._view.ts}" if self._view.ts else ""
         state = f"{self._outcome}{started}{written}" if self.was_entered else "not entered"
         return f"<{type(self).__name__} {self._parts.sender.config.address} {state}>"
-
-    # ---- properties -------------------------------------------------------------------------------------------------
-
-    @property
-    def start_ts(self) -> int:
-        """The timestamp of the snapshot that it reads.
-
-        Raises:
-            UsageError: the block has not been entered yet, or a lazy transaction has no snapshot yet.
-        """
-        if not self._view.ts:
-            if self.was_entered:
-                raise UsageError("the lazy transaction has no snapshot yet: call start() first")
-            raise UsageError("the transaction is not open: enter its with block first")
-        return self._view.ts
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
 
@@ -544,12 +529,6 @@ class Txn(TxnContent):
             if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
                 self._own_value(own, self._reads)
 
-    def _update(self, key: BytesLike, step: Step) -> None:
-        self._check_usable()
-        limits = self._session.limits
-        key = checked_key(key, limits.key_bytes_max)
-        self._buffer.update(key, step, limits)
-
     def _check_usable(self) -> None:
         """Raises an error unless the transaction is open, and no other task or thread is using it."""
         if self._outcome != "open" or self._is_committing:
@@ -619,10 +598,3 @@ class Txn(TxnContent):
             mutations += part
             self._net.sleep(0)
         return Write(mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts))
-
-    def _check_age(self) -> None:
-        """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""
-        ttl_ms = lock_ttl_ms(self._net.now() - self._view.begun_s, self._buffer.size_bytes)
-        limit_ms = self._session.limits.lock_ttl_ms_max
-        if ttl_ms > limit_ms:
-            raise LimitError("lock_ttl_ms_max", limit_ms, ttl_ms)

@@ -4,7 +4,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
@@ -17,11 +17,10 @@ from nokv.client.call_context import TRANSACTION_WEIGHT, Admission, CallContext
 from nokv.client.deadline import block_deadline
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
-from nokv.client.transactions.read_set import ReadSet, ScannedRange
+from nokv.client.transactions.read_set import ReadSet
+from nokv.client.transactions.txn_content import ViewContent
 from nokv.client.transactions.write import WINDOW_KEYS_MAX
 from nokv.proto.ids import Ts
-
-KNOWN_BYTES_MAX: Final = 1 << 20
 
 
 class TxnParts(NamedTuple):
@@ -46,24 +45,14 @@ def admit(admission: Admission, now: float, deadline: float) -> None:
         admission.wait(min(deadline, block_deadline()), TRANSACTION_WEIGHT)
 
 
-class TxnView:
+class TxnView(ViewContent):
     """The snapshot of one attempt."""
 
     def __init__(self, parts: TxnParts, deadline: float) -> None:
+        super().__init__()
         self._parts = parts
         self._net = parts.sender.net
         self._deadline = deadline
-        self.ts = Ts(0)
-        """0: no snapshot was taken yet."""
-        self.begun_s = 0.0
-        """When `ts` was issued."""
-        self.is_large = False
-        """Whether its calls may take all of its time. A timeout of one call would waste much work."""
-        self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
-        """The stable keys that were read for each set, with their values."""
-        self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
-        """Key -> its value and expiry."""
-        self._known_bytes = 0
         self._last_call: CallContext | None = None
 
     @property
@@ -104,37 +93,12 @@ class TxnView:
             NokvError: a request has failed.
         """
         known = {key: self._known[key] for key in query.keys if key in self._known}
-        stable, self.is_large = query.stable, self.is_large or len(query.keys) > WINDOW_KEYS_MAX
+        self.is_large |= len(query.keys) > WINDOW_KEYS_MAX
         if query.limit or len(known) < len(query.keys):
-            if known:
-                query = query.without(known)
             begin = partial(self.begin_call, name)
-            found = self._parts.lookups.read(begin, query, self.ts)
+            found = self._parts.lookups.read(begin, query.without(known) if known else query, self.ts)
             self.adopt(found.ts)
-            self._remember(found)
         else:
             found = Found(self.ts, [], {}, {})
-        for key, (value, expire_ms) in known.items():
-            found.values[key] = value
-            if expire_ms != 0:
-                found.expiries[key] = expire_ms
-        if reads is not None:
-            for key, value in found.values.items():
-                if key == stable and key not in found.expiries:
-                    self.stable_reads[key, reads] = value
-                else:
-                    reads.add_key(key, found.expiries.get(key, 0))
-            if query.limit:
-                reads.add_scan(scanned := ScannedRange(query.range, reverse=query.reverse))
-                scanned.pairs = len(found.pairs)
-                scanned.reached = found.pairs[-1].key if scanned.pairs == query.limit else None
+        self._record(query, found, known, reads)
         return found
-
-    def _remember(self, found: Found) -> None:
-        size_bytes = sum([100 + len(key) + len(value or b"") for key, value in found.values.items()])
-        if self._known_bytes + size_bytes > KNOWN_BYTES_MAX:
-            self._known, self._known_bytes = {}, 0
-        if size_bytes <= KNOWN_BYTES_MAX:
-            self._known_bytes += size_bytes
-            for key, value in found.values.items():
-                self._known[key] = value, found.expiries.get(key, 0)

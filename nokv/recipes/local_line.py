@@ -1,5 +1,6 @@
 """The order of the threads or tasks of one process that wait for the same thing. Only the first one sends requests."""
 
+import math
 import os
 from bisect import insort
 from collections.abc import Callable
@@ -8,6 +9,18 @@ from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from nokv.client.connections.guard import Guard
+
+
+class Blocked(NamedTuple):
+    """Why a resource was not taken."""
+
+    read_ts: int
+    retry_s: float = math.inf
+    """Seconds after `read_ts` at which the resource may be free without a write."""
+    is_soon: bool = False
+    """Whether nobody has the resource, so that the caller waits `retry_s` even beyond its timeout."""
+    is_reserved: bool = False
+    """Whether the resource is free, but others wait for it."""
 
 
 class Place(NamedTuple):

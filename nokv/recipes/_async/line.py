@@ -15,7 +15,7 @@ one watches the ticket before its own. Of the waiters that share a client, only 
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -28,7 +28,7 @@ from nokv.recipes._async.lease import run_timed
 from nokv.recipes._async.retries import ISOLATION, Retries, clean_up, transact
 from nokv.recipes.errors import is_temporary
 from nokv.recipes.lease_terms import Written
-from nokv.recipes.local_line import LocalLine, Place, line_of
+from nokv.recipes.local_line import Blocked, LocalLine, Place, line_of
 
 CHECK_S: Final = 3.0
 """How often a waiter checks for dead waiters before it."""
@@ -50,18 +50,6 @@ CLEANUP_S: Final = 60.0
 """How long a call that has ended tries to remove its ticket and to give back what it may have taken."""
 
 T = TypeVar("T")
-
-
-class Blocked(NamedTuple):
-    """Why a resource was not taken."""
-
-    read_ts: int
-    retry_s: float = math.inf
-    """Seconds after `read_ts` at which the resource may be free without a write."""
-    is_soon: bool = False
-    """Whether nobody has the resource, so that the caller waits `retry_s` even beyond its timeout."""
-    is_reserved: bool = False
-    """Whether the resource is free, but others wait for it."""
 
 
 class Resource(Protocol[T]):

@@ -8,8 +8,8 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from types import TracebackType
-from typing import Final, NamedTuple, Self
-from weakref import WeakKeyDictionary, ref
+from typing import Final, Self
+from weakref import ref
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -23,13 +23,14 @@ from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
 from nokv.recipes._async.lease import AsyncLease, Keeper, remove_lease
-from nokv.recipes._async.line import Blocked, Waiter
+from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import Retries, add_to, clean_up, commit_if, transact
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
-from nokv.recipes.local_line import LocalLine, Place
+from nokv.recipes.local_line import Blocked, LocalLine, Place
 from nokv.recipes.lock_layout import LockKeys, TriedLease, owner_of
+from nokv.recipes.lock_state import Holding, LockState
 
 LOSS_POLL_S: Final = 0.5
 """How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
@@ -37,17 +38,7 @@ _context: Final[ContextVar[object]] = ContextVar("nokv_lock_context", default=No
 """Tells apart the requests that one thread of a framework's pool serves in turn. Each runs in its own context."""
 
 
-class _Holding(NamedTuple):
-    """One acquisition."""
-
-    lease: AsyncLease
-    turn: Place
-    caller: "ref[object]"
-    """The thread or task that has acquired the lock."""
-    context: object
-
-
-class AsyncLock:
+class AsyncLock(LockState[AsyncLease]):
     """A lock for one holder at a time in the whole cluster::
 
         async with AsyncLock(db, b"lock:report") as lock:
@@ -79,18 +70,13 @@ class AsyncLock:
         """
         # Constant
         self._db = checked_kind("db", db, AsyncClient)
-        self._keys = LockKeys(checked_key(key))
+        super().__init__(LockKeys(checked_key(key)), AsyncHelper.caller)
         self._ttl = checked_lease_ttl(ttl)
         self._owner = owner
         self._auto_renew = auto_renew
         self._numbers = count()
 
         # Volatile
-        self._turns: dict[int, LocalLine] = {}
-        """The calls of `acquire` and the holder, by process id. Only the first one uses the store."""
-        self._holding: _Holding | None = None
-        self._replaced: WeakKeyDictionary[object, _Holding] = WeakKeyDictionary()
-        """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
         self._leftover: tuple[int, TriedLease | None] = 0, None
         """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
 
@@ -117,14 +103,11 @@ class AsyncLock:
             if not await self._wait_for_turn(turns, turn, retries) or (lease := await self._take(retries)) is None:
                 return False
             self._replaced.pop(caller, None)
-            self._holding = _Holding(lease, turn, ref(caller), context)
+            self._holding = Holding(lease, turn, ref(caller), context)
             return True
         finally:
             if self._holding is None or self._holding.turn is not turn:
                 turns.remove(turn)
-
-    def _local_turns(self) -> LocalLine:
-        return self._turns.setdefault(os.getpid(), LocalLine())
 
     async def _wait_for_turn(self, turns: LocalLine, turn: Place, retries: Retries) -> bool:
         """Wait for the other users of this object. Returns False at the timeout."""
@@ -140,16 +123,6 @@ class AsyncLock:
                 return True
             if not retries.left_s:
                 return False
-
-    def _replace(self, holding: _Holding, turns: LocalLine) -> None:
-        """End a holding whose lease was lost. Its caller must not mistake the next holding for its own."""
-        with turns.lock:
-            if self._holding is holding and not holding.lease.is_inherited:
-                holding.lease.stop()
-                if (caller := holding.caller()) is not None:
-                    self._replaced[caller] = holding
-                self._holding = None
-                turns.remove(holding.turn)
 
     async def _take(self, retries: Retries) -> AsyncLease | None:
         db, pid = self._db, os.getpid()
@@ -214,26 +187,6 @@ class AsyncLock:
 
     # ---- while it is held -------------------------------------------------------------------------------------------
 
-    @property
-    def is_held(self) -> bool:
-        """Whether this object has the lock, as far as it knows without a request. False soon after it was lost."""
-        holding = self._own()
-        return holding is not None and holding.lease.is_held
-
-    @property
-    def token(self) -> int:
-        """The fencing token: higher than those of all earlier holders. Pass it to other systems with each write. They
-        should refuse a token that is lower than one they have seen.
-
-        Raises:
-            LeaseLostError: the lock was lost.
-            UsageError: this object does not have the lock.
-        """
-        lease = self._taken().lease
-        if not lease.is_held:
-            raise lease.lost()
-        return int(lease.taken_ts)
-
     async def guard(self, tx: AsyncTxn) -> None:
         """Make the transaction fail if another owner takes the lock before the commit.
 
@@ -268,16 +221,6 @@ class AsyncLock:
             NokvError: the cluster does not answer.
         """
         await self._taken().lease.renew()
-
-    def _own(self) -> _Holding | None:
-        """The holding that the caller means."""
-        return self._replaced.get(AsyncHelper.caller(), self._holding) if self._replaced else self._holding
-
-    def _taken(self) -> _Holding:
-        holding = self._own()
-        if holding is None:
-            raise UsageError(f"this object does not hold the lock {printable(self._keys.lock)}: call acquire() first")
-        return holding
 
     # ---- others -----------------------------------------------------------------------------------------------------
 

@@ -22,10 +22,10 @@ from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.kv import LISTED_ITEMS_MAX, SequenceReply
 from nokv.recipes._sync.job import add_job, fail_job, give_back_job, make_dead, remove_job
 from nokv.recipes._sync.lease import remove_lease, run_timed
-from nokv.recipes._sync.line import Blocked
 from nokv.recipes._sync.retries import add_to, transact
 from nokv.recipes.claims import PAGE, Claimed, Claims, Free, Hints, Taken, Undecodable, claim_request, claims_in
 from nokv.recipes.lease_terms import Predecessors, Terms, Written
+from nokv.recipes.local_line import Blocked
 from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, decode_job, job_id_at
 
 CHOICE: Final = 32

@@ -3,25 +3,23 @@
 # ruff: noqa
 
 import math
-import os
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.deadline import deadline
-from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, NokvError, WrongThreadError
+from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, NokvError
 from nokv.client.transactions.write import Write
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
 from nokv.recipes._sync.retries import add_to, clean_up, commit_if, log, transact
 from nokv.recipes.blocking_helper import BlockingHelper
-from nokv.recipes.errors import LeaseLostError, as_timeout
-from nokv.recipes.lease_terms import OVERDUE_PART, RENEWALS, ROUNDING_S, SAFE_PART, Terms, Written
+from nokv.recipes.errors import as_timeout
+from nokv.recipes.lease_terms import OVERDUE_PART, RENEWALS, LeaseState, Renewer, Terms, Written
 
 RENEWED_TOGETHER_MAX: Final = 32
 """Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
@@ -58,11 +56,8 @@ def run_repeatable(db: Client, work: Callable[[Txn], R]) -> tuple[R, Written]:
         raise as_timeout(error) from error
 
 
-class Lease:
+class Lease(LeaseState):
     """A lease that this process has."""
-
-    ends_with: Txn | None = None
-    """A transaction whose commit makes the lease unnecessary."""
 
     def __init__(
         self, db: Client, terms: Terms, written: Written, keeper: "Keeper", *, restores: bool = False
@@ -73,56 +68,15 @@ class Lease:
             keeper: renews it in the background once it is started.
             restores: write the value again if it has expired. Other owners may use the same value, see `Renewer`.
         """
-        # Constant
+        super().__init__(terms, written, db.expiry_clock())
         self._db = db
-        self.terms = terms
-        self.taken_ts = written.ts
-        self._renewer = Renewer(terms.key, written.ts) if restores else None
-        self._now = db.expiry_clock().now
+        self._renewer = Renewer(written.ts) if restores else None
         self._keeper = keeper
-        self._pid = os.getpid()
-
-        # Volatile
-        self._is_stopped = False
-        self._since = written.since
-        self._written_ts = written.ts
-        """The timestamp of the last write of the key. Infinite while a write may be in flight."""
-        self._committing: list[Txn] = []
-        """Transactions that have locked the key and begun to commit."""
-        self._denial = ""
-        """Why renewals were refused for lack of rights since the last one that has succeeded."""
-
         keeper.leases[terms.key] = weakref.ref(self)
 
     def __del__(self) -> None:
         if self._is_unnecessary():  # the renewal ends without a warning. A finalizer must not take the lock of `end`
             self._keeper.leases.pop(self.terms.key, None)
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the lease is valid, as far as the owner knows."""
-        is_over = self._is_stopped or self.is_inherited or self._is_unnecessary()
-        return not is_over and self.is_recent
-
-    @property
-    def is_recent(self) -> bool:
-        """Whether the lease cannot have expired yet."""
-        return self._now() < self._since + SAFE_PART * self.terms.ttl - ROUNDING_S
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether this process is a fork of the one that has the lease."""
-        return self._pid != os.getpid()
-
-    def _is_unnecessary(self) -> bool:
-        return self.ends_with is not None and self.ends_with.outcome == "committed"
-
-    def lost(self) -> LeaseLostError:
-        """The error for a lease that was lost."""
-        reason = "belongs to the parent process" if self.is_inherited else "has expired or was taken over"
-        if self._denial and not self.is_inherited:
-            reason = f"was not renewed: {self._denial}"
-        return LeaseLostError(f"the lease of {printable(self.terms.key)} {reason}")
 
     def renew(self) -> None:
         """Extend the lease to a full TTL from now.
@@ -165,30 +119,39 @@ class Lease:
         is_ours = found == self.terms.value or (found is None and self._renewer is not None)
         if not is_ours or self._is_stopped:
             return None
-        if self._renewer is not None and (age := self._renewer.foreign_age(tx)) is not None:
+        if self._renewer is not None and (age := self._foreign_age(tx, self._renewer)) is not None:
             return age
         add_to(tx, self.terms.puts())
         return 0.0
+
+    def _foreign_age(self, tx: Txn, renewer: Renewer) -> float | None:
+        """The part of its TTL that has passed since another registration has written the entry.
+
+        None: the caller must renew the entry in `tx`.
+        """
+        key = self.terms.key
+        if renewer.is_foreign(written_ts := tx.written_at(key)):
+            written_ms = physical_ms(Ts(written_ts or 0))
+            for entry in tx.scan(key, key + b"\0", keys_only=True):
+                age_ms, ttl_ms = physical_ms(Ts(tx.start_ts)) - written_ms, entry.expire_ms - written_ms
+                if age_ms < OVERDUE_PART * ttl_ms:
+                    return age_ms / ttl_ms
+        renewer.last = tx
+        return None
 
     def lock_in(self, tx: Txn) -> bool:
         """Lock the key in a transaction that commits next, and delay renewals until it has ended.
 
         Returns False and does nothing if the transaction would conflict with a renewal.
         """
-        for ended in [other for other in self._committing if other.outcome != "open"]:
-            with suppress(ValueError):  # another thread was faster
-                self._committing.remove(ended)
-        self._committing.append(tx)  # before the check, because a renewal in another thread does the reverse
-        if self._written_ts > tx.start_ts or self.is_inherited:
-            self._committing.remove(tx)
+        if not self._add_committing(tx):
             return False
         tx.lock(self.terms.key)
         return True
 
     def stop(self) -> None:
         """Do not renew the lease any more, and consider it lost."""
-        self._written_ts = math.inf
-        self._is_stopped = True
+        super().stop()
         if not self.is_inherited:  # the thread or task does not exist here
             self._keeper.remove(self.terms.key)
 
@@ -215,14 +178,10 @@ class Lease:
             raise
 
     def _remove(self, tx: Txn) -> bool:
-        if self._renewer is not None and self._renewer.is_foreign(tx):
+        if self._renewer is not None and self._renewer.is_foreign(tx.written_at(self.terms.key)):
             tx.lock(self.terms.key)  # a renewal that is still in flight fails
             return False
         return remove_lease(tx, self.terms)
-
-    def _check_process(self) -> None:
-        if self.is_inherited:
-            raise WrongThreadError(f"the lease of {printable(self.terms.key)} belongs to the process that took it")
 
     @staticmethod
     def maintain(leases: Sequence["Lease"]) -> float:
@@ -285,45 +244,3 @@ class Keeper:
             elif self.leases.pop(key, None) is not None:
                 log.warning("the lease of %s expires, because the program dropped the object", printable(key))
         return Lease.maintain(leases) if leases else math.inf
-
-
-class Renewer:
-    """Decides which of several registrations with the same key and value renews and removes the entry. The value
-    belongs to the program and cannot name an owner, so the commit timestamp of the entry identifies its last writer.
-
-    The last writer renews and removes the entry. The others only read it, and take over when a renewal is overdue.
-    """
-
-    def __init__(self, key: bytes, written_ts: float) -> None:
-        """The registration has written the entry at `written_ts`."""
-        self._key = key
-        self._own_ts = written_ts
-        self._last: Txn | None = None
-        """The last renewal. It may not have committed."""
-
-    def is_foreign(self, tx: Txn) -> bool:
-        """Whether the entry exists and another registration has written it last."""
-        ts = tx.written_at(self._key)
-        if not ts or ts == self._own_ts:
-            return False
-        last = self._last
-        if last is None:
-            return True
-        may_commit = last.outcome in ("open", "unknown") and ts > last.start_ts
-        if may_commit or ts == last.commit_ts:
-            self._own_ts = ts
-        return ts != self._own_ts
-
-    def foreign_age(self, tx: Txn) -> float | None:
-        """The part of its TTL that has passed since another registration has written the entry.
-
-        None: the caller must renew the entry in `tx`.
-        """
-        if self.is_foreign(tx):
-            written_ms = physical_ms(Ts(tx.written_at(self._key) or 0))
-            for entry in tx.scan(self._key, self._key + b"\0", keys_only=True):
-                age_ms, ttl_ms = physical_ms(Ts(tx.start_ts)) - written_ms, entry.expire_ms - written_ms
-                if age_ms < OVERDUE_PART * ttl_ms:
-                    return age_ms / ttl_ms
-        self._last = tx
-        return None

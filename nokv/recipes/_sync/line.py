@@ -5,7 +5,7 @@
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
@@ -18,7 +18,7 @@ from nokv.recipes._sync.lease import run_timed
 from nokv.recipes._sync.retries import ISOLATION, Retries, clean_up, transact
 from nokv.recipes.errors import is_temporary
 from nokv.recipes.lease_terms import Written
-from nokv.recipes.local_line import LocalLine, Place, line_of
+from nokv.recipes.local_line import Blocked, LocalLine, Place, line_of
 
 CHECK_S: Final = 3.0
 """How often a waiter checks for dead waiters before it."""
@@ -40,18 +40,6 @@ CLEANUP_S: Final = 60.0
 """How long a call that has ended tries to remove its ticket and to give back what it may have taken."""
 
 T = TypeVar("T")
-
-
-class Blocked(NamedTuple):
-    """Why a resource was not taken."""
-
-    read_ts: int
-    retry_s: float = math.inf
-    """Seconds after `read_ts` at which the resource may be free without a write."""
-    is_soon: bool = False
-    """Whether nobody has the resource, so that the caller waits `retry_s` even beyond its timeout."""
-    is_reserved: bool = False
-    """Whether the resource is free, but others wait for it."""
 
 
 class Resource(Protocol[T]):

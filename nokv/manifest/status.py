@@ -313,11 +313,8 @@ class NodeStatusBoard:
         return (STARTING, 0) if heartbeat is None else (heartbeat.stats.state, heartbeat.pid)
 
     def _peers_seen(self, peers: Iterable[StoreId], now_ms: int) -> tuple[tuple[StoreId, int], ...]:
-        ages = []
-        for store_id in sorted(peers):
-            seen_ms = self._stores_seen_ms.get(store_id)
-            ages.append((store_id, NEVER_MS if seen_ms is None else max(0, now_ms - seen_ms)))
-        return tuple(ages)
+        ages = {store_id: max(0, now_ms - seen_ms) for store_id, seen_ms in self._stores_seen_ms.items()}
+        return tuple((store_id, ages.get(store_id, NEVER_MS)) for store_id in sorted(peers))
 
 
 def _without_worker(status: RegionStatus) -> RegionStatus:

@@ -116,10 +116,8 @@ class EventDetector:
             first = name not in self._were_up
             if state == UP:
                 self._were_up.add(name)
-            if before is None or before == state or first:
+            if before in (None, state) or first or state == DOWN:  # the supervisor has an event for DOWN
                 continue
-            if state == DOWN:
-                continue  # the supervisor has an event for it, with the cause
             because = f": {note}" if note else ""
             level = "info" if state == UP else "warning"
             self._add(level, "state", f"{name.replace('-', ' ')} is {state}, was {before}{because}")

@@ -6,6 +6,8 @@
   such nodes. It has a leader if the known leader is on one. It is under-replicated if any of its nodes is not alive.
 - A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
 - A remedy gives nodes up only if the directory is known, each node is alive or down, and at least one is alive.
+- A node acknowledges writes if all its processes are up, its disk has space, and no node reports a problem of
+  PREVENTS_WRITES about it. Only such nodes count for `ready` and for the failures that the cluster survives.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
   reports a problem.
 - UNAVAILABLE: no node answers.
@@ -29,7 +31,7 @@ from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, NodeStatus, Proble
 from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_stores, reply_of
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
-from nokv.status.problems import CAUSED_BY_NODE_DOWN, REFUSES, UNHEARD, UNREACHABLE
+from nokv.status.problems import CAUSED_BY_NODE_DOWN, DISK_SLOW, PREVENTS_WRITES, REFUSES, UNHEARD, UNREACHABLE
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
 
@@ -122,8 +124,8 @@ class ClusterHealth(Struct, frozen=True):
     problems: tuple[ProblemRow, ...] = ()
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
-    """All nodes are up and use the format of their directories, and the control plane and every region have a leader,
-    so all requests are served."""
+    """All nodes acknowledge writes and use the format of their directories, and the control plane and every region have
+    a leader. So all requests are served, and a rolling restart may continue."""
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
     data_format: FormatState | None = None
@@ -216,18 +218,21 @@ def assess_health(
         structs.replace(_row(store, reply), labels=labels.get(store.id, NO_LABELS).given())
         for store, reply in zip(stores, liveness.replies, strict=True)
     )
-    found = count(routes, liveness.alive)
-    health = _assess(rows, liveness, _reports(stores, answers), routes, found)
-    holds = tuple(map(described, blocking_holds(reply.node.gc for reply in statuses)))
-    health = structs.replace(health, data_format=format_state([reply.node for reply in statuses]), holds=holds)
-    if routes and is_being_raised([reply.node.formats for reply in statuses]):
-        health = structs.replace(health, ready=False)
-    if layout is None or not routes:
-        return health
-    cut_off = {problem.store_id for problem in health.problems if problem.kind in (UNREACHABLE, REFUSES, UNHEARD)}
-    running = (StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in cut_off)
-    survives = assess_survival(layout, found.placements, (store.id for store in stores), running)
-    return structs.replace(health, survives=survives)
+    found, reported = count(routes, liveness.alive), _reports(stores, answers)
+    impaired = {problem.store_id for _by, problem in reported if problem.kind in PREVENTS_WRITES}
+    writing = [StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in impaired]
+    survives = None
+    if layout is not None and routes:
+        survives = assess_survival(layout, found.placements, (store.id for store in stores), writing)
+    health = _assess(rows, liveness, reported, routes, found, survives)
+    is_raising = bool(routes) and is_being_raised([reply.node.formats for reply in statuses])
+    return structs.replace(
+        health,
+        ready=health.ready and len(writing) == len(rows) and not is_raising,
+        survives=survives,
+        data_format=format_state([reply.node for reply in statuses]),
+        holds=tuple(map(described, blocking_holds(reply.node.gc for reply in statuses))),
+    )
 
 
 def _newest_layout(replies: Iterable[StatusReply]) -> Layout | None:
@@ -245,6 +250,7 @@ def _assess(
     reported: Sequence[tuple[int, Problem]],
     routes: Sequence[RegionRoute],
     found: UnhealthyRegions,
+    survives: Survival | None,
 ) -> ClusterHealth:
     alive, is_certain = liveness.alive, liveness.is_certain and bool(routes)
     no_quorum, leaderless, under = found.without_quorum, found.without_leader, found.under_replicated
@@ -259,12 +265,11 @@ def _assess(
         for row, reply in zip(rows, liveness.replies, strict=True)
         if not row.answers
     ]
+    counted = rows, len(routes), no_quorum, leaderless, under
     if not alive:
         verb = "could be asked" if unknown else "answers"
         sentence = f"none of {len(rows)} nodes {verb}" if rows else "no node is known"
-        return ClusterHealth(
-            HealthState.UNAVAILABLE, sentence, rows, len(routes), no_quorum, leaderless, under, tuple(problems)
-        )
+        return ClusterHealth(HealthState.UNAVAILABLE, sentence, *counted, tuple(problems))
     full = [row.store_id for row in rows if DISK_FULL in row.worker_states]
     degraded = [row.store_id for row in rows if row.state in ("degraded", "starting") and row.store_id not in full]
     faults = []
@@ -298,25 +303,12 @@ def _assess(
         sentence = f"{len(rows)} node{'s' if len(rows) != 1 else ''} up, {regions}, all with a leader"
         return ClusterHealth(HealthState.HEALTHY, sentence, rows, len(routes), 0, 0, 0, ready=True)
     sound = alive & {row.store_id for row in rows if row.state in ("up", UNKNOWN)}
-    fail = (
-        no_control_leader
-        or no_quorum
-        or leaderless
-        or full
-        or (degraded and count_unhealthy(routes, sound).without_quorum)
-    )
-    faults.append("some writes fail" if fail else "writes OK")
-    return ClusterHealth(
-        HealthState.DEGRADED,
-        "; ".join(faults),
-        rows,
-        len(routes),
-        no_quorum,
-        leaderless,
-        under,
-        (*reports, *(problem for problem in problems if not _has_reported_cause(problem, reports))),
-        ready=ready,
-    )
+    # `leaderless` includes the regions without a quorum.
+    fail = no_control_leader or leaderless or full or (degraded and count_unhealthy(routes, sound).without_quorum)
+    is_slow = any(one.kind == DISK_SLOW for one in reports) and not (survives and survives.has_majorities)
+    faults.append("some writes fail" if fail else "writes are slow or fail" if is_slow else "writes OK")
+    inferred = (problem for problem in problems if not _has_reported_cause(problem, reports))
+    return ClusterHealth(HealthState.DEGRADED, "; ".join(faults), *counted, (*reports, *inferred), ready=ready)
 
 
 def problem_lines(health: ClusterHealth) -> list[str]:

@@ -8,10 +8,12 @@ process that has stopped writing.
 - Nothing here reads a clock or a file; the caller passes times and statuses.
 """
 
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from heapq import nlargest
+from itertools import chain, starmap
 from operator import attrgetter
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -74,7 +76,7 @@ _KERNEL_STATES: Final = {
 _CONFLICTS: Final = (tag_of(WriteConflict), tag_of(AlreadyExists))
 _UNKNOWN: Final = tag_of(OutcomeUnknown)
 
-
+_Metrics = TypeVar("_Metrics")
 RaftPair = tuple[RaftMetrics, RaftMetrics]
 """The older and the newer metrics of a process."""
 
@@ -154,13 +156,11 @@ class NodeMonitor:
 
     def children(self) -> tuple[ChildStatus, ...]:
         """The state of all children according to the supervisor; empty before its first status."""
-        status = self.status("supervisor")
-        return status.metrics.children if status is not None and isinstance(status.metrics, SupervisorMetrics) else ()
+        return next((one.children for one in self._metrics(["supervisor"], SupervisorMetrics)), ())
 
     def supervisor_events(self) -> tuple[Event, ...]:
         """The recent events of the supervisor."""
-        status = self.status("supervisor")
-        return status.metrics.events if status is not None and isinstance(status.metrics, SupervisorMetrics) else ()
+        return next((one.events for one in self._metrics(["supervisor"], SupervisorMetrics)), ())
 
     def worker(self, index: int) -> WorkerSummary:
         """The metrics of a worker in the last second."""
@@ -168,9 +168,42 @@ class NodeMonitor:
         state, note = self.state_of(name)
         child = self._child(name)
         interval = self._intervals.get(name)
-        if interval is None or not isinstance(interval.new.metrics, WorkerMetrics):
+        if interval is None or (pair := _worker_metrics(interval)) is None:
             return WorkerSummary(WorkerId(index), state, child.pid, child.restarts, note=note)
-        return self._worker_row(index, interval, child, state, note)
+        old, new = pair
+        stats, was = new.stats, old.stats
+        live = self._live(name) is not None
+        if not live:
+            was, old = stats, new
+        loop = self.busy(name)
+        if not note and loop >= BUSY_SHARE:
+            note = f"its loop is busy {loop:.0%} of the time"
+        ops = merge(_new_latencies(old.raft, new.raft).values()) if live else Histogram()
+        sync = difference(new.raft.sync, old.raft.sync) if live else Histogram()
+        return WorkerSummary(
+            worker_id=WorkerId(index),
+            state=state,
+            pid=child.pid,
+            restarts=child.restarts,
+            age_ms=max(0, self.now_ms - interval.new.boot_ms),
+            reads_per_s=round(interval.rate(stats.reads - was.reads), 1),
+            writes_per_s=round(interval.rate(stats.writes - was.writes), 1),
+            refusals_per_s=round(interval.rate(stats.refusals - was.refusals), 1),
+            loop=round(loop, 3),
+            cpu=round(interval.rate(interval.new.cpu_us - interval.old.cpu_us) / 1e6, 3) if live else 0.0,
+            queue=self.queued(index),
+            in_flight=new.raft.in_flight,
+            sync_us=max(round(mean_us(sync), 1), _running_sync_us(interval.new)),
+            p99_us=round(percentile_us(ops, 99), 1),
+            apply_backlog=stats.apply_backlog,
+            map_used_bytes=stats.map_used_bytes,
+            map_bytes=stats.map_bytes,
+            rss_bytes=interval.new.rss_bytes,
+            regions=stats.regions,
+            leaders=stats.leaders,
+            locks=new.locks,
+            note=note,
+        )
 
     def state_of(self, name: str) -> tuple[str, str]:
         """The state of a process and its reason: up, starting, down, stalled, or the state that a worker reports."""
@@ -193,10 +226,7 @@ class NodeMonitor:
 
     def queued(self, index: int) -> int:
         """The requests that wait for a worker, in the routers' queues and in the worker."""
-        status = self.status(worker_name(index))
-        waiting = (
-            status.metrics.raft.gathered if status is not None and isinstance(status.metrics, WorkerMetrics) else 0
-        )
+        waiting = sum(one.raft.gathered for one in self._metrics([worker_name(index)], WorkerMetrics))
         name = f"worker {index}"
         return waiting + sum(link.waiting for one in self._router_metrics() for link in one.links if link.name == name)
 
@@ -205,9 +235,9 @@ class NodeMonitor:
         number."""
         workers = tuple(self.worker(index) for index in range(self._workers))
         live = [interval for name in self._worker_names if (interval := self._live(name)) is not None]
-        raft_pairs = [pair for interval in live if (pair := _raft_metrics(interval)) is not None]
-        statuses = [status for name in self._worker_names if (status := self.status(name)) is not None]
-        metrics = [status.metrics for status in statuses if isinstance(status.metrics, WorkerMetrics)]
+        pairs = [(one, *pair) for one in live if (pair := _worker_metrics(one)) is not None]
+        raft_pairs = [(old.raft, new.raft) for _interval, old, new in pairs]
+        metrics = self._metrics(self._worker_names, WorkerMetrics)
         commit = mean_us(merge(difference(new.commit, old.commit) for old, new in raft_pairs))
         sync = mean_us(merge(difference(new.sync, old.sync) for old, new in raft_pairs))
         oldest = [worker.oldest_lock_ms for worker in metrics if worker.oldest_lock_ms]
@@ -224,9 +254,9 @@ class NodeMonitor:
             writes=_last_second(raft_pairs, WRITE_KINDS),
             queue_us=mean_us(merge(difference(new.queue, old.queue) for old, new in raft_pairs)),
             propose_us=max(0.0, commit - sync),
-            sync_us=sync,
+            sync_us=max([sync, *(_running_sync_us(interval.new) for interval in live)]),
             apply_us=mean_us(merge(difference(new.apply, old.apply) for old, new in raft_pairs)),
-            traffic=_busiest(traffic for interval in live for traffic in _traffic_rates(interval)),
+            traffic=_busiest(chain.from_iterable(starmap(_traffic_rates, pairs))),
             txns=total_txns(metrics),
             locks=sum(worker.locks for worker in metrics),
             oldest_lock_ms=min(oldest, default=0),
@@ -260,9 +290,12 @@ class NodeMonitor:
         )
         return replace(idle, clients=new.clients, commands_per_s=round(per_s, 1), cpu=round(cpu_us / 1e6, 3))
 
+    def _metrics(self, names: Iterable[str], kind: type[_Metrics]) -> list[_Metrics]:
+        """The newest metrics of those of the processes that have written a status."""
+        return [one.metrics for one in map(self.status, names) if one is not None and isinstance(one.metrics, kind)]
+
     def _router_metrics(self) -> list[RouterMetrics]:
-        statuses = [status for name in self.router_names if (status := self.status(name)) is not None]
-        return [status.metrics for status in statuses if isinstance(status.metrics, RouterMetrics)]
+        return self._metrics(self.router_names, RouterMetrics)
 
     def _child(self, name: str) -> ChildStatus:
         """The state of a child according to the supervisor. If the supervisor has written no status, the state is
@@ -284,46 +317,6 @@ class NodeMonitor:
             return None
         return interval
 
-    def _worker_row(
-        self, index: int, interval: StatusInterval, child: ChildStatus, state: str, note: str
-    ) -> WorkerSummary:
-        new, old = interval.new.metrics, interval.old.metrics
-        assert isinstance(new, WorkerMetrics)
-        assert isinstance(old, WorkerMetrics)
-        stats, was = new.stats, old.stats
-        live = self._live(worker_name(index)) is not None
-        if not live:
-            was, old = stats, new
-        loop = self.busy(worker_name(index))
-        if not note and loop >= BUSY_SHARE:
-            note = f"its loop is busy {loop:.0%} of the time"
-        ops = merge(_new_latencies(old.raft, new.raft).values()) if live else Histogram()
-        sync = difference(new.raft.sync, old.raft.sync) if live else Histogram()
-        return WorkerSummary(
-            worker_id=WorkerId(index),
-            state=state,
-            pid=child.pid,
-            restarts=child.restarts,
-            age_ms=max(0, self.now_ms - interval.new.boot_ms),
-            reads_per_s=round(interval.rate(stats.reads - was.reads), 1),
-            writes_per_s=round(interval.rate(stats.writes - was.writes), 1),
-            refusals_per_s=round(interval.rate(stats.refusals - was.refusals), 1),
-            loop=round(loop, 3),
-            cpu=round(interval.rate(interval.new.cpu_us - interval.old.cpu_us) / 1e6, 3) if live else 0.0,
-            queue=self.queued(index),
-            in_flight=new.raft.in_flight,
-            sync_us=round(mean_us(sync), 1),
-            p99_us=round(percentile_us(ops, 99), 1),
-            apply_backlog=stats.apply_backlog,
-            map_used_bytes=stats.map_used_bytes,
-            map_bytes=stats.map_bytes,
-            rss_bytes=interval.new.rss_bytes,
-            regions=stats.regions,
-            leaders=stats.leaders,
-            locks=new.locks,
-            note=note,
-        )
-
 
 # ---- sums and rates -------------------------------------------------------------------------------------------------
 
@@ -331,16 +324,20 @@ class NodeMonitor:
 def total_txns(metrics: Iterable[WorkerMetrics]) -> dict[str, int]:
     """Transactions by outcome since the workers started. Two-phase transactions are counted by their primary keys,
     one-phase ones by their replies."""
-    totals = dict.fromkeys(("committed", "conflict", "rolled_back", "unknown"), 0)
-    for worker in metrics:
-        for outcome, count in txns_of(worker).items():
-            totals[outcome] += count
-    return totals
+    return sum_txns(map(txns_of, metrics))
+
+
+def sum_txns(counts: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    """The sum for each outcome. The usual outcomes are always present."""
+    totals = Counter(committed=0, conflict=0, rolled_back=0, unknown=0)
+    for one in counts:
+        totals.update(one)
+    return dict(totals)
 
 
 def txns_of(metrics: WorkerMetrics) -> dict[str, int]:
     """The transactions of one worker by outcome."""
-    totals = {"committed": 0, "conflict": 0, "rolled_back": 0, "unknown": 0, **metrics.txns}
+    totals = sum_txns([metrics.txns])
     for op in metrics.raft.ops:
         if op.kind in COMMIT_KINDS:
             totals["committed"] += op.outcomes.get(OK_OUTCOME, 0)
@@ -348,6 +345,10 @@ def txns_of(metrics: WorkerMetrics) -> dict[str, int]:
         if op.kind in (*COMMIT_KINDS, Kind.KV_COMMIT):
             totals["unknown"] += op.outcomes.get(_UNKNOWN, 0)
     return totals
+
+
+def _running_sync_us(status: ProcessStatus) -> float:
+    return float(us) if isinstance(us := status.meter.get("sync_running_us"), int) else 0.0
 
 
 def _new_latencies(old: RaftMetrics, new: RaftMetrics) -> dict[int, Histogram]:
@@ -360,32 +361,20 @@ def _last_second(raft_pairs: Iterable[RaftPair], kinds: Container[int]) -> Histo
     return merge(one for pair in raft_pairs for kind, one in _new_latencies(*pair).items() if kind in kinds)
 
 
-def _raft_metrics(interval: StatusInterval) -> RaftPair | None:
+def _worker_metrics(interval: StatusInterval) -> tuple[WorkerMetrics, WorkerMetrics] | None:
     old, new = interval.old.metrics, interval.new.metrics
-    if isinstance(old, WorkerMetrics) and isinstance(new, WorkerMetrics):
-        return old.raft, new.raft
-    return None
+    return (old, new) if isinstance(old, WorkerMetrics) and isinstance(new, WorkerMetrics) else None
 
 
-def _traffic_rates(interval: StatusInterval) -> list[RegionTraffic]:
-    new, old = interval.new.metrics, interval.old.metrics
-    if not isinstance(new, WorkerMetrics) or not isinstance(old, WorkerMetrics):
-        return []
+def _traffic_rates(interval: StatusInterval, old: WorkerMetrics, new: WorkerMetrics) -> list[RegionTraffic]:
     before = {traffic.region_id: traffic for traffic in old.traffic}
     found = []
     for now in new.traffic:
         was = before.get(now.region_id) or RegionTraffic(now.region_id, now.worker_id)
         if now == was:
             continue
-        rates = [
-            round(interval.rate(gained))
-            for gained in (
-                now.reads - was.reads,
-                now.writes - was.writes,
-                now.bytes - was.bytes,
-                now.conflicts - was.conflicts,
-            )
-        ]
+        gains = now.reads - was.reads, now.writes - was.writes, now.bytes - was.bytes, now.conflicts - was.conflicts
+        rates = [round(interval.rate(gained)) for gained in gains]
         if any(rates):
             found.append(RegionTraffic(now.region_id, now.worker_id, *rates))
     return found

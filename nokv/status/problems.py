@@ -12,7 +12,8 @@ To report another problem, make a `proto.stats.Problem` and pass it on:
 The problem then appears in `nokv-node status` (exit code 3), `nokv-node top`, the status page and `/readyz?verbose`.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 from nokv.proto.control import StoreInfo
@@ -21,7 +22,8 @@ from nokv.proto.placement.scheduling import MissingReplicas
 from nokv.proto.stats import SERVING, Problem
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import NodeMonitor
-from nokv.status.process_status import DialFault
+from nokv.status.process_status import DialFault, ProcessStatus
+from nokv.status.registry import HUNG_CHECKPOINT_US
 
 UNREACHABLE: Final = "unreachable"
 """No connections are accepted at the address of a store, so its replicas fall behind."""
@@ -31,15 +33,25 @@ UNHEARD: Final = "unheard"
 """A store receives nothing from others although it has connections to them. The store itself reports this."""
 LAGGING: Final = "lagging"
 """Replicas of a store do not keep up with their leaders."""
+DISK_SLOW: Final = "disk-slow"
+"""The disk of a store hangs, or is so slow that writes may time out. The store itself reports this."""
 MISSING: Final = "missing-copies"
 """Regions have fewer replicas than configured, or replicas on stores that are gone."""
 
 CAUSED_BY_NODE_DOWN: Final = frozenset({UNREACHABLE, LAGGING})
 """Problems that a store always has when its node is down. In that case the health shows only that the node is down."""
+PREVENTS_WRITES: Final = frozenset({UNREACHABLE, REFUSES, UNHEARD, LAGGING, DISK_SLOW})
+"""Problems of a store whose replicas may not acknowledge a write in time."""
 
-SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING: 0, MISSING: 60_000}
-"""How long each kind must last until it is reported. A worker reports lagging replicas only after a while, so they
-need no further time. The cluster adds missing replicas by itself, starting 30 s after the last change of a region."""
+SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING: 0, DISK_SLOW: 0, MISSING: 60_000}
+"""How long each kind must last until it is reported. Lagging replicas and slow disks are found only after a while. The
+cluster adds missing replicas by itself, starting 30 s after the last change of a region."""
+DISK_LIMITS: Final = (
+    ("sync_running_us", 5_000_000, "a sync of the log has not ended for"),
+    ("checkpoint_running_us", HUNG_CHECKPOINT_US, "a checkpoint has not ended for"),
+    ("slow_syncs_us", 5_000_000, "each sync of the log has taken a second or more for"),
+)
+"""The metrics that show a slow disk, each with its limit and its text. Clients give up after 5 s by default."""
 BLOCKED_SETTLE_MS: Final = 15_000
 """Replaces the settling time of missing replicas if the cluster cannot add them without an administrator."""
 REASONS_MAX: Final = 4
@@ -71,7 +83,9 @@ class ProblemDetector:
 
     def _problems(self, monitor: NodeMonitor, cluster: ClusterState) -> Iterator[Problem]:
         """The current problems, at most one of each kind for each store."""
-        dials = [status.dials for name, status in monitor.statuses().items() if monitor.state_of(name)[0] in SERVING]
+        serving = {name: status for name, status in monitor.statuses().items() if monitor.state_of(name)[0] in SERVING}
+        yield from islice(_slow_disks(cluster.store_id, serving), 1)
+        dials = [status.dials for status in serving.values()]
         stores = {info.id: info for info in cluster.stores}
         for store_id, info in sorted(stores.items()):
             faults = [one.reasons[store_id] for one in dials if store_id in one.reasons]
@@ -125,6 +139,15 @@ def _unheard(own: StoreInfo, silent: Sequence[StoreId]) -> Problem:
     cause = f"nothing arrives at store {own.id} from store {others}, though the connection is open"
     remedy = f"if store {others} runs, allow its connections to {own.peer_addr}, or {_ADDRESS.format(id=own.id)}"
     return Problem(UNHEARD, cause, remedy, own.id, tuple(silent))
+
+
+def _slow_disks(own: StoreId, statuses: Mapping[str, ProcessStatus]) -> Iterator[Problem]:
+    remedy = f"check the disk of node {own} (dmesg, iostat -x) and what else uses it; if it is broken, replace the node"
+    for field, limit_us, text in DISK_LIMITS:
+        for name, status in statuses.items():
+            if isinstance(us := status.meter.get(field), int) and us >= limit_us:
+                cause = f"the disk of node {own} is too slow: {text} {us // 1_000_000} s ({name.replace('-', ' ')})"
+                yield Problem(DISK_SLOW, cause, remedy, own)
 
 
 def _lagging(store_id: StoreId, replicas: int, entries: int) -> Problem:

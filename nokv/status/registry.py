@@ -32,6 +32,8 @@ from nokv.status.buckets import Latency
 from nokv.status.process_status import RECORD_FIELDS
 
 _Record = TypeVar("_Record", bound=Struct)
+HUNG_CHECKPOINT_US: Final = 15_000_000
+"""Age from which a checkpoint counts as hung. A large checkpoint takes seconds on a healthy disk."""
 
 
 class Export(NamedTuple):
@@ -141,11 +143,18 @@ class Registry:
     sync: Latency = histogram(
         "nokv_wal_sync_duration_seconds", "Duration of an fdatasync of a log; every write waits for one.", manifest=True
     )
+    sync_running_us: int = gauge("nokv_wal_sync_running_seconds", "Age of a sync that has not ended.", manifest=True)
+    slow_syncs_us: int = gauge(
+        "nokv_wal_slow_syncs_seconds", "Total time of the latest syncs in a row that each took 1 s.", manifest=True
+    )
     wal_bytes: int = gauge("nokv_wal_bytes", "Size of a worker's log.")
     segments: int = gauge("nokv_wal_segments", "Files of a worker's log.")
     segments_collected: int = counter("nokv_wal_segments_collected", "Removed files of a worker's log.")
     collected_bytes: int = 0
     checkpoint: Latency = histogram("nokv_lmdb_commit_duration_seconds", "Duration of a checkpoint of the database.")
+    checkpoint_running_us: int = gauge(
+        "nokv_lmdb_commit_running_seconds", "Age of a checkpoint that has not ended.", manifest=True
+    )
     map_bytes: int = gauge("nokv_lmdb_map_size_bytes", "Size of the LMDB map.")
     map_used_bytes: int = gauge("nokv_lmdb_map_used_bytes", "Used bytes of the LMDB map.")
     file_bytes: int = gauge("nokv_lmdb_file_bytes", "Size of a worker's data file.")

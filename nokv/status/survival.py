@@ -3,7 +3,7 @@
 The cluster survives a failure if the control plane and every region keep a majority of their voters.
 
 - Learners do not count. A region in a joint configuration needs a majority of both its sets of voters.
-- Only nodes that work completely count as running.
+- Only nodes that can acknowledge a write now count as running (health.py).
 - A node without a label may be in any domain of this level, so it counts as lost with each (nokv.region.spread).
 """
 
@@ -48,6 +48,8 @@ class Survival(Struct, frozen=True):
     """The domains whose loss alone is too much, the widest first. Groups that have no majority now are left out."""
     notes: tuple[str, ...] = ()
     """Labels and settings that are probably mistakes."""
+    has_majorities: bool = True
+    """Whether the running nodes are a majority of the control plane and of every region."""
 
     def lines(self) -> list[str]:
         """The result as lines of text."""
@@ -95,13 +97,16 @@ def _assess(
             regions = sum(count for quorums, count in placements if _stops(quorums, running, left))
             if (stops_control := _stops(control, running, left)) or regions:
                 points.append(WeakPoint(level, name, regions, stops_control))
-    return Survival(losses, tuple(points), _notes(labels, leader_zone, running))
+    return Survival(losses, tuple(points), _notes(labels, leader_zone, running), _has_majorities(voter_sets, running))
 
 
 def _stops(quorums: Quorums, before: frozenset[StoreId], after: frozenset[StoreId]) -> bool:
     """Whether a group has its majorities among the stores `before`, but not among those `after`."""
-    had, has = (all(2 * len(voters & up) > len(voters) for voters in quorums) for up in (before, after))
-    return had and not has
+    return _has_majorities(quorums, before) and not _has_majorities(quorums, after)
+
+
+def _has_majorities(voter_sets: Iterable[frozenset[StoreId]], running: frozenset[StoreId]) -> bool:
+    return all(2 * len(voters & running) > len(voters) for voters in voter_sets)
 
 
 def _notes(labels: Mapping[StoreId, Labels], leader_zone: str, running: frozenset[StoreId]) -> tuple[str, ...]:

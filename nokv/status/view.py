@@ -7,6 +7,7 @@ The health is assessed by the same function as in `nokv-node status`, so that pa
 - The traffic of a region comes from its leader only, so sums over nodes count nothing twice.
 """
 
+from collections import Counter
 from typing import Final
 
 import msgspec
@@ -20,7 +21,7 @@ from nokv.status.buckets import merge, percentile_us
 from nokv.status.cluster_state import ClusterState
 from nokv.status.events import STORE_DOWN_MS
 from nokv.status.health import ClusterHealth, Count, assess_health, count_unhealthy, has_quorum
-from nokv.status.node_monitor import DOWN
+from nokv.status.node_monitor import DOWN, sum_txns
 
 NEVER_MS: Final = -1
 Json = dict[str, object]
@@ -163,9 +164,8 @@ def status_document(view: ClusterView) -> Json:
 
 def _region_counts(view: ClusterView) -> Json:
     """Number of regions of the cluster, and number of this node's replicas by state."""
-    counts: dict[str, object] = {"total": view.health.regions}
-    states = [status.region.state.name.lower() for status in view.cluster.own.regions]
-    return counts | {state: states.count(state) for state in sorted(set(states))}
+    states = Counter(sorted(status.region.state.name.lower() for status in view.cluster.own.regions))
+    return {"total": view.health.regions, **states}
 
 
 def nodes_document(view: ClusterView) -> Json:
@@ -174,6 +174,7 @@ def nodes_document(view: ClusterView) -> Json:
     nodes = []
     for node in view.nodes:
         row, summary = rows[node.info.id], node.summary
+        recent = summary if summary and node.alive else NodeSummary(wall_ms=0)
         nodes.append(
             {
                 "store_id": node.info.id,
@@ -194,14 +195,12 @@ def nodes_document(view: ClusterView) -> Json:
                 "control_role": row.control_role,
                 "reads_per_s": round(sum(worker.reads_per_s for worker in node.workers), 1),
                 "writes_per_s": round(sum(worker.writes_per_s for worker in node.workers), 1),
-                "write_p99_us": round(percentile_us(summary.writes, 99)) if summary and node.alive else 0,
-                "cpu": round(summary.cpu, 3) if summary and node.alive else 0.0,
-                "rss_bytes": summary.rss_bytes if summary and node.alive else 0,
-                "disk_free_bytes": summary.disk_free_bytes if summary and node.alive else 0,
-                "disk_total_bytes": summary.disk_total_bytes if summary and node.alive else 0,
-                "children": msgspec.to_builtins(
-                    [msgspec.structs.asdict(child) for child in summary.children] if summary and node.alive else []
-                ),
+                "write_p99_us": round(percentile_us(recent.writes, 99)),
+                "cpu": round(recent.cpu, 3),
+                "rss_bytes": recent.rss_bytes,
+                "disk_free_bytes": recent.disk_free_bytes,
+                "disk_total_bytes": recent.disk_total_bytes,
+                "children": [msgspec.structs.asdict(child) for child in recent.children],
                 "rtt_us": {str(store_id): rtt_us for store_id, rtt_us in node.rtt_us} if node.alive else {},
             }
         )
@@ -257,16 +256,12 @@ def regions_document(view: ClusterView) -> Json:
 
 def txns_document(view: ClusterView) -> Json:
     """Transactions by outcome, locks, and how far garbage collection is behind."""
-    outcomes = dict.fromkeys(("committed", "conflict", "rolled_back", "unknown"), 0)
-    for summary in view.summaries:
-        for outcome, count in summary.txns.items():
-            outcomes[outcome] = outcomes.get(outcome, 0) + count
     oldest = [summary.oldest_lock_ms for summary in view.summaries if summary.oldest_lock_ms]
     safepoint_ms = view.cluster.safepoint_ms
     return {
         "schema": "nokv.txns.v1",
         "wall_ms": view.wall_ms,
-        "outcomes": outcomes,
+        "outcomes": sum_txns(summary.txns for summary in view.summaries),
         "locks": sum(summary.locks for summary in view.summaries),
         "oldest_lock_age_ms": max(0, view.wall_ms - min(oldest)) if oldest else 0,
         "gc_safepoint_ms": safepoint_ms,

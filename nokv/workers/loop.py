@@ -336,7 +336,7 @@ class Loop:
         meter.peer_messages_dropped = self._transport.dropped
         if now_ms >= self._next_disk_check_ms:
             self._check_disk(now_ms)
-            self._publish_usage()
+            self._publish_usage(now_ms)
         if self._reclaimer.unfinished and not core.host.log_full and now_ms >= self._next_collect_ms:
             self._collect()
             ended_ms = self._boot_ms()
@@ -440,16 +440,18 @@ class Loop:
         meter.segments_collected += freed_bytes > 0
         meter.collected_bytes += freed_bytes
 
-    def _publish_usage(self) -> None:
+    def _publish_usage(self, now_ms: int) -> None:
         """Update the resource usage of this process, write its status file and log slow requests."""
-        meter = self._core.host.meter
+        host, meter = self._core.host, self._core.host.meter
+        checkpoint_us = meter.now_us - self._checkpoint_began_ns // 1000 if host.checkpoint.is_running else 0
+        meter.note_running(1000 * host.leader_eviction.sync_age_ms(now_ms), checkpoint_us)
         meter.cpu_us_total, meter.rss_bytes, read_bytes = self._environment.used()
         running_us, waiting_us = self._environment.cpu_times()
         blocked_us = meter.loop_busy_us_total - (running_us + waiting_us or meter.cpu_us_total)
         meter.note_usage(self._boot_ms(), blocked_us - self._blocked_us, read_bytes)
         self._blocked_us = blocked_us
-        self._core.host.pacer.note_cpu(running_us, waiting_us)
-        lags = self._lag_tracker.update(self._core.host.awake.values(), self._boot_ms())
+        host.pacer.note_cpu(running_us, waiting_us)
+        lags = self._lag_tracker.update(host.awake.values(), self._boot_ms())
         meter.dials = structs.replace(self._transport.update(), lags=lags)
         if self._publish is not None:
             self._publish()

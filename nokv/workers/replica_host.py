@@ -20,6 +20,7 @@ from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
 from nokv.proto.raft import Message, MessageType, decode_ack, decode_chunk, decode_message
 from nokv.proto.region import Region
+from nokv.status.registry import HUNG_CHECKPOINT_US
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.change_tracker import Change, ChangeTracker
@@ -241,7 +242,8 @@ class ReplicaHost:
         for replica in self.awake.values():
             replica.tick(self.effects, now_ms)
             self._touched[replica.region_id] = replica
-        self.leader_eviction.tick(now_ms, ticks, log_full=self.log_full, stuck=self.checkpoint.is_stuck)
+        hangs = self.checkpoint.blocks_engine and self.meter.checkpoint_running_us >= HUNG_CHECKPOINT_US
+        self.leader_eviction.tick(now_ms, ticks, log_full=self.log_full, stuck=self.checkpoint.is_stuck or hangs)
         self.snapshot_sender.tick(now_ms)
         self.snapshot_receiver.tick(now_ms)
 

@@ -80,8 +80,20 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within a day."
           description: "Enlarge the disk, or add nodes."
+      - alert: NoKVDiskHangs
+        expr: |
+          max without (worker) (nokv_wal_sync_running_seconds) >= 5
+            or max without (worker) (nokv_wal_slow_syncs_seconds) >= 5
+            or max without (worker) (nokv_lmdb_commit_running_seconds) >= 15
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs, or is so slow that writes may fail."
+          description: "`nokv-node status` names the process. Check the disk with dmesg and iostat."
       - alert: NoKVDiskSlow
-        expr: histogram_quantile(0.99, sum without (worker) (rate(nokv_wal_sync_duration_seconds_bucket[5m]))) > 0.1
+        expr: |
+          histogram_quantile(0.99, sum without (worker) (rate(nokv_wal_sync_duration_seconds_bucket[5m]))) > 0.1
+            or max without (worker) (nokv_wal_sync_running_seconds) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:

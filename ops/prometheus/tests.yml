@@ -103,9 +103,27 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="NoKVDiskFillsUp", alertstate="firing"})
         eval_time: 65m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVDiskHangs
+    interval: 1m
+    input_series:
+      - {series: 'nokv_wal_sync_running_seconds{instance="sync", worker="manifest"}', values: 0+60x5}
+      - {series: 'nokv_wal_slow_syncs_seconds{instance="slow", worker="0"}', values: 0+60x5}
+      - {series: 'nokv_lmdb_commit_running_seconds{instance="checkpoint", worker="0"}', values: 0+60x5}
+      - {series: 'nokv_wal_sync_running_seconds{instance="good", worker="0"}', values: 0.01x5}
+      - {series: 'nokv_wal_slow_syncs_seconds{instance="good", worker="0"}', values: 1.5x5}
+      - {series: 'nokv_lmdb_commit_running_seconds{instance="good", worker="0"}', values: 6x5}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVDiskHangs", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{instance="sync"}', value: 1}
+          - {labels: '{instance="slow"}', value: 1}
+          - {labels: '{instance="checkpoint"}', value: 1}
   - name: NoKVDiskSlow
     interval: 1m
     input_series:
+      - {series: 'nokv_wal_sync_running_seconds{instance="hung", worker="0"}', values: 0+60x20}
+      - {series: 'nokv_wal_sync_running_seconds{instance="good", worker="0"}', values: 0.01x20}
       - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="bad", le="0.05"}', values: 0+50x20}
       - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="good", le="0.05"}', values: 0+100x20}
       - {series: 'nokv_wal_sync_duration_seconds_bucket{instance="bad", le="0.5"}', values: 0+100x20}
@@ -115,7 +133,7 @@ tests:
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="NoKVDiskSlow", alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+        exp_samples: [{labels: '{instance="bad"}', value: 1}, {labels: '{instance="hung"}', value: 1}]
   - name: NoKVRequestsSlow
     interval: 1m
     input_series:

@@ -244,6 +244,7 @@ KUBECTL = """#!/bin/sh
 case "$*" in
     *spec.replicas* | *availableReplicas*) echo 3 ;;
     "get pod"*) if [ -e "$PODS/$3" ]; then echo False; else echo True; fi ;;
+    exec*) exit "${EXEC_CODE:-0}" ;;
     "delete pod"*) echo "$3"; if [ "$3" = "$BROKEN" ]; then touch "$PODS/$3"; else rm -f "$PODS/$3"; fi ;;
 esac
 """
@@ -269,6 +270,18 @@ def test_no_healthy_pod_is_restarted_while_another_is_down(
     path = f"{tmp_path}:{os.environ['PATH']}"
     done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), BROKEN=broken, WAIT_S="0")
     assert (done.stdout.split(), done.returncode) == (deleted, code)
+
+
+@pytest.mark.parametrize(("exec_code", "deleted", "message"), [("42", 0, "error: not all"), ("1", 3, "not checked")])
+def test_pods_are_not_restarted_while_a_ready_node_reports_that_the_cluster_is_not(
+    tmp_path: Path, exec_code: str, deleted: int, message: str
+) -> None:
+    (tmp_path / "kubectl").write_text(KUBECTL)
+    (tmp_path / "kubectl").chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    done = script("kubernetes/restart_pods", PATH=path, PODS=str(tmp_path), WAIT_S="0", EXEC_CODE=exec_code)
+    assert len(done.stdout.split()) == deleted
+    assert message in done.stderr
 
 
 def test_with_keys_each_pod_gets_its_own_folder() -> None:

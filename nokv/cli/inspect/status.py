@@ -50,7 +50,7 @@ def status(url: str, topology: str, cluster: bool, watch: float | None, timeout:
 @timeout_option(30.0)
 @json_option
 def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: bool) -> int:
-    """Wait until all nodes are up, and the control plane and every region have a leader.
+    """Wait until all nodes acknowledge writes, and the control plane and every region have a leader.
 
     This includes the gateways of nodes with --redis. Exit code 4 if that takes too long, or if a node refuses the key.
     """

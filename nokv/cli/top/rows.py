@@ -326,7 +326,7 @@ def _worker_row(store_id: int, worker: WorkerStatus, old: WorkerStats, seconds: 
         gained: int = getattr(new, name) - getattr(old, name)
         return round(max(0, gained) / seconds, 1)
 
-    syncs = new.wal_syncs - old.wal_syncs
+    syncs, synced_us = new.wal_syncs - old.wal_syncs, new.wal_sync_us_total - old.wal_sync_us_total
     return WorkerRow(
         store_id=store_id,
         worker_id=worker.worker_id,
@@ -345,7 +345,7 @@ def _worker_row(store_id: int, worker: WorkerStatus, old: WorkerStats, seconds: 
         loop_lag_us_max=new.loop_lag_us_max,
         queue=new.waiting_proposals,
         apply_backlog=new.apply_backlog,
-        sync_us_mean=round((new.wal_sync_us_total - old.wal_sync_us_total) / syncs, 1) if syncs > 0 else 0.0,
+        sync_us_mean=round(synced_us / syncs, 1) if syncs > 0 else float(new.wal_sync_us_max),  # of a running sync
         map_used_bytes=new.map_used_bytes,
         map_bytes=new.map_bytes,
         wal_bytes=new.wal_bytes,

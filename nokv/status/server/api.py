@@ -2,7 +2,8 @@
 
 - All replies come from memory, so they take a bounded time.
 - /livez says whether the process should keep running. It depends neither on a quorum nor on disks.
-- /readyz says whether the node should receive requests.
+- /readyz says whether the node should receive requests. A slow disk counts only while the other nodes can serve them,
+  because the node still serves reads. With `?cluster`, it also says whether a rolling restart may continue.
 """
 
 from collections.abc import Callable, Mapping
@@ -22,6 +23,7 @@ from nokv.status.health import problem_lines
 from nokv.status.history import METRICS, Column, HeatMap, Rows, Series
 from nokv.status.metrics import CONTENT_TYPE, render
 from nokv.status.node_monitor import NodeMonitor
+from nokv.status.problems import DISK_SLOW
 from nokv.status.view import (
     ClusterView,
     Json,
@@ -101,7 +103,7 @@ class Api:
         if path == "/livez":
             return self._livez(sample)
         if path == "/readyz":
-            return self._readyz(sample, verbose="verbose" in query.split("&"))
+            return self._readyz(sample, query.split("&"))
         if path == "/metrics":
             return self._metrics(sample)
         if path == STATUS_PAGE_PATH:
@@ -174,14 +176,18 @@ class Api:
 
     def _livez(self, sample: Sample | None) -> Response:
         age_ms = _state_age_ms(sample)
-        if age_ms is not None and age_ms >= LOOP_HANGS_MS:
+        if age_ms >= LOOP_HANGS_MS:
             return Response(503, _TEXT, f"the manifest's loop has been silent for {age_ms} ms\n".encode())
         return Response(200, _TEXT, b"ok\n")
 
-    def _readyz(self, sample: Sample | None, *, verbose: bool) -> Response:
+    def _readyz(self, sample: Sample | None, options: list[str]) -> Response:
         checks = readiness(sample)
+        if "cluster" in options:
+            checks["restart"] = (
+                "" if sample and sample.view and sample.view.health.ready else "the cluster is not ready"
+            )
         ready = all(fault == "" for fault in checks.values())
-        if verbose:
+        if "verbose" in options:
             lines = [f"[{'-' if fault else '+'}] {name}: {fault or 'ok'}" for name, fault in checks.items()]
             text = "\n".join([*lines, "ready" if ready else "not ready", *_cluster_lines(sample)])
         else:
@@ -204,14 +210,15 @@ def readiness(sample: Sample | None) -> dict[str, str]:
     not_up = [str(worker.worker_id) for worker in node.workers if worker.state not in SERVING]
     routers = {name: sample.monitor.state_of(name)[0] for name in sample.monitor.router_names}
     routers_not_up = [f"{_spoken(name)} is {state}" for name, state in routers.items() if state != "up"]
+    survives = sample.view and sample.view.health.survives
+    slow_disk = "".join(problem.cause for problem in node.problems if problem.kind == DISK_SLOW)
     return {
-        "loop": ""
-        if age_ms is not None and age_ms < STATUS_FRESH_MS
-        else f"the manifest has been silent for {age_ms} ms",
+        "loop": "" if age_ms < STATUS_FRESH_MS else f"the manifest has been silent for {age_ms} ms",
         "draining": "the node drains" if cluster.draining else "",
         "workers": f"workers {', '.join(not_up)} are not up" if not_up else "",
         "router": ", ".join(routers_not_up),
         "control": "" if node.control_leader else "no leader of group 0 is known",
+        "disk": slow_disk if survives and survives.has_majorities else "",
     }
 
 
@@ -252,7 +259,6 @@ def _json(document: Json) -> Response:
     return Response(200, _JSON, msgspec.json.encode(document))
 
 
-def _state_age_ms(sample: Sample | None) -> int | None:
-    if sample is None or sample.cluster is None:
-        return None
-    return max(0, sample.monitor.now_ms - sample.cluster.made_ms)
+def _state_age_ms(sample: Sample | None) -> int:
+    """The age of the state that the manifest's loop has provided; 0 before the first state."""
+    return max(0, sample.monitor.now_ms - sample.cluster.made_ms) if sample and sample.cluster else 0

@@ -200,7 +200,7 @@ class HttpServer:
         if not self._has_token(request):
             if path not in PROBE_PATHS:
                 return _PRIVATE if self._tokens is None else _NEEDS_TOKEN
-            status = self._get(path, "").status
+            status = self._get(path, query).status
             return Response(status, _TEXT, b"ok\n" if status == 200 else b"not ok\n")
         response = self._get(path, query)
         known = b",".join(value for name, value in request.headers if name == b"if-none-match").decode("latin-1")

@@ -51,7 +51,10 @@ would make a slow process even slower."""
 NEVER_SLOW_US: Final = 1 << 62
 WAIT_US_PER_BYTE_MAX: Final = 3
 """12 ms for a page, as on a rotating disk. A longer wait has another cause than reads."""
-
+SLOW_SYNC_US: Final = 1_000_000
+"""A write waits for up to two syncs. From this duration on, clients repeat every write, and elections time out."""
+SLOW_SYNCS_KEPT_US: Final = 30_000_000
+"""Time after which an idle process forgets its slow syncs, because it cannot know whether the disk is still slow."""
 
 CONFLICTS: Final = frozenset({tag_of(KeyIsLocked), tag_of(WriteConflict)})
 
@@ -87,11 +90,22 @@ class Traffic:
 class Meter(Registry):
     """The metrics of one ReplicaHost, and the clock for durations. Times are microseconds of a monotonic clock."""
 
-    __slots__ = ("_slow_ones", "applied", "cpu_read_ms", "dials", "latencies", "now_us", "outcomes", "slow_us", "txns")
+    __slots__ = (
+        "_slow_ones",
+        "applied",
+        "cpu_read_ms",
+        "dials",
+        "latencies",
+        "now_us",
+        "outcomes",
+        "slow_us",
+        "synced_us",
+        "txns",
+    )
 
     def __init__(self) -> None:
         super().__init__()
-        self.now_us = 0
+        self.now_us = self.synced_us = 0
         self.cpu_read_ms = 0
         """Time of the boot clock at which `cpu_us_total` was read."""
         self.applied = False
@@ -114,6 +128,14 @@ class Meter(Registry):
         """Count a log sync."""
         self.sync.add(us)
         self.wal_sync_us_max = max(self.wal_sync_us_max, us)
+        self.slow_syncs_us = self.slow_syncs_us + us if us >= SLOW_SYNC_US else 0
+        self.synced_us = self.now_us
+
+    def note_running(self, sync_us: int, checkpoint_us: int) -> None:
+        """Record the ages of the log sync and of the checkpoint that have not ended; 0 if there is none."""
+        self.sync_running_us, self.checkpoint_running_us = sync_us, checkpoint_us
+        if self.now_us - self.synced_us >= SLOW_SYNCS_KEPT_US:
+            self.slow_syncs_us = 0
 
     def note_checkpoint(self, us: int) -> None:
         """Count a checkpoint."""

@@ -140,9 +140,10 @@ class WorkerReporter:
         self._locks: Final = LockWatch(engine)
 
     def stats(self) -> WorkerStats:
-        """The metrics for a heartbeat. The maxima begin a new interval."""
+        """The metrics for a heartbeat. The maxima begin a new interval, with the operations that have not ended."""
         stats, meter = self._stats(), self._host.meter
-        meter.wal_sync_us_max = meter.checkpoint_us_max = meter.loop_lag_us_max = 0
+        meter.wal_sync_us_max, meter.checkpoint_us_max = meter.sync_running_us, meter.checkpoint_running_us
+        meter.loop_lag_us_max = 0
         return stats
 
     def report(self) -> WorkerMetrics:

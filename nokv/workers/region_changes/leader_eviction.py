@@ -6,8 +6,8 @@ region is not served.
 - The log cannot be written, or a sync does not end: no entry is applied, so no request is answered. A
   leadership is transferred as soon as the other replicas have committed an entry that is not durable on this
   store.
-- No checkpoint can be written, and the open transaction is full: leaderships of regions with entries to apply
-  are transferred at once.
+- A checkpoint hangs, or none can be written, and the engine cannot be used: leaderships of regions with entries to
+  apply are transferred at once.
 - The disk is nearly full, so writes are refused: leaderships go to stores with space.
 - Syncs take much longer than on the other stores, and each write waits for this disk: leaderships go to faster
   stores.
@@ -118,6 +118,10 @@ class LeaderEviction:
         """Whether other stores should transfer no leaderships to this store, even if its disk has free space."""
         return self.slow or self.unavailable
 
+    def sync_age_ms(self, now_ms: int) -> int:
+        """The age of the sync that has not ended; 0 if there is none."""
+        return max(0, now_ms - self._sync_began_ms) if self._durable < self._flushed else 0
+
     def flushed(self, position: int, now_ms: int) -> None:
         """Handle the beginning of a sync: the log is written up to `position`."""
         if self._durable >= self._flushed:
@@ -137,8 +141,8 @@ class LeaderEviction:
     def tick(self, now_ms: int, ticks: int = 1, *, log_full: bool, stuck: bool) -> None:
         """Handle `ticks` passed ticks: transfer the leaderships of regions that other stores can serve better.
 
-        `log_full`: the log could not be written. `stuck`: nothing can be applied, because the disk has no space for a
-        checkpoint.
+        `log_full`: the log could not be written. `stuck`: nothing can be applied, because a checkpoint hangs or the
+        disk has no space for it.
         """
         if self._durable < self._flushed:
             # the sync may have begun during the first of these ticks
@@ -166,9 +170,11 @@ class LeaderEviction:
 
     def _others_commit(self, replica: Replica) -> bool:
         """Whether other replicas have committed a new entry since this disk became blocked. In a region without writes,
-        the leader proposes an empty entry to find out."""
+        the leader proposes an empty entry to find out. It waits until the others have committed all earlier entries,
+        and twice as long after a slow sync: if all disks are slow, each such entry would cause the next one."""
         end = self._last_indexes.setdefault(replica.region_id, replica.log.last_index())
-        if replica.log.last_index() == end:
+        is_due = not self._slow_syncs or self._sync_ticks == 0 or self._sync_ticks > 2 * self._blocked_ticks
+        if is_due and replica.log.last_index() == end == replica.commit:
             self._touch(replica)
             replica.propose_empty()
         return replica.commit > end

@@ -11,6 +11,8 @@ from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import (
     BLOCKED_SETTLE_MS,
+    DISK_LIMITS,
+    DISK_SLOW,
     LAGGING,
     MISSING,
     REFUSES,
@@ -140,3 +142,16 @@ def test_the_last_status_of_a_dead_worker_does_not_count() -> None:
     node.now_ms += SECOND_MS
     update(node.monitor, node.now_ms, supervisor_status(node.now_ms, "worker 0"), manifest(node.now_ms, BOTH))
     assert node.watch.detect(node.monitor, drawn(node.now_ms)) == ()
+
+
+@pytest.mark.parametrize(("field", "limit_us", "text"), DISK_LIMITS)
+@pytest.mark.parametrize("status", [manifest_status(0), worker_status(0, 0)], ids=["manifest", "worker"])
+def test_a_slow_disk_of_any_process_is_reported(status: ProcessStatus, field: str, limit_us: int, text: str) -> None:
+    def problems(us: int) -> tuple[Problem, ...]:
+        monitor = NodeMonitor(1)
+        update(monitor, 0, supervisor_status(0), msgspec.structs.replace(status, meter={field: us}))
+        return ProblemDetector().detect(monitor, drawn(0))
+
+    (problem,) = problems(limit_us)
+    assert (problem.kind, problem.store_id, text in problem.cause) == (DISK_SLOW, 1, True)
+    assert problems(limit_us - 1) == ()

@@ -10,7 +10,7 @@ from nokv.proto.labels import Layout
 from nokv.proto.region import Peer, PeerRole, Region
 from nokv.proto.stats import Problem
 from nokv.status.health import SETTLED_MS, ClusterHealth, HealthState, assess_health
-from nokv.status.problems import UNREACHABLE
+from nokv.status.problems import DISK_SLOW, LAGGING, UNREACHABLE
 from tests.server.control.builders import labelled, region, store
 from tests.server.status.node_maker import node_status
 
@@ -115,3 +115,16 @@ def test_a_preferred_zone_that_is_mistyped_or_down_is_named() -> None:
 def test_nothing_is_promised_if_only_older_nodes_answer() -> None:
     answers = {store(1).client_addr: StatusReply(node_status(1))}
     assert assess_health([store(1)], answers, [RegionRoute(region(1, stores=(1,)), StoreId(1))]).survives is None
+
+
+@pytest.mark.parametrize("kind", [DISK_SLOW, LAGGING, UNREACHABLE])
+def test_a_node_that_cannot_acknowledge_writes_neither_counts_nor_lets_a_restart_continue(kind: str) -> None:
+    found = health(SIX, SPREAD, problems=(Problem(kind, "cause", "remedy", StoreId(3)),))
+    assert found.survives is not None
+    assert (found.survives.losses["node"], found.ready) == (0, False)
+    assert found.sentence.endswith("writes OK")
+
+
+def test_with_a_majority_of_slow_disks_writes_are_not_called_fine() -> None:
+    slow = tuple(Problem(DISK_SLOW, "cause", "remedy", StoreId(store_id)) for store_id in (1, 3))
+    assert health(SIX, SPREAD, problems=slow).sentence.endswith("writes are slow or fail")

@@ -1,0 +1,42 @@
+"""A node with a slow disk is unready only while other nodes can serve its clients."""
+
+import pytest
+from msgspec.structs import replace
+
+from nokv.proto.ids import StoreId
+from nokv.proto.labels import Layout
+from nokv.proto.stats import NodeStatus, Problem
+from nokv.status.node_monitor import NodeMonitor
+from nokv.status.problems import DISK_SLOW
+from nokv.status.server.api import Api, Sample
+from nokv.status.view import view_of
+from tests.server.status.node_maker import cluster_state, healthy, region
+
+
+def api_with_slow_disks(*slow: int) -> Api:
+    """The API of store 1 of three."""
+
+    def reporting(node: NodeStatus) -> NodeStatus:
+        problem = Problem(DISK_SLOW, "the disk is too slow", "replace it", StoreId(node.store_id))
+        return replace(node, problems=(problem,)) if node.store_id in slow else node
+
+    monitor, state = NodeMonitor(2), cluster_state(1, heard={2: 1, 3: 1})
+    healthy(monitor, 1)
+    peers = {
+        store_id: replace(peer, heartbeat=replace(peer.heartbeat, node=reporting(peer.heartbeat.node)))
+        for store_id, peer in state.peers.items()
+    }
+    own = replace(state.own, node=reporting(state.own.node), layout=Layout(region(0), {}, ""))
+    state, api = replace(state, own=own, peers=peers), Api({})
+    api.sample = Sample(monitor, state, view_of(state, monitor.summary(()), 1))
+    return api
+
+
+@pytest.mark.parametrize(("slow", "status"), [((), 200), ((1,), 503), ((2,), 200), ((1, 2), 200), ((1, 2, 3), 200)])
+def test_a_node_with_a_slow_disk_is_unready_only_if_the_others_are_a_majority(slow: tuple[int], status: int) -> None:
+    assert api_with_slow_disks(*slow).get("/readyz").status == status
+
+
+@pytest.mark.parametrize(("slow", "status"), [((), 200), ((2,), 503), ((1, 2, 3), 503)])
+def test_the_cluster_is_ready_for_a_restart_only_without_slow_disks(slow: tuple[int], status: int) -> None:
+    assert api_with_slow_disks(*slow).get("/readyz", "cluster").status == status

@@ -36,7 +36,8 @@ ATTEMPT_S: Final = 1.0
 ATTEMPT_DOUBLINGS_MAX: Final = 6
 """Attempts take up to 64 s."""
 ATTEMPT_S_MIN: Final = 0.05
-"""An attempt gets at most half of the remaining time. With less time than this left, it gets all of the time."""
+"""An attempt gets at most half of the remaining time. With less time than this left, it gets all of the time. The same
+holds after two timeouts, or after one if answers are known to be slow: ever shorter attempts would all fail."""
 REDIRECTS_MAX: Final = 16
 """Redirects to follow without a pause. One call normally meets fewer replicas and splits than this."""
 CLOCK_S: Final = 0.001
@@ -323,7 +324,7 @@ class CallContext:
         left_s = self.deadline - now
         if left_s < CLOCK_S and (left_s <= 0 or self.deadline - self._began < CLOCK_S):
             raise self.expired()
-        share_s = left_s / 2 if left_s > ATTEMPT_S_MIN else left_s
+        share_s = left_s / 2 if left_s > ATTEMPT_S_MIN and self.timeouts < (1 if at_least_s else 2) else left_s
         limit_s = ATTEMPT_S if not self.timeouts else ATTEMPT_S * (1 << min(self.timeouts, ATTEMPT_DOUBLINGS_MAX))
         if at_least_s > limit_s:
             limit_s = at_least_s

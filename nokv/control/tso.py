@@ -31,9 +31,9 @@ JUMP_MS: Final = 5_000
 """Maximum step between two readings of the wall clock. A larger step is an error of the clock, because the leader
 would have lost its lease if so much time had really passed."""
 
-WINDOW_RETRY_MS: Final = 1_000
+WINDOW_RETRY_MS: Final = 2_000
 """Time after which an ExtendTsoWindow is proposed again if it has not been applied. Two committed proposals of the
-same window do no harm."""
+same window do no harm, but on a slow disk the sync of the second one delays the next window."""
 
 IDLE_MS: Final = 10_000
 """Time without a request after which no further windows are committed. After such an idle time, the next request waits

@@ -86,6 +86,11 @@ class Catalog:
         """Whether the entry of a region would survive a crash."""
         return region_id not in self._unsaved
 
+    @property
+    def has_unsaved(self) -> bool:
+        """Whether a crash would undo a change."""
+        return bool(self._unsaved)
+
     def entries(self) -> tuple[CatalogEntry, ...]:
         """All entries in key order, including tombstones."""
         return tuple(sorted(self._entries.values(), key=_key_order))

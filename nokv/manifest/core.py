@@ -175,6 +175,7 @@ class ManifestCore:
         # The state of this node
         identity, catalog, workers = started.identity, started.catalog, started.identity.workers
         founding = started.founding
+        self._catalog: Final = catalog
         self._status: Final = NodeStatusBoard.of_node(config, identity, pid, clock_ms())
         self.processes: Final = Processes(
             self._settings.current, identity, catalog, started.stores, self._status, founding.start, state.records
@@ -262,8 +263,12 @@ class ManifestCore:
         """Whether a received snapshot, a move between workers or the founding waits for a checkpoint."""
         return self.host.jobs.wants_checkpoint or self.moves.wants_checkpoint or self.founders.wants_checkpoint
 
-    # the manifest's checkpoints are small, and the catalog relies on most of them
-    checkpoint_blocks_engine: Final = True
+    @property
+    def checkpoint_blocks_engine(self) -> bool:
+        """See Core. Checkpoints are small, and the catalog relies on them, so they usually block. On a slow disk, they
+        block only if something waits for them: the oracle's windows would expire before they can be applied."""
+        is_awaited = self.wants_checkpoint or self._catalog.has_unsaved or bool(self.host.new_replicas)
+        return is_awaited or not self.host.meter.slow_syncs_us
 
     @property
     def idle_ticks(self) -> int:
@@ -492,8 +497,7 @@ class ManifestCore:
 
     def end_checkpoint(self, *, committed: bool) -> None:
         """End a checkpoint, and process the worker heartbeats that waited until the catalog could be written again."""
-        self.host.end_checkpoint(committed=committed)
-        if committed:
+        if self.host.end_checkpoint(committed=committed):
             self.moves.checkpointed(self.host.effects, self._clock_ms())
             self._has_news |= self.founders.checkpointed(self._clock_ms())
         deferred, self._deferred_heartbeats = self._deferred_heartbeats, []

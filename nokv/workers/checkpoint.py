@@ -23,7 +23,7 @@ admitted.
 A worker's checkpoint usually passes through SYNCING, so that the engine is blocked only briefly. Entries that are
 applied during the sync belong to the next checkpoint. Some work needs a *complete* checkpoint, which contains all
 applied entries when it ends: a new replica, a received snapshot, a move, a drain (`Core.checkpoint_blocks_engine`). A
-complete checkpoint stays in WRITING until it is durable. All checkpoints of the manifest are complete.
+complete checkpoint stays in WRITING until it is durable. The manifest's are complete unless its disk is slow.
 """
 
 from enum import IntEnum

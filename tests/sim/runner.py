@@ -71,6 +71,18 @@ def one(seed: int, job: Job, *, trace: bool = False) -> Report:
 
 
 def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
+    """The world of a job, with the check of its health report. Short runs stay short, and have none."""
+    world = _plain_world(seed, job, out)
+    if job.short or job.dying or job.recover:
+        return world
+    if job.impaired or world.options.rates:
+        world.ends_with_problem = True
+    else:
+        world.health.expect_healthy()
+    return world
+
+
+def _plain_world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
     def in_format(options: Options) -> Options:
         return msgspec.structs.replace(options, data_format=job.data_format or FORMATS[seed % len(FORMATS)])
 

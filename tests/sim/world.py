@@ -6,6 +6,7 @@
    client must then make progress.
 4. The clients end. No lock may be left. When no lock is left, the clients do their final reads.
 5. All replicas must become equal, and the checkers judge the history.
+6. After a run with faults, a problem begins that lasts, and the health report must notice it (health.py).
 
 A run is void if faults were chosen and none occurred, or if fewer than half of the operations have succeeded although
 the cluster was healthy for most of the time. A run without faults, or with too few successful operations, proves
@@ -33,12 +34,16 @@ from tests.sim.cluster import Cluster
 from tests.sim.contention import Contention
 from tests.sim.environment.loop import US_PER_S, VirtualLoop
 from tests.sim.environment.machine import simulated_machine
+from tests.sim.health import HealthCheck
+from tests.sim.impairments.kinds import PROBER
 from tests.sim.options import MS, Options, draw, make_workload
 from tests.sim.trace import Trace, TraceLog
 from tests.sim.watch import LOOK_EVERY_US, Broken, Watch
 
 WARM_UP_US: Final = 2 * US_PER_S
 """Time from the start of the clients to the first fault."""
+DEFAULT_TIMEOUT_S: Final = 5.0
+"""The timeout of a client with default settings."""
 ANNOUNCE_US: Final = 20 * MS
 """Time within which routers and workers handle a message of their manifest."""
 SERVES_WITHIN_US: Final = 10 * US_PER_S
@@ -83,7 +88,7 @@ class Report(Struct, frozen=True):
     outage_us: int = 0
     """The longest time without an accepted write to some region during an impairment."""
     results: tuple[str, ...] = ()
-    """What a run under load has measured (scaling.py)."""
+    """What a run under load has measured (scaling.py), and the result of the health check (health.py)."""
     deaths: dict[str, int] = {}
     """The steps of commits that clients have reached, and how many clients died at each (dying.py)."""
 
@@ -108,6 +113,8 @@ class World:
 
     compare_every_us = LOOK_EVERY_US
     """Time between two comparisons of all replicas."""
+    ends_with_problem = False
+    """Whether the run ends with a lasting problem, which checks the health report."""
 
     def __init__(
         self, options: Options, out: Callable[[str], None] | None = None, workload: Workload | None = None
@@ -118,6 +125,7 @@ class World:
         self.trace.event(options.describe())
         self.cluster: Final = Cluster(options, self.loop, self.trace)
         self.watch: Final = Watch(self.cluster, self.compare_every_us)
+        self.health: Final = HealthCheck(self.cluster, self.watch)
         self.history: Final = History()
         self.workload: Final = workload or make_workload(options)
         self.clients: Final = Clients(self.cluster, self.workload, self.history)
@@ -129,6 +137,7 @@ class World:
         self.results: Final[list[str]] = []
         self.deaths: Final[dict[str, int]] = {}
         self._waits_for = "nothing"
+        self._was_mostly_healthy = True
         self._clients_began_us = 0
 
     def run(self) -> Report:
@@ -140,6 +149,8 @@ class World:
                 self._run()
             anomalies = tuple(anomaly.describe() for anomaly in self.workload.check(self.history.calls()))
             failure = anomalies[0] if anomalies else ""
+            if self.ends_with_problem and not failure:
+                self._check_health()
         except Exception:  # noqa: BLE001 - whatever it is, it is this seed's result
             failure = traceback.format_exc()
             for line in self.watch.describe():
@@ -172,6 +183,15 @@ class World:
         self._wait_until_unlocked()
         loop.run_until_complete(self.clients.finish(), within_us=ENDS_WITHIN_US)
         self._wait_until_equal()
+
+    def _check_health(self) -> None:
+        self._was_mostly_healthy = self._is_mostly_healthy()
+        with simulated_machine(self.loop, self.options.seed):
+            self.results.append(self.health.check_lasting_problem(self.clients.connect(PROBER, DEFAULT_TIMEOUT_S)))
+
+    def _is_mostly_healthy(self) -> bool:
+        """Whether the cluster had no fault for most of the time in which the workload ran."""
+        return self._was_mostly_healthy and 2 * self.cluster.healthy_us > self.loop.now_us
 
     def _wait_for_format(self) -> None:
         """Clients learn the data format when they connect, so all nodes must have it before."""
@@ -275,8 +295,7 @@ class World:
             return "no fault has occurred"
         if not operations:
             return "no operations"
-        healthy = 2 * self.cluster.healthy_us > self.loop.now_us
-        if healthy and 2 * succeeded < operations:
+        if self._is_mostly_healthy() and 2 * succeeded < operations:
             return f"only {succeeded} of {operations} operations succeeded"
         return ""
 

@@ -63,20 +63,22 @@ class DiskPace:
 class SimEngine(MemoryEngine):
     """A MemoryEngine whose checkpoints take the time that the disk needs."""
 
-    __slots__ = ("_begun", "_loop", "_pace", "guard")
+    __slots__ = ("_begun", "_loop", "_pace", "extra_us", "guard")
 
     def __init__(self, loop: VirtualLoop, pace: DiskPace) -> None:
         super().__init__(manual_checkpoints=True)
         self._loop = loop
         self._pace = pace
         self._begun = 0
+        self.extra_us = 0
+        """Additional time that the checkpoints of this engine take."""
         self.guard = run_directly
 
     def begin_checkpoint(self, on_done: Callable[[], None], on_written: Callable[[], None] | None = None) -> None:
         """Begin a checkpoint, which ends by itself."""
         super().begin_checkpoint(on_done, on_written)
         self._begun += 1
-        takes_us = self._pace.checkpoint_takes_us()
+        takes_us = self._pace.checkpoint_takes_us() + self.extra_us
         if on_written is not None:
             self._loop.after(takes_us // WRITING_SHARE, self._write_out, self._begun)
         self._loop.after(takes_us, self._complete, self._begun)
@@ -173,6 +175,8 @@ class SimSyncer:
         self._finished = wal.durable_position
         self._last_us = 0
         self._error: StorageError | None = None
+        self.extra_us = 0
+        """Additional time that the syncs of this process take."""
         self.guard = run_directly
 
     @property
@@ -209,7 +213,7 @@ class SimSyncer:
         if self._busy or self._wanted <= self._done:
             return
         self._busy = True
-        self._last_us = self._pace.sync_takes_us()
+        self._last_us = self._pace.sync_takes_us() + self.extra_us
         early = self._pace.writes_early()
         if early:
             self._write()

@@ -284,6 +284,13 @@ class LoopProcess(Process):
 
         link.deliver = deliver
 
+    @property
+    def syncer(self) -> SimSyncer:
+        """The syncer of the process's log."""
+        assert self._surroundings is not None
+        assert self._surroundings.last_syncer is not None
+        return self._surroundings.last_syncer
+
     def wake_now(self) -> None:
         """Run a pass because a descriptor is readable."""
         self.wake(self._events.now_us)

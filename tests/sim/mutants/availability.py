@@ -1,10 +1,12 @@
-"""Planted bugs that make a region wait until one store or link is repaired."""
+"""Planted bugs that make a region wait until one store or link is repaired, or that falsify the health."""
 
 from typing import Any
 from unittest.mock import patch
 
 from nokv.proto.replication.link import TO_MANIFEST
 from nokv.raft import replication
+from nokv.status import health, problems
+from nokv.workers.metrics.meter import Meter
 from nokv.workers.region_changes.leader_eviction import LeaderEviction
 from nokv.workers.replica import timestamp_floor
 from tests.sim.mutants.kinds import Patches, mutant
@@ -44,3 +46,15 @@ def leaders_need_no_answers() -> Patches:
 def leaderships_stay_with_a_lossy_network() -> Patches:
     """A store that loses half of its packets continues to lead."""
     return [patch.object(LeaderEviction, "_leave_lossy_network", lambda _self, _ticks: None)]
+
+
+@mutant(faults="drift", workload="registers", seconds=3, seed=0, anomaly="(?s).*is reported as HEALTHY")
+def only_ended_syncs_are_measured() -> Patches:
+    """A sync or a checkpoint that never ends appears in no metric."""
+    return [patch.object(Meter, "note_running", lambda _self, _sync_us, _checkpoint_us: None)]
+
+
+@mutant(faults="drift", workload="registers", seconds=3, seed=6, anomaly="(?s).*should survive the loss")
+def hung_disks_count_as_replicas() -> Patches:
+    """The promise of survival counts every node whose processes run."""
+    return [patch.object(health, "PREVENTS_WRITES", problems.PREVENTS_WRITES - {problems.DISK_SLOW, problems.LAGGING})]

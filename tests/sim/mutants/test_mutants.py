@@ -13,6 +13,7 @@ BROKEN_PATCH = ("TypeError", "AttributeError", "NameError", "ValueError")
 """Errors of a patch that no longer fits the code. A run with such an error has not found the planted bug."""
 EVERY_COMMIT = {
     "leaders-need-no-answers",
+    "hung-disks-count-as-replicas",
     "vote-not-persisted",
     "applied-index-outside-the-transaction",
     "commit-without-majority",

@@ -39,7 +39,7 @@ def decided_before_the_copy_is_durable() -> Patches:
     memory."""
     return [
         patch.object(IncomingCopy, "ready", property(lambda copy: bool(copy._tail_position))),
-        patch.object(IncomingCopy, "durable", property(lambda copy: copy.complete)),
+        patch.object(IncomingCopy, "durable", property(lambda copy: copy.complete, lambda *_: None), create=True),
         patch.object(IncomingCopy, "wants_checkpoint", property(lambda _copy: False)),
     ]
 

@@ -4,14 +4,16 @@ A node reports the ids of its processes. The titles of the processes prove that 
 and not to one on another host or in another container.
 """
 
+import socket
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import psutil
 from msgspec import Struct
 
-from nokv.config import ROUTERS_MAX, link_name
+from nokv.config import ROUTERS_MAX, ConfigError, is_loopback, link_name, parse_address
 from nokv.proto.control import StatusReply
 
 _TITLE: Final = "nokv: node "
@@ -54,6 +56,16 @@ def find_local(answers: Mapping[str, StatusReply | str]) -> list[LocalNodeProces
             )
         )
     return sorted(found, key=lambda node: node.store_id)
+
+
+def silent_local(answers: Mapping[str, StatusReply | str]) -> list[str]:
+    """The addresses on this machine that accept connections, but have sent no status. Such a node may hang."""
+    found = []
+    for address in (address for address, answer in answers.items() if isinstance(answer, str)):
+        with suppress(OSError, ConfigError), socket.create_connection(parse_address("", address), 1) as connection:
+            if (host := connection.getpeername()[0]) == connection.getsockname()[0] or is_loopback(host):
+                found.append(address)
+    return found
 
 
 def title_of(store_id: int) -> str:

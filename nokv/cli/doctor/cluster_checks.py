@@ -14,6 +14,8 @@ from nokv.proto.region import PeerRole, Region, printable
 from nokv.proto.settings import SettingsReply
 from nokv.proto.stats import COLD_WAIT_PERCENT, ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
 from nokv.settings.dependent_defaults import switch_doubts
+from nokv.settings.useful_ranges import doubt
+from nokv.settings.values import schema
 from nokv.status.answers import Unasked, heard_stores
 from nokv.status.data_format import format_state
 from nokv.status.health import CONTROL_LEADER, assess_health, liveness_of
@@ -389,8 +391,10 @@ def check_settings(own_warnings: Sequence[str], nodes: Mapping[str, SettingsRepl
         if isinstance(answer, str):
             found.append(unknown("settings", f"the node at {address} has not sent its settings: {answer}"))
             continue
+        given = [path for path in schema() if answer.origins.get(path, "default") != "default"]
+        doubts = filter(None, (doubt(path, answer.values[path]) for path in given))
         found += [
             warn("settings", f"the node at {address}: {text}", "nokv-node config show --cluster")
-            for text in switch_doubts(answer.values, answer.origins)
+            for text in (*switch_doubts(answer.values, answer.origins), *doubts)
         ]
     return found or [ok("settings", "no setting causes a warning")]

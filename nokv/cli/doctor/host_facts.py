@@ -24,7 +24,7 @@ import psutil
 from nokv.cli.doctor.facts import ClusterFacts, DiskFacts, HostFacts, ProcessFacts
 from nokv.config import ConfigError, from_json, parse_cpu_list
 from nokv.node import pinning
-from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of
+from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of, silent_local
 from nokv.node.rundir import EFFECTIVE_NAME
 from nokv.node.settings import Settings
 from nokv.proto.settings import SettingsReply
@@ -56,7 +56,8 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
     disks = [_disk(path, values, probe=probe) for path in data_dirs]
     if not disks:
         disks = [_disk_of(node, settings, probe=probe) for node, settings in nodes]
-        is_meant = own.origins["node.data_dir"] != "default" or not (cluster and cluster.replies)
+        disks += [_unknown_disk(f"the node at {at} does not answer", probe=probe) for at in silent_local(answers)]
+        is_meant = own.origins["node.data_dir"] != "default" or not (disks or (cluster and cluster.replies))
         if is_meant and all(disk.path != str(Path(config.node.data_dir).absolute()) for disk in disks):
             disks.append(_disk(Path(config.node.data_dir), values, probe=probe))
         disks = disks or [_unknown_disk("no node of the cluster runs on this machine", probe=probe)]

@@ -28,7 +28,7 @@ from nokv.cli.common.reach import Reach, why_unasked
 from nokv.cli.doctor.cluster_checks import check_cluster
 from nokv.cli.doctor.cluster_facts import cluster_facts
 from nokv.cli.doctor.dump import DUMP_ERRORS, DumpError, key_dump, log_dump, region_dump
-from nokv.node.local_nodes import LocalNodeProcess, find_local
+from nokv.node.local_nodes import LocalNodeProcess, find_local, silent_local
 from nokv.proto.region import printable
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
 
@@ -72,11 +72,11 @@ def send_signal(node: LocalNodeProcess, signum: int) -> None:
         raise CommandError(f"node {node.store_id} belongs to another user: try as root", EXIT_UNEXPECTED) from error
 
 
-def locals_of(url: str, topology: str, *, timeout_ms: int) -> list[LocalNodeProcess]:
+def locals_of(url: str, topology: str, *, timeout_ms: int, needs_all: bool = False) -> list[LocalNodeProcess]:
     """The nodes of a cluster that run on this machine.
 
     Raises:
-        CommandError: none does (exit code 4).
+        CommandError: none does, or with `needs_all` one of them does not answer (exit code 4).
     """
     with Reach(url, topology) as reach:
         cluster = reach.find(timeout_ms=timeout_ms)
@@ -85,6 +85,8 @@ def locals_of(url: str, topology: str, *, timeout_ms: int) -> list[LocalNodeProc
     if not found:
         why = why_unasked(answers.values()) or ": run the command on a node's machine"
         raise CommandError(f"no node answers on this machine{why}", EXIT_UNREACHABLE)
+    if needs_all and (silent := silent_local(answers)):
+        raise CommandError(f"the node at {silent[0]} does not answer, so it cannot be checked", EXIT_UNREACHABLE)
     return found
 
 

@@ -135,7 +135,7 @@ def show(url: str, topology: str, timeout: float, as_json: bool) -> int:
 @json_option
 def verify(url: str, topology: str, timeout: float, as_json: bool) -> int:
     """Like show; exit code 3 if a thread of a node runs on a wrong CPU, or if that cannot be checked."""
-    found = _pinned(url, topology, timeout)
+    found = _pinned(url, topology, timeout, needs_all=True)
     _print(found, as_json=as_json)
     return EXIT_FINE if all(worker.right and worker.is_checked for worker in found) else EXIT_DEGRADED
 
@@ -171,9 +171,10 @@ def systemd(cpus: str | None) -> None:
     click.echo(f"# /etc/systemd/system/nokv.service.d/cpus.conf\n{note}\n[Service]\nAllowedCPUs={spelled}")
 
 
-def _pinned(url: str, topology: str, timeout: float) -> list[Pinned]:
+def _pinned(url: str, topology: str, timeout: float, *, needs_all: bool = False) -> list[Pinned]:
     """The processes of all nodes on this machine: for each node its workers, then the others."""
-    return [found for node in locals_of(url, topology, timeout_ms=int(timeout * 1000)) for found in placement_of(node)]
+    nodes = locals_of(url, topology, timeout_ms=int(timeout * 1000), needs_all=needs_all)
+    return [found for node in nodes for found in placement_of(node)]
 
 
 def placement_of(node: LocalNodeProcess) -> list[Pinned]:

@@ -69,6 +69,8 @@ class GatewayService:
             self._worker_keys: Final = re.compile(settings.worker_keys.encode()) if settings.worker_keys else NO_NAME
         except re.error as error:
             raise ProcessRefused(f"{self._name('worker_keys')} is invalid: {error}", EXIT_CONFIG) from error
+        if self._worker_keys.search(b""):
+            log.warning("%s matches an empty name, so it may let all keys use the reserve", self._name("worker_keys"))
         self.metrics: Final = GatewayMetrics()
         self._page: Final = self._page_of(settings, insecure_bind=insecure_bind) if settings.metrics_addr else None
 
@@ -209,6 +211,8 @@ class GatewayService:
         host, port = _place(text)
         if host.strip("[]") in _ANY_HOST or not port:
             raise ProcessRefused(f"{self._name(setting)}: no client can reach {text}", EXIT_CONFIG)
+        if re.search(r"[;\s]", host):
+            log.warning("%s has the host %r: separate addresses with commas", self._name(setting), host)
         return host.strip("[]"), port
 
     def _name(self, setting: str) -> str:

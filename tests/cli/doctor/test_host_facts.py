@@ -2,6 +2,8 @@
 
 import json
 import os
+import re
+import socket
 import threading
 from pathlib import Path
 
@@ -9,8 +11,13 @@ import pytest
 from click.testing import CliRunner
 
 from nokv.cli.doctor import host_facts
+from nokv.cli.doctor.cluster_checks import check_settings
 from nokv.cli.inspect.doctor import doctor
 from nokv.cli.local.pin import verify
+from nokv.config import NodeConfig
+from nokv.node.local_nodes import silent_local
+from nokv.proto.settings import SettingsReply
+from nokv.settings.values import flatten
 from nokv.testing.cluster import LocalCluster
 
 pytestmark = pytest.mark.processes
@@ -81,3 +88,20 @@ def test_an_account_that_cannot_read_the_run_directory_gets_no_ok_from_pin_verif
 
     assert code == 3 and "not checked" in text and " ok" not in text
     assert findings(cluster)[1]["affinity"].startswith("ok"), "doctor has the settings from the node itself"
+
+
+def test_a_node_that_hangs_is_named_and_no_other_disk_is_approved():
+    with socket.create_server(("127.0.0.1", 0)) as hanging:
+        address = f"127.0.0.1:{hanging.getsockname()[1]}"
+        assert silent_local({address: "no answer", "127.0.0.1:1": "refused"}) == [address]
+
+        result = CliRunner().invoke(doctor, ["--url", f"nokv://{address}", "--probe-disk", "--timeout", "0.1"])
+
+    assert re.findall(r"(?m)^(\w+) +sync-time +(.*)", result.stdout) == [
+        ("unknown", f"the node at {address} does not answer")
+    ]
+
+
+def test_the_doubtful_settings_of_a_running_node_are_reported():
+    reply = SettingsReply(0, {}, flatten(NodeConfig()) | {"gc.lifetime_ms": 1000}, {"gc.lifetime_ms": "--set"})
+    assert ["gc.lifetime_ms" in one.text for one in check_settings((), {"a:1": reply})] == [True]

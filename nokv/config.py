@@ -159,6 +159,12 @@ class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
     `listen.insecure_bind`. "": no gateway."""
 
 
+_CELERY_AND_RQ_RECORDS: Final = (
+    r"unacked(_index|_mutex)?\Z|_kombu\.|\.pidbox|celery-task(set)?-meta-"
+    r"|(?<![A-Za-z])rq:(?!queue:|scheduled:|deferred:)"
+)
+
+
 class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     """The Redis gateway at `listen.redis`."""
 
@@ -187,10 +193,7 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     """HOST:PORT of all gateways that Sentinel clients use, separated by commas."""
     finish_abandoned: bool = False
     """Commit a running command whose client has given up. A client that repeats the command then applies it twice."""
-    worker_keys: str = (
-        r"unacked(_index|_mutex)?\Z|_kombu\.|\.pidbox|celery-task(set)?-meta-"
-        r"|(?<![A-Za-z])rq:(?!queue:|scheduled:|deferred:)"
-    )
+    worker_keys: str = _CELERY_AND_RQ_RECORDS
     """Regular expression that is searched in key names. Writes of these keys may use the reserve of a full quota or
     disk. The default finds the records of Celery and RQ workers. "": no keys."""
 

@@ -44,6 +44,9 @@ DEFERRING_MAX: Final = 16
 """Followers that may leave entries unapplied until the next tick. If more regions are written, each seldom gets a
 further entry in this time, and the later visit only adds work."""
 
+SLOW_ELECTION_FACTOR: Final = 5
+"""Elections may take this much longer while syncs take a second. Each vote needs two syncs in turn."""
+
 
 class NoNeighbours:
     """See Neighbours. Group 0 is the only replica of its process."""
@@ -97,6 +100,7 @@ class ReplicaHost:
         self._awaiting_sync: dict[RegionId, Replica] = {}
         self._awaiting_tick: dict[RegionId, Replica] = {}  # followers that apply later; they may be hibernating
         self._sync_ended = False
+        self._slow_ticks = 0
         self._has_ticked = False
         self._in_checkpoint: list[tuple[Replica, LogIndex]] = []  # with their applied indexes
         self.durable_position = 0
@@ -239,8 +243,9 @@ class ReplicaHost:
         if self._awaiting_tick:
             waiting, self._awaiting_tick = self._awaiting_tick, {}
             self._touched.update((id_, one) for id_, one in waiting.items() if self.replicas.get(id_) is one)
+        self._slow_ticks = (self._slow_ticks + 1) % SLOW_ELECTION_FACTOR if self.meter.slow_syncs_us else 0
         for replica in self.awake.values():
-            replica.tick(self.effects, now_ms)
+            replica.tick(self.effects, now_ms, holds_election=self._slow_ticks > 0)
             self._touched[replica.region_id] = replica
         hangs = self.checkpoint.blocks_engine and self.meter.checkpoint_running_us >= HUNG_CHECKPOINT_US
         self.leader_eviction.tick(now_ms, ticks, log_full=self.log_full, stuck=self.checkpoint.is_stuck or hangs)

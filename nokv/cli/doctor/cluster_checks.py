@@ -20,6 +20,7 @@ from nokv.status.answers import Unasked, heard_stores
 from nokv.status.data_format import format_state
 from nokv.status.health import CONTROL_LEADER, assess_health, liveness_of
 from nokv.status.holds import blocking_holds, described
+from nokv.status.problems import DISK_SLOW
 from nokv.storage.engine import REJOIN_REMEDY
 
 SAME_START_MS: Final = 1_000
@@ -223,7 +224,8 @@ def _lag(facts: ClusterFacts) -> list[Finding]:
 def _reported(facts: ClusterFacts) -> list[Finding]:
     """The problems that the nodes report, as in `nokv-node status`."""
     problems = assess_health(facts.stores, facts.answers, facts.routes).problems
-    found = [warn(problem.kind, problem.sentence, problem.remedy) for problem in problems if problem.told_by]
+    reported = [problem for problem in problems if problem.told_by]
+    found = [(fail if one.kind == DISK_SLOW else warn)(one.kind, one.sentence, one.remedy) for one in reported]
     return found or [ok("reports", "no node reports a problem")]
 
 

@@ -12,11 +12,14 @@ import psutil
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import emit_json
+from nokv.cli.common.questions import warn
 from nokv.cli.common.reach import Reach
 from nokv.cli.inspect.debug import locals_of, send_signal
+from nokv.cli.inspect.status import ask_health
 from nokv.node.local_nodes import LocalNodeProcess
 from nokv.proto.control import StatusReply
 from nokv.runtime.exit_codes import EXIT_UNREACHABLE, EXIT_USAGE
+from nokv.status.survival import NODE
 
 POLL_S = 0.2
 
@@ -31,8 +34,12 @@ def drain(url: str, topology: str, store_id: int | None, timeout: float, as_json
     node = chosen(locals_of(url, topology, timeout_ms=1000), store_id)
     began = time.monotonic()
     leaders = -1
-    send_signal(node, signal.SIGTERM)
     with Reach(url, topology) as reach:
+        health = ask_health(reach, cluster=True, timeout_ms=1000)
+        points = health.survives.weak_points if health.problems and health.survives else ()
+        if any((point.level, point.name) == (NODE, str(node.store_id)) for point in points):
+            warn(f"the cluster does not survive the loss of node {node.store_id} now: {health.sentence}")
+        send_signal(node, signal.SIGTERM)
         while node.supervisor.is_running() and node.supervisor.status() != psutil.STATUS_ZOMBIE:
             if time.monotonic() - began >= timeout:
                 left = "the node does not answer" if leaders >= 0 else "it does not answer"

@@ -550,9 +550,11 @@ class Replica:
         self.node.campaign()
         return True
 
-    def tick(self, effects: Effects, now_ms: int) -> None:
-        """Advance the Raft clock by one tick, and answer the requests that have timed out."""
-        self.node.tick()
+    def tick(self, effects: Effects, now_ms: int, *, holds_election: bool = False) -> None:
+        """Advance the Raft clock by one tick, and answer the requests that have timed out. `holds_election`: the clock
+        of a replica without a leader stands still."""
+        if not holds_election or self.leads or self.node.has_leader:
+            self.node.tick()
         if self._campaign_ticks:
             # Stop campaigning as soon as Raft knows a leader, even if its message arrived only in this pass.
             self._campaign_ticks = 0 if self.node.basic_status().lead else self._campaign_ticks - 1

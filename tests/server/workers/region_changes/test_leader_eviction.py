@@ -160,6 +160,20 @@ def test_equally_slow_disks_cause_no_transfer(slow_ms: int) -> None:
     assert terms(cluster) == before
 
 
+def test_an_election_ends_although_its_syncs_take_longer_than_the_election_timeout() -> None:
+    cluster = TrueSyncs()
+    leader = cluster.leader()
+    for store_id in others(cluster, leader):
+        cluster.stores[StoreId(store_id)].slow_ms = 1500
+        cluster.core(store_id).host.meter.note_sync(1_500_000)
+
+    cluster.cut(leader)
+
+    replicas = [cluster.core(store_id).host.replicas[ONE] for store_id in others(cluster, leader)]
+    cluster.until(lambda: any(replica.leads for replica in replicas), within_ms=90_000)  # votes often split
+    assert sum(replica.leads for replica in replicas) == 1
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("apart_ms", [0, 1000, 1900])
 def test_simultaneously_blocked_disks_cause_no_transfer(apart_ms: int) -> None:

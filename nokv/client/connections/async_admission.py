@@ -1,7 +1,7 @@
 """Lets new calls and transactions of an asynchronous client wait while the begun ones are slow. Otherwise thousands
 would advance together, and all would time out before their ends. ops/bench/overload.py measures it.
 
-- At most a *window* of calls is in flight. The window grows while that does not make the calls slow.
+- At most a *window* of calls is in flight. The window grows while the calls are fast, or their rate grows.
 - A transaction counts only while it has a call in flight. So transactions that wait for each other hold no places.
   Nor does a call that waits for a lock, a leader or a connection.
 - Calls inside a transaction, and renewals in the background, never wait.
@@ -32,7 +32,7 @@ TICK_S: Final = 0.001
 TARGET_PART: Final = 1 / 24
 """The part of its timeout that a begun call should take."""
 NOISE_FACTOR: Final = 1.3
-"""Durations that differ by less count as equal."""
+"""Rates that differ by less count as equal."""
 WINDOW_LIFE_S: Final = 1.0
 """How long a grown window applies after the last wait. Later calls may cost more."""
 REFUSALS_PER_S: Final = 1000
@@ -64,7 +64,7 @@ class Window:
         """The last duration of calls, by Little's law."""
         self.rate = math.inf
         """The places that become free in a second."""
-        self._shortest_s = math.inf
+        self._shortest_s, self._best_rate = math.inf, 0.0
         self.begin_period(now)
 
     def begin_period(self, now: float) -> None:
@@ -72,14 +72,15 @@ class Window:
         self._since_s, self._ended = now, 0
 
     def add_ended(self, calls: int, timeout_s: float, now: float) -> None:
-        """Adapt the size. A distant cluster is slow with any window, so it grows until the calls get slower."""
+        """Adapt the size. A distant cluster is slow with any window, so it also grows while the rate does."""
         self._ended += calls
         if self._ended >= self.size and now > self._since_s:
             self.rate = self._ended / (now - self._since_s)
             self.call_s = self.size / self.rate
             self._shortest_s = min(self._shortest_s, self.call_s)
-            is_slower = self.call_s > NOISE_FACTOR * self._shortest_s
-            factor = max(TARGET_PART * timeout_s, self._shortest_s) / self.call_s if is_slower else 2
+            factor = max(TARGET_PART * timeout_s, self._shortest_s) / self.call_s
+            if self.rate > NOISE_FACTOR * self._best_rate:
+                factor, self._best_rate = 2, self.rate
             self.size = max(self._minimum, int(self.size * min(2.0, factor)))
             self.begin_period(now)
 

@@ -44,7 +44,6 @@ faults, for example a killed node.
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -61,8 +60,7 @@ _IN_USE: Final = pytest.StashKey["Harness"]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Register the options of the ini file for the clock and the size of the shared cluster."""
-    parser.addini("nokv_clock_start", "Unix time at which nokv_clock begins, instead of the present time", default="")
+    """Register the options of the ini file that set the size of the shared cluster."""
     parser.addini("nokv_nodes", "number of nodes of the shared nokv_cluster", default="3")
     parser.addini("nokv_workers", "number of workers per node of the shared nokv_cluster", default="1")
     parser.addini("nokv_regions", "number of regions with which the shared nokv_cluster starts", default="3")
@@ -85,12 +83,11 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 @pytest.fixture
-def nokv_clock(pytestconfig: pytest.Config) -> "ManualClock":
-    """The clock of the store in memory. It begins at the present time, and moves only when a test calls `advance`."""
+def nokv_clock() -> "ManualClock":
+    """The clock of the store in memory. Time passes only when a test calls `advance`."""
     from nokv.testing.memory.clock import ManualClock
 
-    import_module("nokv.testing.memory.clients")  # the clock would be behind by the time of this import
-    return ManualClock(float(pytestconfig.getini("nokv_clock_start") or time.time()))
+    return ManualClock()
 
 
 @pytest.fixture

@@ -32,7 +32,6 @@ REDIS_PORT = "port=6380"
 FIXTURES = {
     "nokv_memory",
     "nokv_clock",
-    "nokv_clock_start",
     "nokv_cluster",
     "nokv_nodes",
     "nokv_workers",

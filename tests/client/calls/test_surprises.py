@@ -63,11 +63,15 @@ def test_json_does_not_warn_about_none_or_converted_keys(recwarn) -> None:
     assert not recwarn
 
 
-def test_a_program_computes_an_expiry_from_the_time_beside_the_clock(nokv_memory, nokv_clock) -> None:
+def test_the_clock_keeps_its_fixed_beginning(nokv_clock) -> None:
+    assert nokv_clock() == 1_800_000_000
+
+
+def test_a_program_computes_an_expiry_from_the_time_beside_the_clock(nokv_memory, nokv_time) -> None:
     nokv_memory.run(lambda tx: tx.put_until(b"a", b"v", int(1000 * (time.time() + 600))))
-    nokv_clock.advance(500)
+    nokv_time.advance(500)
     assert nokv_memory.exists(b"a")
-    nokv_clock.advance(200)
+    nokv_time.advance(200)
     assert not nokv_memory.exists(b"a")
 
 

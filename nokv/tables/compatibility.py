@@ -1,4 +1,4 @@
-"""Decides whether two releases can use a table side by side. RULES has all rules, and docs/table-changes.md shows it.
+"""Decides whether two releases can use a table side by side. docs/reference/table-changes.md shows all RULES.
 
 `obstacles` compares what the releases declare. It reads no record and runs no code of a program, so it cannot see what
 a validator or a migration does. releases.py tries these on the stored records.

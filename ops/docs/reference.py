@@ -247,7 +247,7 @@ def metrics_page() -> str:
 # ---- all ------------------------------------------------------------------------------------------------------------
 
 
-REDIS_PAGE: Final = PAGES.parent / "redis.md"
+REDIS_PAGE: Final = PAGES / "redis.md"
 REDIS_SUBJECTS: Final = {
     "string": "strings",
     "bitmap": "bits",
@@ -277,7 +277,7 @@ def redis_page() -> str:
     return re.sub(re.escape(head) + r"(\|.*\n)*", head + rows, REDIS_PAGE.read_text(encoding="utf-8"))
 
 
-CHANGES_PAGE: Final = PAGES.parent / "table-changes.md"
+CHANGES_PAGE: Final = PAGES / "table-changes.md"
 
 
 def changes_page() -> str:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from functools import cache
 from typing import Final, NamedTuple
 
 _CLOCK_ID: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
@@ -21,3 +22,9 @@ class ExpiryClock(NamedTuple):
 def elapsed_s() -> float:
     """A monotonic clock. On Linux it also counts the time in which the machine is suspended."""
     return time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)
+
+
+@cache
+def local_clock(tso_window_ms: int) -> ExpiryClock:
+    """The clock of this machine for a cluster with this setting. Each job of a queue needs it several times."""
+    return ExpiryClock(elapsed_s, tso_window_ms / 1000)

@@ -1,7 +1,6 @@
 """Hooks: objects that are informed about the calls of a client, for metrics and traces.
 
-Hooks get names, times and errors, but no keys or values. An error may name a key. A client without hooks has no
-overhead (ops/bench/path_length.py), so tables and queues get their wrappers only with the first `Observer`.
+Hooks get names, times and errors, but no keys or values. An error may name a key.
 
 The `trace` of a call also appears in the slow log of every node that it reached, in `NokvError.trace`, and in the
 logger `nokv.net` if its level was DEBUG when the client was created. If several calls share a request for a
@@ -15,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
 from functools import wraps
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from nokv.client.errors import NokvError
@@ -22,15 +22,13 @@ from nokv.client.limits import checked_seconds
 from nokv.proto.key_text import escaped
 
 _log: Final = logging.getLogger("nokv.net")
-_methods: Final[list[tuple[type, str, object]]] = []
-_is_enabled = False
 in_background: Final = ContextVar("nokv_background", default=False)
 NO_JOB: Final = "the queue had no free job within the timeout"
 """The text of the TimeoutError that is the usual result of a worker's poll."""
 
 C = TypeVar("C", bound=type)
 Describe = Callable[[Any, str], tuple[Any, ...]]
-"""Takes an object and the name of its method. Returns its client, transaction or snapshot, and the fields of `Call`."""
+"""Takes an object and the name of its method. Returns the fields of `Call`."""
 
 
 class Hooks(Protocol):
@@ -132,7 +130,6 @@ class CallLog(Hooks):
 def client_hooks(hooks: Iterable[Hooks], address: str) -> tuple[Hooks, ...]:
     """The hooks of a client. If the log level is DEBUG when the client is created, they include a call log."""
     given = tuple(hook.for_server(address) if address and isinstance(hook, Observer) else hook for hook in hooks)
-    _enable_observers(given)
     return (*given, CallLog()) if _log.isEnabledFor(logging.DEBUG) else given
 
 
@@ -151,45 +148,39 @@ def background_context() -> Context:
     return context
 
 
-def observed(describe: Describe, **names: str | None) -> Callable[[C], C]:
-    """Report the public methods of a class. `names` gives further methods a name, or excludes a method with None."""
+def observed(target: str, describe: Describe, **names: str | None) -> Callable[[C], C]:
+    """Report the public methods of a class to the observers of the client, transaction or snapshot in the attribute
+    `target`. `names` gives further methods a name, or excludes a method with None."""
 
-    def register(cls: C) -> C:
-        for key, method in vars(cls).items():
+    def decorate(cls: C) -> C:
+        for key, method in list(vars(cls).items()):
             if inspect.isfunction(method) and (name := names.get(key, None if key.startswith("_") else key)):
-                _methods.append((cls, key, _wrapped(method, describe, name)))
-        _enable_observers(())
+                setattr(cls, key, _wrapped(method, attrgetter(f"{target}._hooks"), describe, name))
         return cls
 
-    return register
+    return decorate
 
 
-def _enable_observers(hooks: Iterable[Hooks]) -> None:
-    """Install the wrappers if these or earlier hooks have an observer. A method that the program replaced stays."""
-    global _is_enabled
-    if any(isinstance(hook, Observer) for hook in hooks):
-        _is_enabled = True
-    for cls, key, wrapper in _methods if _is_enabled else ():
-        if vars(cls).get(key) is vars(wrapper)["__wrapped__"]:
-            setattr(cls, key, wrapper)
-
-
-def _wrapped(method: Callable[..., Any], describe: Describe, name: str) -> object:
+def _wrapped(method: Callable[..., Any], hooks_of: Callable[[Any], Any], describe: Describe, name: str) -> object:
     def blocking(self: object, /, *args: object, **kwargs: object) -> object:
-        with _reported(*describe(self, name)):
+        if not (hooks := hooks_of(self)):
+            return method(self, *args, **kwargs)
+        with _reported(hooks, *describe(self, name)):
             return method(self, *args, **kwargs)
 
     async def awaiting(self: object, /, *args: object, **kwargs: object) -> object:
-        with _reported(*describe(self, name)):
+        if not (hooks := hooks_of(self)):
+            return await method(self, *args, **kwargs)
+        with _reported(hooks, *describe(self, name)):
             return await method(self, *args, **kwargs)
 
     return wraps(method)(awaiting if inspect.iscoroutinefunction(method) else blocking)
 
 
 @contextmanager
-def _reported(target: Any, kind: str, name: str | bytes, method: str, index: str | None = None) -> Iterator[None]:
+def _reported(hooks: Any, kind: str, name: str | bytes, method: str, index: str | None = None) -> Iterator[None]:
     call = Call(kind, escaped(name) if isinstance(name, bytes) else name, method, index)
-    observers = [hook for hook in target._hooks if isinstance(hook, Observer)]
+    observers = [hook for hook in hooks if isinstance(hook, Observer)]
     if not observers or any((outer.kind, outer.name) == (call.kind, call.name) for outer in _running_call.get()):
         yield  # a method that another method uses is a part of that call
         return

@@ -1,8 +1,6 @@
 """Common operations stay short, measured in calls of Python functions (ops/bench/path_length.py)."""
 
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
 
 import pytest
 
@@ -20,8 +18,7 @@ CALLS_MAX = {
 @pytest.mark.pure_python
 @pytest.mark.timeout(180)
 def test_no_process_exceeds_its_calls_for_an_operation() -> None:
-    with ProcessPoolExecutor(1, get_context("spawn")) as fresh:  # other tests create observers, which wrap methods
-        counted = fresh.submit(measure).result()
+    counted = measure()
 
     wrong = [
         f"{operation} takes {calls} calls in the {process}, and the limit is {limit}"

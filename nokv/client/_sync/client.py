@@ -36,7 +36,7 @@ from nokv.client.connections.blocking_admission import admission_of
 from nokv.client.connections.connection import BlockingDial
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import CommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
-from nokv.client.expiry_clock import ExpiryClock, elapsed_s
+from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
     BytesLike,
@@ -654,7 +654,7 @@ class Client:
 
     def expiry_clock(self) -> ExpiryClock:
         """A local clock for estimating when a value expires. It knows the cluster's settings after the first call."""
-        return ExpiryClock(elapsed_s, self._session.limits.tso_window_ms / 1000)
+        return local_clock(self._session.limits.tso_window_ms)
 
     def ttl(self, key: BytesLike) -> float | None:
         """Seconds until a key's value expires, by the oracle's clock. None: never. 0.0: the key has no value.

@@ -84,7 +84,7 @@ def _is_shutdown(error: BaseException) -> bool:
     return isinstance(error, SHUTDOWNS)
 
 
-@observed(lambda self, call: (self._db, "queue", self._key.rpartition(b"job:")[0], call), __aexit__="end_job")
+@observed("_db", lambda self, call: ("queue", self._key.rpartition(b"job:")[0], call), __aexit__="end_job")
 class AsyncJob(Generic[V]):
     """A job that this program has claimed, for a `with` block. The job is finished at the end of the block, which waits
     for the end of an outage.

@@ -36,7 +36,7 @@ _numbers: Final = count()
 """Numbers the jobs of all queues, because a transaction may use several objects for one queue."""
 
 
-@observed(lambda self, call: (self._db, "queue", self._prefix, call), __anext__="get")
+@observed("_db", lambda self, call: ("queue", self._prefix, call), __anext__="get")
 class AsyncQueue(AsyncIterator[AsyncJob[V]]):
     """Jobs for any number of workers::
 

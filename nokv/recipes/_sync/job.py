@@ -86,7 +86,7 @@ def _is_shutdown(error: BaseException) -> bool:
     return isinstance(error, SHUTDOWNS)
 
 
-@observed(lambda self, call: (self._db, "queue", self._key.rpartition(b"job:")[0], call), __exit__="end_job")
+@observed("_db", lambda self, call: ("queue", self._key.rpartition(b"job:")[0], call), __exit__="end_job")
 class Job(Generic[V]):
     """A job that this program has claimed, for a `with` block. The job is finished at the end of the block, which waits
     for the end of an outage.

@@ -51,7 +51,7 @@ CHUNK_MAX: Final = 512
 Target = Client | Txn | Snapshot
 
 
-@observed(lambda self, call: (self._target, "table", self._schema.layout.name, call, self._index), _read="iterate")
+@observed("_target", lambda self, call: ("table", self._schema.layout.name, call, self._index), _read="iterate")
 class Selection(SelectionBase[Target, R]):
     """The result of `find` and `scan`. It reads when it is iterated with `for`, or when a method is called.
 

@@ -47,7 +47,7 @@ TRUSTED_HITS: Final = 16
 """Reads in a row that must find their records before a table reads without its definition."""
 
 
-@observed(lambda self, call: (self._target, "table", self.name, call), on=None, find=None, scan=None, watch=None)
+@observed("_target", lambda self, call: ("table", self.name, call), on=None, find=None, scan=None, watch=None)
 class Table(View, Generic[K, R]):
     """Records of the type R with primary keys of the type K, and their indexes::
 

@@ -108,17 +108,16 @@ def test_other_hooks_get_the_same_operations_beside_an_observer() -> None:
     assert alone == beside and "commit" in alone
 
 
-def test_a_program_without_an_observer_has_no_wrappers_and_no_opentelemetry() -> None:
+def test_a_client_with_an_observer_changes_no_class_and_loads_no_opentelemetry() -> None:
     program = """if True:
         import sys, nokv
-        class Plain(nokv.Hooks): pass
-        nokv.Client(hooks=[Plain()])
-        print(hasattr(nokv.Table.get, "__wrapped__"), "opentelemetry" in sys.modules)
+        from nokv.recipes import Job, Queue
+        def methods(): return [dict(vars(cls)) for cls in (nokv.Table, nokv.Selection, Queue, Job)]
+        before = methods()
         nokv.Client(hooks=[nokv.Observer()])
-        from nokv.recipes import Queue
-        print(hasattr(nokv.Table.get, "__wrapped__"), hasattr(Queue.get, "__wrapped__"))
+        print(methods() == before, "opentelemetry" in sys.modules)
     """
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False False\nTrue True\n"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True False\n"
 
 
 def test_the_log_names_slow_calls_and_their_traces(caplog: pytest.LogCaptureFixture) -> None:

@@ -23,7 +23,7 @@ Modules
     transactions/    the `Write`, the commit state machine, the write buffer, the decorators
     spaces/          typed views of keys, codecs
     watching/        the changes of a key range as they happen
-    older_nodes      what to send instead of a request that a node of an older version refuses
+    older_nodes      what to send instead of a request that an older node, or a leader without timestamps, refuses
     call_context     deadline and history of one call
     deadline         one deadline for all calls of a block
     priority         a low priority for all calls of a block

@@ -1,4 +1,4 @@
-"""The report of a recovery: the part of a plan that operators and their programs read. docs/operate/recovery.md
+"""The report of a recovery: the part of a plan that operators and their programs read. docs/reference/recovery.md
 describes the fields."""
 
 from datetime import UTC, datetime

@@ -1,8 +1,8 @@
 """What a table stores besides its records: the layout of its keys, its definition and annex, and positions of builds.
 
-This is a stored format, which docs/tables.md describes. A version that does not know a field or a state of a definition
-refuses the table, because it could not maintain the indexes. So a definition leaves out the fields that have their
-defaults, and whatever a client may ignore is in the annex.
+This is a stored format, which docs/reference/tables.md describes. A version that does not know a field or a state
+of a definition refuses the table, because it could not maintain the indexes. So a definition leaves out the fields that
+have their defaults, and whatever a client may ignore is in the annex.
 """
 
 import re

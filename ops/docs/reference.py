@@ -148,7 +148,7 @@ Commands take these options where they apply. The tables below leave them out.
 
 | option | meaning |
 |---|---|
-| `--url TEXT` | Nodes of the cluster, as `nokv://host:port,host:port`. Default: `$NOKV_URL`, else the node on this machine. [All options of a URL](../python-client.md#connect) |
+| `--url TEXT` | Nodes of the cluster, as `nokv://host:port,host:port`. Default: `$NOKV_URL`, else the node on this machine. [All options of a URL](client.md#options) |
 | `--topology FILE` | Topology file that lists the nodes, instead of `--url` |
 | `--json` | Print JSON. Each object has `schema`, the name of its format with a version, and `ts`, the time |
 | `--timeout DURATION` | Longest time to wait |

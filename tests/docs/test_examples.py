@@ -37,7 +37,8 @@ FIXTURES = {
     "nokv_workers",
     "nokv_regions",
 }
-RUN_BY_PYTEST = "docs/testing.md"
+RUN_BY_PYTEST = {"docs/testing.md": 4, "docs/reference/testing.md": 3}
+"""Pages whose examples are tests, and the number of these tests."""
 NEEDS_CURVE = "docs/operate/access.md"
 PLAIN = [name for name in NAMES if name != NEEDS_CURVE]
 PLUGIN = (
@@ -48,7 +49,7 @@ PLUGIN = (
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # earlier tests of the process may have left threads
-@pytest.mark.parametrize("name", [name for name in PLAIN if name != RUN_BY_PYTEST and any(blocks(name, "python"))])
+@pytest.mark.parametrize("name", [name for name in PLAIN if name not in RUN_BY_PYTEST and any(blocks(name, "python"))])
 def test_python_examples_run(name: str, node: LocalCluster, request: pytest.FixtureRequest) -> None:
     with nokv.Client(node.url) as db:
         db.delete_range(b"")
@@ -72,14 +73,15 @@ def nokv_session_cluster():
 
 
 @pytest.mark.soak
-def test_examples_of_tests_pass(node: LocalCluster, pytester: pytest.Pytester) -> None:
+@pytest.mark.parametrize("name", RUN_BY_PYTEST)
+def test_examples_of_tests_pass(name: str, node: LocalCluster, pytester: pytest.Pytester) -> None:
     """The examples share the cluster of this session. The death of a worker is the only fault in them."""
     assert node in running
     pytester.makeini("[pytest]\nasyncio_mode = auto\nasyncio_default_fixture_loop_scope = function\n")
     pytester.makeconftest(SHARED)
-    pytester.makepyfile("\n".join(block.text for block in blocks(RUN_BY_PYTEST, "python")))
+    pytester.makepyfile("\n".join(block.text for block in blocks(name, "python")))
     result = pytester.runpytest_inprocess(*PLUGIN, "-p", "no:cacheprovider")
-    result.assert_outcomes(passed=7)
+    result.assert_outcomes(passed=RUN_BY_PYTEST[name])
 
 
 @pytest.mark.parametrize("name", [name for name in PLAIN if any(blocks(name, "console"))])

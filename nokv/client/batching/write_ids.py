@@ -5,7 +5,7 @@ leader gets the time of the commit from the oracle. So the write needs one messa
 - A block is not used when it is old, because regions recognise a repeated write only above the safe point. Nor do
   writes that begin after a new connection use it, because the connection may lead to a cluster that was founded again.
 - The write that reconnects keeps its timestamp, because an earlier attempt may have been applied. So copies of one
-  process image share a block until their clocks show its age (docs/processes.md).
+  process image share a block until their clocks show its age (docs/reference/client.md).
 - A block comes with the timestamp of a write that has found none. So a client that seldom writes sends no more messages
   than it would without blocks.
 """

@@ -1,5 +1,6 @@
-"""The table of anomalies in docs/transactions.md: each cell is a test. The anomalies are those of Adya's thesis and of
-Bailis et al., "Highly Available Transactions".
+"""The table of anomalies in docs/reference/transactions.md: each cell is a test.
+
+The anomalies are those of Adya's thesis and of Bailis et al., "Highly Available Transactions".
 
 Each function interleaves transactions so that the anomaly occurs if the level allows it, and returns whether it has.
 """
@@ -15,7 +16,7 @@ import nokv
 from nokv.testing import MemoryClient
 from tests.client.conformance.backends import REGIONS
 
-MANUAL = Path(__file__).parents[3] / "docs" / "transactions.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "transactions.md"
 LEVELS = ("snapshot", "serializable")
 KEYS = {"one region": (b"k1", b"k2", b"k3", b"k4"), "several regions": (b"0", b"k", b"1", b"b")}
 

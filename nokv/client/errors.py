@@ -132,7 +132,7 @@ class WrongThreadError(UsageError):
 
 
 class WrongTypeError(UsageError):
-    """An atomic operation does not support the stored value, e.g. `add` on a value that is not an integer."""
+    """An atomic operation does not support the value of `key`, e.g. `add` on a value that is not an integer."""
 
     default_code = "wrong_type"
 
@@ -153,7 +153,7 @@ class CodecError(NokvError, ValueError):
 
 
 class LimitError(NokvError):
-    """A documented limit is exceeded. `what` is its name in the node's configuration."""
+    """The value `actual` exceeds the `limit` with the name `what`. See docs/reference/limits.md."""
 
     default_code = "limit"
 
@@ -194,7 +194,7 @@ class TransientError(NokvError):
 
 
 class ConflictError(TransientError):
-    """Another transaction has committed the key first, or has reserved it. `other_ts` is the timestamp of that commit,
+    """Another transaction has committed `key` first, or has reserved it. `other_ts` is the timestamp of that commit,
     0 if it is not known.
 
     A serializable transaction also conflicts if a key that it has read has changed or expired. If the key is part of a
@@ -217,7 +217,7 @@ class ConflictError(TransientError):
 
 
 class LockedError(TransientError):
-    """The key is locked by a transaction that is still alive. The lock expires in `ttl_left` seconds."""
+    """`key` is locked by a transaction that is still alive. The lock expires in `ttl_left` seconds."""
 
     default_code = "locked"
 
@@ -228,7 +228,7 @@ class LockedError(TransientError):
 
 
 class BusyError(TransientError, UnreachableError):
-    """A queue is full. The server asks to wait `retry_after` seconds."""
+    """A node is overloaded and has refused the request. It asks to wait `retry_after` seconds."""
 
     default_code = "busy"
 
@@ -333,7 +333,7 @@ class ConnectError(UnreachableError, builtins.ConnectionError):
 
 
 class AuthError(ConnectError):
-    """The node does not accept our key, or has another key than expected."""
+    """The node does not accept the client's key, or has another key than expected."""
 
     default_code = "auth"
     default_retryable = False
@@ -371,7 +371,7 @@ ACCESS_ERRORS: Final = (AuthError, PermissionDeniedError, QuotaExceededError)
 
 
 class SnapshotTooOldError(NokvError):
-    """The timestamp is below the safe point of garbage collection."""
+    """Garbage collection has removed the versions for a read at `ts`. Reads must not be older than `safepoint`."""
 
     default_code = "snapshot_too_old"
 
@@ -420,7 +420,7 @@ class InvalidPositionError(HistoryChangedError, UsageError):
 
 
 class AlreadyExistsError(NokvError):
-    """An insert found a value under the key."""
+    """An insert found that `key` has a value already."""
 
     default_code = "already_exists"
 
@@ -431,7 +431,7 @@ class AlreadyExistsError(NokvError):
 
 class BoundsError(NokvError):
     """The sum of a transaction's `add` would pass its `min` or `max`, so the transaction has written nothing. `value`
-    is the number before that `add`."""
+    is the number in `key` before that `add`."""
 
     default_code = "bounds"
 

@@ -24,7 +24,7 @@ _READ_MODES: Final[Mapping[str, ReadMode]] = {mode.name.lower().replace("_", "-"
 
 
 class Limits(Struct, frozen=True):
-    """The limits of the cluster, with names and units as in nokv.config."""
+    """The limits of the cluster. Most fields are settings of the same name: see docs/reference/limits.md."""
 
     key_bytes_max: int = KEY_BYTES_MAX
     value_bytes_max: int = 1 << 20
@@ -38,7 +38,7 @@ class Limits(Struct, frozen=True):
     message_frames_max: int = 8192
     tso_window_ms: int = 3000
     data_format: int = 1
-    """The cluster has at least this data format. Nodes of version 0.4 and older do not send it."""
+    """The cluster has at least this data format. 1 if the node does not report its format."""
     commit_bytes_max: int = 256 << 20
     commit_keys_max: int = 1 << 20
 

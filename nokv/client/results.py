@@ -19,7 +19,7 @@ V = TypeVar("V")
 
 
 class KV(NamedTuple):
-    """A pair of a scan. With keys_only, `value` is b""."""
+    """A `key` and its `value`, as a scan returns them. With `keys_only`, the value is empty."""
 
     key: bytes
     value: bytes
@@ -50,7 +50,7 @@ class ExpiringKV(KV):
 
 
 class Change(NamedTuple, Generic[K, V]):
-    """A change that a watch returns.
+    """A change of a `key`, as a watch returns it.
 
     `kind`: "put", "delete", "expire" (the value has expired), or "progress" (every change up to `commit_ts` was
     returned; it has no key). `value`: only of a put. `previous`: the value before, if the watch was asked for it.
@@ -65,14 +65,14 @@ class Change(NamedTuple, Generic[K, V]):
 
 
 class CasResult(NamedTuple):
-    """The result of a compare-and-set. `current` is the key's value now, None if it has none."""
+    """The result of `cas`. `swapped`: whether it has written. `current`: the key's value now, or None."""
 
     swapped: bool
     current: bytes | None
 
 
 class TxnStatus(Struct, frozen=True):
-    """The status of a transaction in the primary's region.
+    """The status of a transaction, as `client.locks.status` returns it.
 
     `state` is "committed" (at `commit_ts`), "rolled_back", or "alive" (its lock expires in `ttl_left` seconds unless it
     is renewed).
@@ -84,14 +84,14 @@ class TxnStatus(Struct, frozen=True):
 
 
 class SpaceCas(NamedTuple, Generic[V]):
-    """The result of a compare-and-set in a space. `current` is the key's value now, None if it has none."""
+    """The result of a space's `cas`. `swapped`: whether it has written. `current`: the key's value now, or None."""
 
     swapped: bool
     current: V | None
 
 
 class NodeView(Struct, frozen=True):
-    """One node with its `status`, or with an `error` if it did not answer."""
+    """One node (`store`) with its `status`, or with an `error` if it did not answer."""
 
     store: StoreInfo
     status: NodeStatus | None = None
@@ -99,8 +99,8 @@ class NodeView(Struct, frozen=True):
 
 
 class ClusterStatus(Struct, frozen=True):
-    """All known nodes. `state` is "healthy" (all nodes answer, and the control plane and every region have a leader),
-    "degraded" or "unavailable"."""
+    """All known `nodes`, and the numbers of `regions` and `regions_without_leader`. `state` is "healthy" (all nodes
+    answer, and the control plane and every region have a leader), "degraded" or "unavailable"."""
 
     state: str
     nodes: tuple[NodeView, ...]

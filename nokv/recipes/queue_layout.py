@@ -83,7 +83,7 @@ class RetryPolicy(NamedTuple):
 
 
 class DeadJob(NamedTuple, Generic[V]):
-    """A job that is not tried again, because it has reached `max_attempts` or cannot be decoded."""
+    """A job that has reached `max_attempts` or cannot be decoded, with its number of `attempts` and last `error`."""
 
     id: str
     """For `requeue` and `discard`."""

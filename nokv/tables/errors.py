@@ -10,7 +10,7 @@ R = TypeVar("R")
 
 
 class TableError(NokvError):
-    """The table or index does not exist (`code` is "no_table" or "no_index"), the program does not agree with the
+    """The `table` or index does not exist (`code` is "no_table" or "no_index"), the program does not agree with the
     stored definition ("definition"), or its version does not fit the table or record ("version"). `index` is None if
     the error concerns the whole table."""
 
@@ -30,7 +30,8 @@ class IndexNotReadyError(TableError):
 
 
 class RecordError(CodecError):
-    """The record with this `primary_key` cannot be decoded or converted, or cannot have an entry in `index`."""
+    """The record of `table` with this `primary_key` cannot be decoded or converted, or cannot have an entry in
+    `index`."""
 
     def __init__(
         self, message: str, *, table: str = "", index: str | None = None, primary_key: object = None, key: bytes = b""
@@ -61,7 +62,8 @@ class PageTokenError(UsageError):
 
 
 class UniqueError(AlreadyExistsError):
-    """Two records would have the same `value` in the unique `index`, or the same primary key (`index` is None).
+    """Two records of `table` would have the same `value` in the unique `index`, or the same primary key (`index` is
+    None).
 
     `keys` are the primary keys of the record that has the value, and of the record that was refused. After the
     build of an index, `duplicates` has up to 100 values that occur several times, each with the keys of its records.

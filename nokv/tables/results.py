@@ -13,7 +13,7 @@ R = TypeVar("R")
 
 
 class Page(NamedTuple, Generic[R]):
-    """Records of a lookup. `next_token` is URL-safe text for the `after` of the next page, or None on the last page."""
+    """One page of `records`. Pass the URL-safe `next_token` as `after` for the next page. None: this is the last."""
 
     records: list[R]
     next_token: str | None
@@ -43,7 +43,7 @@ _TEXTS: dict[DifferenceKind, str] = {
 
 class Difference(Struct, frozen=True):
     """A record that an index does not have correctly, or that is itself damaged if `index` is "". `key` is its primary
-    key. `detail` is the value or an error."""
+    key. `kind` names the fault, and `detail` is the value or an error."""
 
     index: str
     key: object
@@ -57,7 +57,7 @@ class Difference(Struct, frozen=True):
 
 
 class CheckReport(Struct, frozen=True):
-    """The result of a check of a table at the timestamp `ts`."""
+    """The result of `Table.check`: at the timestamp `ts`, `table` had this number of `records`."""
 
     table: str
     ts: int
@@ -76,18 +76,20 @@ class CheckReport(Struct, frozen=True):
 
 
 class TablePlan(Struct, frozen=True):
-    """What `create` and `migrate` of a release would do."""
+    """What `create` and `migrate` of a release would do with `table`, which has this number of `records`."""
 
     table: str
     records: int = 0
     to_convert: int = 0
     """Records of older versions."""
     builds: tuple[str, ...] = ()
+    """The indexes that `create` builds."""
     waiting: tuple[str, ...] = ()
-    """The indexes that `create` builds, and those that wait for `migrate`."""
+    """The indexes that wait for `migrate`."""
     failed: int = 0
+    """The number of records that cannot be read, converted or indexed."""
     failures: dict[object, str] = {}
-    """The records that cannot be read, converted or indexed: their number, and up to 100 errors by primary key."""
+    """The errors of up to 100 of these records, by primary key."""
     refusals: tuple[str, ...] = ()
     """Errors that `create` or `migrate` would raise."""
     obstacles: tuple[str, ...] = ()

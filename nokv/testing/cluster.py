@@ -52,7 +52,10 @@ class ClusterError(AssertionError):
 
 
 class LocalCluster:
-    """A cluster of `nodes` nodes with `workers` workers each. A context manager; `start` and `stop` do the same."""
+    """A cluster of `nodes` nodes with `workers` workers each. A context manager; `start` and `stop` do the same.
+
+    Data and logs are in `data_root`, and the topology file is `topology_path`. With `curve`, `keys` has the key files.
+    """
 
     def __init__(
         self,
@@ -312,10 +315,10 @@ class LocalCluster:
         return self.admin.status(node.address, regions=True, timeout_ms=LOOK_TIMEOUT_MS)
 
     def routes(self) -> tuple[RegionRoute, ...]:
-        """The directory, from the first node that answers.
+        """All regions with their leaders, from the first node that answers.
 
         Raises:
-            ClusterError: no node runs, or none has answered for ROUTES_TIMEOUT_S.
+            ClusterError: no node runs, or none has answered in time.
         """
         deadline = time.monotonic() + ROUTES_TIMEOUT_S
         while running := [node for node in self.nodes if node.is_running()]:

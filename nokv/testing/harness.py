@@ -22,7 +22,7 @@ SETTINGS: Final = {"chaos.enabled": True}
 
 
 class Harness:
-    """A running cluster and the faults that a test can inject."""
+    """A running `cluster` and the faults that a test can inject. Nodes are named by their numbers, from 1."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -60,7 +60,7 @@ class Harness:
             client.delete_range(b"")
 
     def leader_of(self, key: bytes) -> int:
-        """The node that leads the region of a key. Waits until the directory names one that runs.
+        """The node that leads the region of a key. Waits until the region has a leader that runs.
 
         Raises:
             ClusterError: there is none in time, or no node answers.

@@ -27,7 +27,8 @@ LOG_TAIL_LINES: Final = 30
 
 
 class LocalNode:
-    """A node that can be started again on the same data."""
+    """A node of a `LocalCluster`, which can be started again on the same data. It has a `store_id`, the `address` of
+    its ports, the `http_addr` of its status page, and its log in `log_path`."""
 
     def __init__(
         self, store_id: int, address: Address, arguments: Sequence[str], log_path: Path, *, http_addr: str = "off"

@@ -138,7 +138,7 @@ def nokv_session_cluster(pytestconfig: pytest.Config) -> "Iterator[Harness]":
 def nokv_cluster(request: pytest.FixtureRequest) -> "Iterator[Harness]":
     """A cluster of real processes, without keys and without faults.
 
-    A test with the marker nokv_cluster(...) gets its own cluster.
+    A test with the marker `nokv_cluster(...)` gets its own cluster. The marker takes the arguments of `LocalCluster`.
     """
     marker = request.node.get_closest_marker(MARKER)
     if marker is not None:

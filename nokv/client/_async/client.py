@@ -85,9 +85,11 @@ class AsyncClient:
     In the child of a fork, it connects again by itself. Only the parent can continue transactions and scans that were
     begun before the fork.
 
+    `config` has its settings. `cluster`, `access` and `locks` have the calls for administration.
+
     Args:
         url: "nokv://host:port,host2?timeout=2s" or a ClientConfig. None takes $NOKV_URL, else nokv://127.0.0.1:6658.
-            See nokv.client.config for all options. Arguments given here override those in the URL. Durations and
+            See `ClientConfig` for the options. Arguments given here override those in the URL. Durations and
             numbers may be strings as in the URL, e.g. "2s".
         timeout: seconds that a call may take, with all retries.
         txn_timeout: seconds that a transaction may take, with all attempts and the commit.
@@ -101,7 +103,7 @@ class AsyncClient:
         client_name: name in the nodes' lists of clients.
         cluster_id: refuse nodes of other clusters.
         topology: path of the static topology file, instead of a URL.
-        server_key, key_file, curve: CURVE encryption. See the URL options with the same purpose.
+        server_key, key_file, curve: encryption: the nodes' public key, the client's key file, and whether it is on.
         hooks: objects that are informed about calls, retries and errors.
         dial: opens connections instead of ZeroMQ over TCP, for stores in memory and simulators.
         random: source of all jitter. A seeded one makes runs repeatable.
@@ -189,7 +191,7 @@ class AsyncClient:
 
         Raises:
             ConnectError: no node answered within connect_timeout.
-            AuthError: our key or the node's is not accepted.
+            AuthError: the client's key or the node's is not accepted.
             ProtocolError: the node has another protocol version or belongs to another cluster.
         """
         with self._begin("connect") as ctx:
@@ -200,7 +202,7 @@ class AsyncClient:
                 await self._sender.routes.connect(ctx)
 
     async def current_limits(self) -> Limits:
-        """`limits`, after asking a node for changes, which happens at most once a second. Raises as `connect`."""
+        """Like `limits`, but first asks a node for changes, at most once a second. Raises as `connect`."""
         await (self._sender.refresh_limits() if self._sender.cache.knows_stores else self.connect())
         return self.limits
 
@@ -410,7 +412,7 @@ class AsyncClient:
         return self._watches.watch(wanted, since, previous=previous, progress=progress, batches=batches)
 
     async def now(self) -> int:
-        """A new timestamp from the oracle. A read at this timestamp sees everything committed before this call.
+        """A new timestamp of the cluster. A read at this timestamp sees everything committed before this call.
 
         It can be the `since` of a watch: the watch returns every change that later reads of this client do not see.
 
@@ -550,7 +552,7 @@ class AsyncClient:
         return await self._writes.delete_range(self._begin, wanted)
 
     def space(self, prefix: BytesLike, *, key: Codec[K], value: Codec[V]) -> AsyncSpace[K, V]:
-        """The keys that begin with `prefix`, with keys and values of Python types (see nokv.client.spaces.codecs).
+        """The keys that begin with `prefix`, with keys and values of Python types, which the two codecs convert.
 
         Raises:
             UsageError: the prefix is empty.
@@ -688,7 +690,7 @@ class AsyncClient:
     async def cas(
         self, key: BytesLike, expect: BytesLike | None, new: BytesLike | None, *, ttl: float | None = None
     ) -> CasResult:
-        """Set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
+        """Compare and set: set the key to `new` (None: delete it) if its value is `expect` (None: if it has no value).
 
         Args:
             ttl: seconds until `new` expires. None: never. The value may expire a few seconds early, see `put`. So the

@@ -28,7 +28,7 @@ from nokv.proto.kv import Mutation
 
 
 class AsyncScan(AsyncIterator[KV]):
-    """The result of `scan`, for `async for`. Several tasks or threads may use it in turn."""
+    """An iterator over the pairs of a `scan`, each a `KV`. Several tasks or threads may use it in turn."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class AsyncScan(AsyncIterator[KV]):
 
 
 class AsyncTxnScan(AsyncIterator[KV]):
-    """The result of a transaction's `scan`, for `async for` while the transaction is open.
+    """An iterator over the pairs of a transaction's `scan`. Use it while the transaction is open.
 
     Each key appears once, in order. A put of the transaction replaces the stored pair, and a delete hides the pair.
     """

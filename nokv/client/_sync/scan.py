@@ -23,7 +23,7 @@ from nokv.proto.kv import Mutation
 
 
 class Scan(Iterator[KV]):
-    """The result of `scan`, for `for`. Several tasks or threads may use it in turn."""
+    """An iterator over the pairs of a `scan`, each a `KV`. Several tasks or threads may use it in turn."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class Scan(Iterator[KV]):
 
 
 class TxnScan(Iterator[KV]):
-    """The result of a transaction's `scan`, for `for` while the transaction is open.
+    """An iterator over the pairs of a transaction's `scan`. Use it while the transaction is open.
 
     Each key appears once, in order. A put of the transaction replaces the stored pair, and a delete hides the pair.
     """

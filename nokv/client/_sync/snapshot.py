@@ -25,7 +25,8 @@ D = TypeVar("D")
 
 
 class Snapshot:
-    """The store at timestamp `ts`. Get one from `client.snapshot()` and use it in a `with` block."""
+    """A read-only view of the store at the timestamp `ts`. Get one from `client.snapshot()` and use it in a `with`
+    block."""
 
     def __init__(
         self,
@@ -57,7 +58,7 @@ class Snapshot:
 
     @property
     def ts(self) -> int:
-        """The timestamp.
+        """The timestamp at which the snapshot reads.
 
         Raises:
             UsageError: the block has not been entered yet.

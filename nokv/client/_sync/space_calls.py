@@ -446,7 +446,8 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         """Remove all keys of the range, or of the space. Returns their number. See the client's `delete_range`.
 
         Raises:
-            UsageError: this is a space on a transaction or a snapshot. NokvError.
+            UsageError: this is a space on a transaction or a snapshot.
+            NokvError: the request has failed.
         """
         store, removed = self._store(), 0
         if self._bounds(start, end) is None:
@@ -464,7 +465,8 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         the call takes a second request.
 
         Raises:
-            UsageError: this is a space on a transaction or a snapshot. NokvError.
+            UsageError: this is a space on a transaction or a snapshot.
+            NokvError: the request has failed.
         """
         raw = self.raw_key(key)
         expected = None if expect is None else self.encoded_value(raw, expect)
@@ -509,7 +511,8 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         """Seconds until a key's value expires. None: never. 0.0: the key has no value.
 
         Raises:
-            UsageError: this is a space on a transaction or a snapshot. NokvError.
+            UsageError: this is a space on a transaction or a snapshot.
+            NokvError: the request has failed.
         """
         return self._store().ttl(self.raw_key(key))
 
@@ -517,7 +520,8 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         """Let a key's value expire `ttl` seconds from now (None: never). Returns whether the key has a value.
 
         Raises:
-            UsageError: this is a space on a transaction or a snapshot. NokvError.
+            UsageError: this is a space on a transaction or a snapshot.
+            NokvError: the request has failed.
         """
         return self._store().touch(self.raw_key(key), ttl)
 

@@ -10,7 +10,7 @@ V = TypeVar("V")
 
 
 class AsyncSpace(AsyncSpaceCalls[K, V]):
-    """`await users.get("ada")`, `await users.put("ada", user)`, `async for name, user in users.items("a", "n")`."""
+    """A space for asyncio. It is not a mapping: use `await users.get("ada")` and `await users.put("ada", user)`."""
 
     def items(
         self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"", errors: OnCodecError = "strict"

@@ -16,7 +16,10 @@ V = TypeVar("V")
 
 
 class Space(SpaceCalls[K, V], MutableMapping[K, V]):
-    """`users["ada"] = user`, `users.get("ada")`, `for name, user in users.items("a", "n")`."""
+    """The keys below a `prefix`, as a mutable mapping with typed keys and values. Get one from `client.space`.
+
+    For example: `users["ada"] = user`, `users.get("ada")`, `for name, user in users.items("a", "n")`.
+    """
 
     def __getitem__(self, key: K) -> V:
         raw = self.raw_key(key)

@@ -106,7 +106,7 @@ class Raw:
 
 
 class Utf8:
-    """Text."""
+    """`str`, stored as UTF-8."""
 
     def encode(self, value: str) -> bytes:
         """The text in UTF-8. A lone surrogate raises CodecError."""
@@ -368,9 +368,9 @@ _MERGED_KEYS: Final = 'stores a dict with keys such as 1 and "1", of which only 
 
 
 class Json(_Typed[T]):
-    """JSON of values of a type, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic model. Other
-    programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else become null
-    with a warning.
+    """JSON of values of the type `kind`, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic
+    model. Other programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else
+    become null with a warning.
 
     A write that would lose declared data raises CodecError. With `strict`, so does every value that would be read back
     differently, such as a tuple in a plain dict.
@@ -400,7 +400,7 @@ class Json(_Typed[T]):
 
 
 class Msgpack(_Typed[T]):
-    """MessagePack of values of a type, e.g. a msgspec Struct, a dataclass or a pydantic model. Small and fast.
+    """MessagePack of values of the type `kind`, e.g. a msgspec Struct, a dataclass or a pydantic model. Compact.
 
     `strict`: as for `Json`.
     """

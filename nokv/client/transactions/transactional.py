@@ -108,11 +108,11 @@ else:
         isolation: Isolation | None = None,
         lazy: bool = False,
     ) -> Callable[..., Any]:
-        """Run a function of (tx, ...) as a transaction. Call it with a client or an open transaction in place of tx.
+        """A decorator that runs `function(tx, ...)` as a transaction. Pass a client or an open transaction for `tx`.
 
-        A function of a space or a table is called with one of a client or of an open transaction. In a method,
-        these follow `self`. The options are those of `client.attempts`. If the function joins an open
-        transaction, `isolation="serializable"` makes that transaction serializable, and other options have no effect.
+        The first parameter may also be a space or a table: the function gets it on the transaction. In a method, it
+        follows `self`. The options are those of `client.attempts`. If the function joins an open transaction,
+        `isolation="serializable"` makes that transaction serializable, and other options have no effect.
 
         Raises:
             UsageError: when a generator or an async function is decorated.
@@ -146,7 +146,7 @@ else:
         isolation: Isolation | None = None,
         lazy: bool = False,
     ) -> Callable[..., Any]:
-        """The same for `async def` functions, AsyncClient, AsyncTxn, AsyncSpace and AsyncTable.
+        """Like `transactional`, for `async def` functions, AsyncClient, AsyncTxn, AsyncSpace and AsyncTable.
 
         Raises:
             UsageError: when a generator or a function that is not async is decorated.

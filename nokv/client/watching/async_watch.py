@@ -200,8 +200,9 @@ class AsyncWatch(AsyncIterator[T]):
         """The next change. Nothing is lost if the caller is cancelled.
 
         Raises:
-            WatchCompactedError: garbage collection has removed the next changes. TimeoutError: no change arrived within
-            the enclosing `nokv.deadline`. CodecError: a space cannot decode the change. NokvError: a retry cannot help.
+            WatchCompactedError: garbage collection has removed the next changes.
+            TimeoutError: no change arrived within the enclosing `nokv.deadline`.
+            CodecError: a space cannot decode the change. NokvError: a retry cannot help.
         """
         while (found := self._delivery.take()) is None:
             commits = await self._source.take(block_deadline())

@@ -93,8 +93,9 @@ class Watch(Iterator[T]):
         """The next change. Nothing is lost if an exception ends the call.
 
         Raises:
-            WatchCompactedError: garbage collection has removed the next changes. TimeoutError: no change arrived within
-            the enclosing `nokv.deadline`. CodecError: a space cannot decode the change. NokvError: a retry cannot help.
+            WatchCompactedError: garbage collection has removed the next changes.
+            TimeoutError: no change arrived within the enclosing `nokv.deadline`.
+            CodecError: a space cannot decode the change. NokvError: a retry cannot help.
         """
         while (found := self._delivery.take()) is None:
             commits = [] if self._closed else self._begun().take(block_deadline())

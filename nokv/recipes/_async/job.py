@@ -249,9 +249,9 @@ class AsyncJob(Generic[V]):
 
 
 class AsyncJobs(list[AsyncJob[V]]):
-    """The jobs of `get_many`. The end of a `with` block frees those that the program has not begun, and their attempt
-    does not count. An error before the first job is a failure of all jobs, or the same batch would return for ever.
-    With `max_attempts=1` it is not, because the good jobs of the batch would become dead too."""
+    """The list of jobs from `get_many`. The end of a `with` block frees those that the program has not begun, and their
+    attempt does not count. An error before the first job is a failure of all jobs, or the same batch would return for
+    ever. With `max_attempts=1` it is not, because the good jobs of the batch would become dead too."""
 
     _error_fails_all = True
 

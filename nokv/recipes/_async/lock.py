@@ -42,7 +42,7 @@ class AsyncLock(LockState[AsyncLease]):
     """A lock for one holder at a time in the whole cluster::
 
         async with AsyncLock(db, b"lock:report") as lock:
-            async with db.begin(isolation=ISOLATION) as tx:
+            async with db.begin() as tx:
                 await lock.guard(tx)  # this transaction commits only if we still have the lock
                 await tx.put(b"report", b"...")
 
@@ -57,7 +57,7 @@ class AsyncLock(LockState[AsyncLease]):
     def __init__(
         self, db: AsyncClient, key: BytesLike, *, ttl: float = TTL_S, owner: str = "", auto_renew: bool = True
     ) -> None:
-        """Nothing is sent yet.
+        """The constructor sends no request.
 
         Args:
             key: the key that stands for the lock. Nobody else may write it.

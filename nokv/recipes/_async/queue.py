@@ -65,7 +65,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         backoff: float | None = None,
         max_attempts: int | None = None,
     ) -> None:
-        """Nothing is sent yet.
+        """The constructor sends no request.
 
         Args:
             prefix: the prefix of all keys of the queue. Nobody else may write these keys.

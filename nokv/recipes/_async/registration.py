@@ -33,7 +33,7 @@ class AsyncRegistration(Generic[K, V]):
     """
 
     def __init__(self, space: AsyncSpace[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:
-        """Nothing is sent yet.
+        """The constructor sends no request.
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot, or the ttl is invalid.

@@ -44,7 +44,7 @@ class Lock(LockState[Lease]):
     """A lock for one holder at a time in the whole cluster::
 
         with Lock(db, b"lock:report") as lock:
-            with db.begin(isolation=ISOLATION) as tx:
+            with db.begin() as tx:
                 lock.guard(tx)  # this transaction commits only if we still have the lock
                 tx.put(b"report", b"...")
 
@@ -59,7 +59,7 @@ class Lock(LockState[Lease]):
     def __init__(
         self, db: Client, key: BytesLike, *, ttl: float = TTL_S, owner: str = "", auto_renew: bool = True
     ) -> None:
-        """Nothing is sent yet.
+        """The constructor sends no request.
 
         Args:
             key: the key that stands for the lock. Nobody else may write it.

@@ -35,7 +35,7 @@ class Registration(Generic[K, V]):
     """
 
     def __init__(self, space: Space[K, V], key: K, value: V, *, ttl: float = TTL_S) -> None:
-        """Nothing is sent yet.
+        """The constructor sends no request.
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot, or the ttl is invalid.

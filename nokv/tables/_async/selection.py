@@ -57,7 +57,7 @@ Target = AsyncClient | AsyncTxn | AsyncSnapshot
 class AsyncSelection(SelectionBase[Target, R]):
     """The result of `find` and `scan`. It reads when it is iterated with `async for`, or when a method is called.
 
-    Each of these raises:
+    Raises:
         IndexNotReadyError: the index is being built.
         TableError: the table or the index does not exist, or this program declares it differently.
         TypeError: a value or bound has a type that its field does not have.

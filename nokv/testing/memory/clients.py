@@ -23,7 +23,7 @@ URL = f"nokv://{ADDRESS}"
 
 
 class MemoryClient(Client):
-    """`nokv.Client` on a store in memory, by default a new one. May be used by any number of threads."""
+    """`nokv.Client` on a `store` in memory, by default a new one. May be used by any number of threads."""
 
     def __init__(
         self,

@@ -46,7 +46,7 @@ _decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
 
 
 class AsyncCluster(RegionChanges):
-    """`client.cluster`. Its base class has the changes of regions."""
+    """`client.cluster`: inspect and change the nodes, regions and settings of the cluster."""
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -180,7 +180,7 @@ class AsyncCluster(RegionChanges):
     # ---- stores -----------------------------------------------------------------------------------------------------
 
     async def stores(self, *, gone: bool = False) -> tuple[StoreView, ...]:
-        """All stores by id, as the leader of group 0 sees them: state, replicas, and what blocks a decommission.
+        """All stores by id, as the control plane sees them: state, replicas, and what blocks a decommission.
 
         `gone` includes stores that have left the cluster.
 
@@ -216,7 +216,7 @@ class AsyncCluster(RegionChanges):
     # ---- schedulers -------------------------------------------------------------------------------------------------
 
     async def operations(self, *, history: int = 32) -> OperationsReply:
-        """The automatic region changes that group 0's leader is running, and the last `history` finished ones.
+        """The automatic region changes that the control plane is running, and the last `history` finished ones.
 
         Raises:
             NokvError: as for a write.
@@ -225,7 +225,7 @@ class AsyncCluster(RegionChanges):
         return await self._control("operations", Kind.OPERATIONS, request, OperationsReply)
 
     async def schedulers(self) -> tuple[SchedulerStatus, ...]:
-        """The schedulers of group 0's leader by name, and whether they are on.
+        """The schedulers of the control plane by name, and whether they are on.
 
         Raises:
             NokvError: as for a write.
@@ -235,7 +235,7 @@ class AsyncCluster(RegionChanges):
     async def switch_scheduler(self, name: str, *, on: bool) -> tuple[SchedulerStatus, ...]:
         """Switch a scheduler on or off. Returns all schedulers.
 
-        The switch lasts until group 0 elects another leader, which starts with the configured schedulers.
+        The switch lasts until the control plane elects another leader, which starts with the configured schedulers.
         `change_settings` switches a scheduler for good.
 
         Raises:

@@ -45,7 +45,7 @@ _decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
 
 
 class Access:
-    """`client.access`.
+    """`client.access`: manage the users and roles of the cluster.
 
     A refused change changes nothing. All changes raise these errors:
 

@@ -45,7 +45,7 @@ _decode_changed: Final = msgspec.msgpack.Decoder(RecordsChanged).decode
 
 
 class Cluster(RegionChanges):
-    """`client.cluster`. Its base class has the changes of regions."""
+    """`client.cluster`: inspect and change the nodes, regions and settings of the cluster."""
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class Cluster(RegionChanges):
     # ---- stores -----------------------------------------------------------------------------------------------------
 
     def stores(self, *, gone: bool = False) -> tuple[StoreView, ...]:
-        """All stores by id, as the leader of group 0 sees them: state, replicas, and what blocks a decommission.
+        """All stores by id, as the control plane sees them: state, replicas, and what blocks a decommission.
 
         `gone` includes stores that have left the cluster.
 
@@ -215,7 +215,7 @@ class Cluster(RegionChanges):
     # ---- schedulers -------------------------------------------------------------------------------------------------
 
     def operations(self, *, history: int = 32) -> OperationsReply:
-        """The automatic region changes that group 0's leader is running, and the last `history` finished ones.
+        """The automatic region changes that the control plane is running, and the last `history` finished ones.
 
         Raises:
             NokvError: as for a write.
@@ -224,7 +224,7 @@ class Cluster(RegionChanges):
         return self._control("operations", Kind.OPERATIONS, request, OperationsReply)
 
     def schedulers(self) -> tuple[SchedulerStatus, ...]:
-        """The schedulers of group 0's leader by name, and whether they are on.
+        """The schedulers of the control plane by name, and whether they are on.
 
         Raises:
             NokvError: as for a write.
@@ -234,7 +234,7 @@ class Cluster(RegionChanges):
     def switch_scheduler(self, name: str, *, on: bool) -> tuple[SchedulerStatus, ...]:
         """Switch a scheduler on or off. Returns all schedulers.
 
-        The switch lasts until group 0 elects another leader, which starts with the configured schedulers.
+        The switch lasts until the control plane elects another leader, which starts with the configured schedulers.
         `change_settings` switches a scheduler for good.
 
         Raises:

@@ -302,16 +302,15 @@ class Txn(TxnContent):
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
         If the time has passed, the value expires after 1 ms. A time in 1970, such as 0 or a time in seconds, also
-        causes a RuntimeWarning. Below data format 5, the time is exact only in one region that nobody else uses.
-        Otherwise the value expires later, by up to the commit's duration (`expiry_delay_ms`).
+        causes a RuntimeWarning. With an older data format, the value may expire later, by up to the commit's duration:
+        see docs/operate/upgrades.md.
 
         Args:
-            kept: the key has this expiry already. Below format 5, the value may then also expire a little earlier, so
-                that the delays of many writes do not add up.
+            kept: the key has this expiry already. With an older data format, the value may then also expire a little
+                earlier, so that the delays of many writes do not add up.
 
         Raises:
-            LimitError: as for `put`.
-            UsageError: as for `put`.
+            LimitError, UsageError: as for `put`.
         """
         if not hasattr(expire_ms, "__int__"):
             raise TypeError(f"expire_ms must be a number of milliseconds since 1970, not {type(expire_ms).__name__}")
@@ -334,8 +333,7 @@ class Txn(TxnContent):
         """Set keys when the transaction commits.
 
         Raises:
-            LimitError: as for `put`.
-            UsageError: as for `put`.
+            LimitError, UsageError: as for `put`.
         """
         for key, value in list(pairs.items()) if isinstance(pairs, Mapping) else pairs:
             self.put(key, value, ttl=ttl)
@@ -344,8 +342,7 @@ class Txn(TxnContent):
         """Remove a key's value when the transaction commits.
 
         Raises:
-            LimitError: as for `put`.
-            UsageError: as for `put`.
+            LimitError, UsageError: as for `put`.
         """
         self._check_usable()
         key = checked_key(key)
@@ -356,8 +353,7 @@ class Txn(TxnContent):
         """Remove the values of keys when the transaction commits.
 
         Raises:
-            LimitError: as for `put`.
-            UsageError: as for `put`.
+            LimitError, UsageError: as for `put`.
         """
         for key in keys:
             self.delete(key)
@@ -366,8 +362,7 @@ class Txn(TxnContent):
         """Set keys, and remove those whose value is None. If this raises an error, the transaction is unchanged.
 
         Raises:
-            LimitError: as for `put`.
-            UsageError: as for `put`.
+            LimitError, UsageError: as for `put`.
         """
         self._check_usable()
         limits = self._session.limits
@@ -384,8 +379,7 @@ class Txn(TxnContent):
         transaction. See `commit` for the errors.
 
         Raises:
-            LimitError: as for `put`.
-            UsageError: as for `put`.
+            LimitError, UsageError: as for `put`.
         """
         self._check_usable()
         limits = self._session.limits
@@ -454,7 +448,7 @@ class Txn(TxnContent):
             raise
 
     def expect_unchanged(self, keys: Iterable[BytesLike]) -> None:
-        """Let the commit depend on any number of keys as after serializable reads. Raises as `start`."""
+        """Make the commit fail if one of the keys changes, as after a serializable read. Raises as `start`."""
         self.start()
         self._checked_keys += map(checked_key, keys)
 

@@ -1,10 +1,10 @@
-"""Writes the reference pages of settings, commands and metrics from the code that defines them.
+"""Writes the reference pages of settings, commands, metrics and the Python API from the code that defines them.
 
-    python ops/docs/reference.py            write configuration.md, commands.md and metrics.md in docs/reference
+    python ops/docs/reference.py            write configuration.md, commands.md, metrics.md and api/ in docs/reference
     python ops/docs/reference.py --check    exit code 1 if one of them is not what this program would write
 
-The texts are the docstrings of nokv/config.py and the help texts of nokv/cli and of the metrics. To change a page,
-change them there.
+The texts are the docstrings of the package and the help texts of nokv/cli and of the metrics. To change a page,
+change them there. Both forms fail if a public name is undocumented: see ops/docs/api.
 The output does not depend on the version of click or the width of the terminal.
 """
 
@@ -27,6 +27,7 @@ from nokv.settings.values import flatten
 from nokv.status.metrics import NodeCollector
 from nokv.status.node_monitor import NodeMonitor
 from nokv.tables.compatibility import RULES
+from ops.docs.api.pages import UndocumentedError, api_pages
 
 PAGES: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 NOTICE: Final = "<!-- Written by ops/docs/reference.py from the code: change the texts there, then run it. -->\n"
@@ -298,6 +299,7 @@ def cell(text: str) -> str:
 def pages() -> dict[Path, str]:
     """All pages by their paths."""
     made = {"configuration": settings_page(), "commands": commands_page(), "metrics": metrics_page()}
+    made |= {f"api/{name}": NOTICE + text for name, text in api_pages().items()}
     edited = {REDIS_PAGE: redis_page(), CHANGES_PAGE: changes_page()}
     return {PAGES / f"{name}.md": text for name, text in made.items()} | edited
 
@@ -307,12 +309,17 @@ def main(arguments: list[str]) -> int:
     if arguments not in ([], ["--check"]):
         print(__doc__, file=sys.stderr)
         return exit_codes.EXIT_USAGE
-    outdated = [path for path, text in pages().items() if not path.exists() or path.read_text(encoding="utf-8") != text]
+    try:
+        texts = pages()
+    except UndocumentedError as error:
+        print(error, file=sys.stderr)
+        return exit_codes.EXIT_UNEXPECTED
+    outdated = [path for path, text in texts.items() if not path.exists() or path.read_text(encoding="utf-8") != text]
     for path in outdated:
         if arguments:
             print(f"{path} is outdated: run python ops/docs/reference.py", file=sys.stderr)
         else:
-            path.write_text(pages()[path], encoding="utf-8")
+            path.write_text(texts[path], encoding="utf-8")
             print(path)
     return exit_codes.EXIT_UNEXPECTED if arguments and outdated else exit_codes.EXIT_FINE
 

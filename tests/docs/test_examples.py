@@ -33,6 +33,7 @@ FIXTURES = {
     "nokv_memory",
     "nokv_clock",
     "nokv_cluster",
+    "nokv_session_cluster",
     "nokv_nodes",
     "nokv_workers",
     "nokv_regions",

@@ -46,3 +46,20 @@ def anchors(name: str) -> set[str]:
     """The anchors of a page's headings, as GitHub makes them."""
     headings = re.findall(r"^#+ (.*)$", prose(name), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
+
+
+def console_steps(block: Block) -> Iterator[tuple[str, str]]:
+    """The commands of a `console` block, each with its expected output."""
+    for step in re.split(r"^\$ ", block.text, flags=re.MULTILINE)[1:]:
+        command, _, expected = step.partition("\n")
+        yield command, expected
+
+
+def spaced(text: str) -> str:
+    """The lines of a text with single spaces, since the widths of columns vary."""
+    return "\n".join(" ".join(line.split()) for line in text.strip().splitlines())
+
+
+def glob_of(expected: str) -> str:
+    """The expected output as a pattern for fnmatch."""
+    return re.sub(r"([\[?*])", r"[\1]", expected).replace("...", "*")

@@ -20,7 +20,7 @@ from nokv.cli import node as node_cli
 from nokv.cli.common import entry
 from nokv.testing.cluster import LocalCluster
 from tests.docs.conftest import running
-from tests.docs.pages import NAMES, blocks, prose
+from tests.docs.pages import NAMES, blocks, console_steps, glob_of, prose, spaced
 
 pytest_plugins = ["pytester"]
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("docs")]
@@ -41,7 +41,8 @@ FIXTURES = {
 RUN_BY_PYTEST = {"docs/testing.md": 4, "docs/reference/testing.md": 3}
 """Pages whose examples are tests, and the number of these tests."""
 NEEDS_CURVE = "docs/operate/access.md"
-PLAIN = [name for name in NAMES if name != NEEDS_CURVE]
+TUTORIAL = "docs/tutorial/"  # see test_tutorial.py
+PLAIN = [name for name in NAMES if name != NEEDS_CURVE and not name.startswith(TUTORIAL)]
 PLUGIN = (
     ()
     if any(one.value == "nokv.testing.pytest_plugin" for one in entry_points(group="pytest11"))
@@ -92,8 +93,7 @@ def test_commands_print_what_the_page_shows(
     monkeypatch.setenv("NOKV_URL", node.url)
     address = node.nodes[0].client_addr
     for block in blocks(name, "console"):
-        for step in re.split(r"^\$ ", block.text, flags=re.MULTILINE)[1:]:
-            command, _, expected = step.partition("\n")
+        for command, expected in console_steps(block):
             program, *arguments = shlex.split(command)
             entry.run(GROUPS[program], program, arguments)
             captured = capsys.readouterr()
@@ -123,8 +123,7 @@ def test_the_examples_of_access_rights_run_on_a_node_with_curve(
             if block.language == "python":
                 exec(compile(filled(block.text), NEEDS_CURVE, "exec"), {})
                 capsys.readouterr()
-            for step in re.split(r"^\$ ", block.text, flags=re.MULTILINE)[1:]:
-                command, _, expected = step.partition("\n")
+            for command, expected in console_steps(block):
                 program, *arguments = map(filled, shlex.split(command))
                 if program == "export":
                     monkeypatch.setenv(*arguments[0].split("=", 1))
@@ -135,16 +134,6 @@ def test_the_examples_of_access_rights_run_on_a_node_with_curve(
                     real[expected.split()[0]] = captured.out.strip()
                 shown, pattern = spaced(captured.out + captured.err), glob_of(spaced(filled(expected)))
                 assert fnmatch.fnmatchcase(shown, pattern), f"{command} printed\n{shown}"
-
-
-def spaced(text: str) -> str:
-    """The lines of a text with single spaces, since the widths of columns vary."""
-    return "\n".join(" ".join(line.split()) for line in text.strip().splitlines())
-
-
-def glob_of(expected: str) -> str:
-    """The expected output as a pattern for fnmatch."""
-    return re.sub(r"([\[?*])", r"[\1]", expected).replace("...", "*")
 
 
 def test_metrics_and_paths_that_are_named_exist(node: LocalCluster) -> None:

@@ -11,7 +11,7 @@ from fastapi.responses import JSONResponse, StreamingResponse
 
 import nokv
 
-from .store import Confirmation, Order, State, confirmations, db, orders
+from .store import Confirmation, Order, State, confirmations, db, orders, stock
 
 
 @dataclass
@@ -39,12 +39,21 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(title="Shop", lifespan=lifespan)
 
 
+async def take_from_stock(tx: nokv.AsyncTxn, product: str) -> None:
+    left = await stock.on(tx).get(product)
+    if left == 0:
+        raise HTTPException(410, f"{product} is sold out")
+    if left is not None:
+        await stock.on(tx).put(product, left - 1)
+
+
 @app.post("/customers/{customer}/orders", status_code=201)
 async def place_order(customer: str, new: NewOrder) -> Order:
     order = Order(customer, new.id, new.product, new.cents)
 
-    async def place(tx: nokv.AsyncTxn) -> None:  # the order and its job: both or none
+    async def place(tx: nokv.AsyncTxn) -> None:  # the order, the stock and the job: all or none
         await orders.on(tx).insert(order)
+        await take_from_stock(tx, order.product)
         await confirmations.put(Confirmation(customer, order.id), tx=tx)
 
     await db.run(place)

@@ -1,4 +1,4 @@
-"""The data of the shop: one client, the table of orders, and the queue of confirmations.
+"""The data of the shop: one client, the table of orders, the stock, and the queue of confirmations.
 
 Importing this module makes no call. So a server may fork after the import, and a test may redirect the client.
 """
@@ -40,5 +40,8 @@ orders = nokv.AsyncTable[OrderKey, Order](
     key=("customer", "id"),
     indexes={"state": nokv.Index("customer", "state", local=True)},
 )
+
+stock = db.space(b"stock:", key=nokv.Utf8(), value=nokv.Counter())
+"""The items that are left of each product. A product without an entry never runs out."""
 
 confirmations = AsyncQueue(db, b"queue:confirmations:", value=nokv.Json(Confirmation), max_attempts=10)

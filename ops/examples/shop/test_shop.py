@@ -13,7 +13,7 @@ from nokv.testing import Harness, ManualClock, MemoryStore, redirected
 from . import second_release, worker
 from .app import app
 from .second_release import Price
-from .store import confirmations, db
+from .store import confirmations, db, stock
 
 T = TypeVar("T")
 ORDERS = "/customers/acme/orders"
@@ -53,6 +53,15 @@ def test_only_its_customer_finds_an_order(http: TestClient) -> None:
 
 def test_a_repeated_order_is_refused_and_adds_no_job(http: TestClient) -> None:
     assert [place(http, 1), place(http, 1)] == [201, 409]
+    assert call(http, confirmations.size) == 1
+
+
+def test_an_order_of_a_sold_out_product_leaves_nothing(http: TestClient) -> None:
+    call(http, stock.put, "tea", 1)
+
+    assert [place(http, 1), place(http, 2), place(http, 1)] == [201, 410, 409]
+
+    assert ids(http.get(ORDERS).json()) == [1]
     assert call(http, confirmations.size) == 1
 
 

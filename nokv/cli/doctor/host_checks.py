@@ -160,10 +160,10 @@ def _disk(disk: DiskFacts) -> list[Finding]:
         text = f"{disk.path} is on {disk.filesystem}: syncs may be slow, or not real"
         found.append(warn("filesystem", text, "nokv-node start --data-dir DIR   # on a local disk"))
     if disk.sync_us:
-        worst_us = max(
-            sorted(disk.sync_us)[int(0.99 * (len(disk.sync_us) - 1))], sum(disk.sync_us) // len(disk.sync_us)
-        )
-        text = f"{disk.path}: a synced write takes {worst_us / 1000:.1f} ms (p99 of {len(disk.sync_us)})"
+        count = len(disk.sync_us)
+        p99_us, mean_us = sorted(disk.sync_us)[int(0.99 * (count - 1))], sum(disk.sync_us) // count
+        worst_us, measure = max((p99_us, "p99"), (mean_us, "mean"))
+        text = f"{disk.path}: a synced write takes {worst_us / 1000:.1f} ms ({measure} of {count})"
         slow = worst_us > SYNC_SLOW_US
         fix = "nokv-node start --data-dir DIR   # on a faster disk"
         found.append(warn(PROBE, f"{text}: commits are slow", fix) if slow else ok(PROBE, text))

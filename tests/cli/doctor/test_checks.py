@@ -118,6 +118,14 @@ def test_each_fault_of_a_disk_has_a_finding(change: dict[str, object], check: st
     assert found(check_host(msgspec.structs.replace(HOST, disks=(disk,))), check).level is level
 
 
+@pytest.mark.parametrize(
+    ("sync_us", "words"), [((900,) * 20, "0.9 ms (p99 of 20)"), ((1000,) * 19 + (401_000,), "21.0 ms (mean of 20)")]
+)
+def test_the_sync_time_names_its_measure(sync_us: tuple[int, ...], words: str) -> None:
+    disk = msgspec.structs.replace(DISK, sync_us=sync_us)
+    assert words in found(check_host(msgspec.structs.replace(HOST, disks=(disk,))), "sync-time").text
+
+
 # ---- cluster --------------------------------------------------------------------------------------------------------
 
 

@@ -98,15 +98,15 @@ def emit_json(schema: str, fields: Mapping[str, object]) -> None:
     click.echo(one_line(text))
 
 
-def table(header: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Format columns two spaces apart, numbers right-aligned."""
+def table(header: Sequence[str], rows: Sequence[Sequence[object]], *, gap: str = "  ") -> str:
+    """Format columns with `gap` between them, numbers right-aligned."""
     cells = [[str(cell) for cell in row] for row in rows]
     widths = [max(len(line[at]) for line in [list(header), *cells]) for at in range(len(header))]
     right = [bool(rows) and all(isinstance(row[at], int | float) for row in rows) for at in range(len(header))]
     lines = []
     for line in [list(header), *cells]:
         padded = [cell.rjust(widths[at]) if right[at] else cell.ljust(widths[at]) for at, cell in enumerate(line)]
-        lines.append("  ".join(padded).rstrip())
+        lines.append(gap.join(padded).rstrip())
     return "\n".join(lines)
 
 

@@ -5,6 +5,7 @@ table after the other. All metrics come from the manifest processes, so a busy w
 """
 
 import os
+import shutil
 import sys
 import time
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ from nokv.cli.top.causes import with_causes
 from nokv.cli.top.events import events
 from nokv.cli.top.poll import take_sample
 from nokv.cli.top.rows import Board, ClusterSample, compare
-from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, parse_filter
+from nokv.cli.top.views import VIEWS, Column, FilterError, Row, View, arrange, as_csv, fitted, parse_filter
 from nokv.runtime.exit_codes import EXIT_FINE, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.status.health import ClusterHealth, HealthState, problem_lines
 
@@ -145,9 +146,12 @@ class Output:
         ops = sum(row.ops_per_s for row in board.workers)
         down = sum(row.state != "up" for row in board.workers)
         click.echo(f"{len(board.workers)} workers, {down} not up   ops {ops:,.0f}/s{board.gateways_text()}")
-        header = [column.title for column in self._columns]
-        cells = [[_cell(column, row) for column in self._columns] for row in rows]
-        click.echo(table(header, cells))
+        fits = sys.stdout.isatty() and self._columns is self._view.columns  # a script gets all columns
+        shown = fitted(self._columns, rows, shutil.get_terminal_size().columns, raw=True) if fits else self._columns
+        cells = [[_cell(column, row) for column in shown] for row in rows]
+        click.echo(table([column.title for column in shown], cells, gap=" " if fits else "  "))
+        if hidden := [column.name for column in self._columns if column not in shown]:
+            click.echo(f"no space for the columns {', '.join(hidden)}: choose with -f")
         for worker in board.workers:
             if worker.cause and self._view.name == "workers":
                 click.echo(complete(f"worker {worker.worker_id} of node {worker.store_id} {worker.cause}"))

@@ -39,7 +39,7 @@ CLOCK_S: Final = 0.5
 """Time between two updates of the displayed age of the metrics."""
 
 HELP: Final = """\
-[b]1-6[/b]      workers, regions, requests, nodes, events, users
+[b]1-6[/b]      workers, regions, transactions, nodes, events, users
 [b]< >[/b]      sort by the column to the left or right       [b]r[/b]  reverse
 [b]/[/b]        filter: cpu>80, state!=up, or any text        [b]f[/b]  columns: node,wrk,cpu,ops
 [b]Enter[/b]    explain the chosen row                        [b]b[/b]  raw numbers
@@ -375,9 +375,7 @@ class Top(App[None]):
         """Open the entry line for a filter or a list of columns."""
         self._asked = what
         entry = self.query_one("#entry", Input)
-        entry.placeholder = {"filter": "filter, e.g. cpu>80,state!=up", "fields": "columns, e.g. node,wrk,cpu,ops"}[
-            what
-        ]
+        entry.placeholder = "filter, e.g. cpu>80,state!=up" if what == "filter" else "columns, e.g. node,wrk,cpu,ops"
         entry.value = self.wanted if what == "filter" else ""
         entry.add_class("shown")
         entry.focus()

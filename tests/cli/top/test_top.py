@@ -16,6 +16,7 @@ from msgspec.structs import replace
 import nokv
 from nokv.cli.common.reach import Reach
 from nokv.cli.top.causes import LAG_US, SYNC_SLOW_US, with_causes
+from nokv.cli.top.command import Output
 from nokv.cli.top.detail import describe
 from nokv.cli.top.events import events
 from nokv.cli.top.history import History, spark
@@ -386,6 +387,23 @@ def test_every_view_shows_every_column_of_its_rows() -> None:
 def top(*arguments: str) -> "subprocess.CompletedProcess[str]":
     command = [sys.executable, "-m", "nokv.cli.node", "top", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "fields", "is_fitted"), [(True, "", True), (False, "", False), (True, "pid," * 40, False)]
+)
+def test_a_table_fits_into_a_terminal_unless_its_columns_were_chosen(
+    is_terminal: bool, fields: str, is_fitted: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "120")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    output = Output(WORKERS, WORKERS.fields(fields), sort="", wanted="", as_csv=False, as_json=False)
+
+    output.show(sample(1.0, node(1, worker())), sample(2.0, node(1, worker())))
+
+    _totals, header, _row, *notes = capsys.readouterr().out.splitlines()
+    assert (len(header) <= 120, "PID" not in header) == (is_fitted, is_fitted)
+    assert any(note.startswith("no space for the columns pid") for note in notes) == is_fitted
 
 
 def test_an_unknown_column_is_refused_before_any_request() -> None:

@@ -70,7 +70,7 @@ function nodeCard(node) {
       entry("disk free", unlessDown(bytes(node.disk_free_bytes)), node.disk_free_bytes, "disk"),
       entry("group 0", unlessDown(node.control_role || "–"), node.control_role, "control"),
       entry("restarts", unlessDown(int(restarts)), restarts, "restarts"),
-      entry("last heartbeat", node.age_ms < 0 ? "never" : node.store_id === storeId ? "here" : span(node.age_ms), node.age_ms, "age")),
+      entry("heartbeat", node.age_ms < 0 ? "never" : node.store_id === storeId ? "here" : span(node.age_ms), node.age_ms, "age")),
     why ? h("p", { class: "why", "data-testid": `${id}-why` }, why) : null);
 }
 

@@ -97,7 +97,7 @@ function describe(column, row) {
   const known = regions.get(ids[0]);
   const end = set.starts[row + 1] ?? "+inf";
   const name = ids.length === 1 ? `region ${ids[0]}` : `regions ${ids[0]} to ${ids[ids.length - 1]}`;
-  const leader = known ? `, leader store ${known.leader_store || "none"}, worker ${known.worker_id ?? "?"}` : "";
+  const leader = known ? `, leader node ${known.leader_store || "none"}, worker ${known.worker_id ?? "?"}` : "";
   return `[${set.starts[row]}, ${end}) ${name}${leader}: ${show(valuesOf(column)[row] || 0)}`;
 }
 

@@ -135,6 +135,9 @@ PLAIN_FIELDS: Final = ("Limits", "Call")
 SHOWN_AS: Final = {"Readable": "Client | Txn | Snapshot", "_Client": "Client"}
 """Protocols of the package -> the public classes that a program passes for them."""
 
+NOT_EXPANDED: Final = ("NodeStatus", "StatusReply", "StoreView")
+"""Results whose fields would add dozens of types of the nodes' statistics. These types get no entry."""
+
 EXPLAINED_ONCE: Final = ("BytesLike",)
 """Types that nearly every signature has. The index explains them, and signatures get no link."""
 
@@ -164,7 +167,7 @@ that of the blocking class, and lists only the differences.
 """
 
 TYPES_HEAD: Final = """\
-# Other types
+# API: Other types
 
 These types appear in signatures. Programs pass or receive their values, and rarely need to import them. Many are
 messages of the nodes, so they also have fields that only the nodes use.

@@ -21,12 +21,9 @@ def sections(definition: griffe.Object) -> list[griffe.DocstringSection]:
 
 
 def written(definition: griffe.Object) -> str:
-    """The text of a docstring. If only an example follows the first line, griffe has removed its indentation."""
-    docstring = definition.docstring
-    lines = definition.filepath.read_text(encoding="utf-8").splitlines()[docstring.lineno - 1 : docstring.endlineno]
-    first, *rest = [len(line) - len(line.lstrip()) for line in lines if line.strip() not in ("", '"""')]
-    summary, end, more = docstring.value.partition("\n")
-    return summary + end + textwrap.indent(more, " " * (min(rest, default=first) - first))
+    """The text of a docstring. If only an example follows the first line, the formatter has removed its indentation."""
+    summary, gap, rest = definition.docstring.value.partition("::\n\n")
+    return summary + gap + (rest if rest.startswith(" ") else textwrap.indent(rest, "    "))
 
 
 def described_fields(kind: griffe.Object) -> dict[str, str]:

@@ -107,7 +107,7 @@ class Reference:
         """A page of `contents.PAGES`."""
         content = contents.PAGES[name]
         head = f"Part of the [Python API](README.md): {content.subject}. For an introduction, see {content.guide}."
-        blocks = [f"# {content.title}", wrapped(head)]
+        blocks = [f"# API: {content.title}", wrapped(head)]
         for one in self._entries[name]:
             blocks += [f"## {heading(one)}", *(self._twin(one) if one in self._twins else self._entry(one))]
         return joined(blocks).replace(f"]({name}.md#", "](#")
@@ -123,9 +123,12 @@ class Reference:
 
     def types_page(self) -> str:
         """The types that the other pages have named. Call it after these pages."""
+        entries: dict[griffe.Object, list[str]] = {}
+        while missing := self._other_types - entries.keys():  # an entry may name further types
+            entries |= {one: self._other_type(one) for one in missing}
         blocks = [contents.TYPES_HEAD]
-        for one in sorted(self._other_types, key=lambda one: (one.name, path_of(one))):
-            blocks += [f"## {heading(one)}", *self._other_type(one)]
+        for one in sorted(entries, key=lambda one: (one.name, path_of(one))):
+            blocks += [f"## {heading(one)}", *entries[one]]
         return joined(blocks).replace("](types.md#", "](#")
 
     # ---- entries ----------------------------------------------------------------------------------------------------
@@ -192,8 +195,10 @@ class Reference:
         origin = f"Defined in `{path_of(definition.parent)}`."
         if definition.is_attribute:
             named = [one for _name, one in sources.referenced(definition.value) if one in self._page_of]
-            alias = fenced(f"{definition.name} = {signatures.annotation(definition.value)}")
-            return [alias, *markdown(definition), origin, self._types(named)]
+            alias = f"{definition.name} = {signatures.annotation(definition.value)}"
+            if len(alias) > signatures.WIDTH:
+                alias = alias.replace(" = ", " = (\n    ", 1).replace(" | ", "\n    | ") + "\n)"
+            return [fenced(alias), *markdown(definition), origin, self._types(named)]
         fields = [one for one in self._visible(definition).values() if one.is_attribute]
         return [*self._docstring(definition), origin, *self._fields(definition, fields)]
 
@@ -235,8 +240,8 @@ class Reference:
             head = f"`{one.name}` (`{signatures.annotation(known)}`)" if known else f"`{one.name}`"
             items.append(bullet(head, _meaning(kind, one)))
         types = [found for one in fields for found in signatures.types(one)]
-        if kind not in self._page_of:  # the status of a node alone would add dozens of types
-            types = [one for one in types if one in self._page_of or one in self._other_types]
+        if kind.name in contents.NOT_EXPANDED:
+            types = [one for one in types if one in self._page_of]
         return ["**Attributes**", "\n".join(items), self._types(types)] if items else []
 
     def _function(self, name: str, function: griffe.Object) -> list[str]:

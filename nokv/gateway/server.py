@@ -87,6 +87,7 @@ class Server:
     """A server for one address on one event loop.
 
     Args:
+        idle_s: close connections that are silent for this long. None: never.
         tls: None: connections are not encrypted.
         users: None: there are no users.
         finishes_abandoned: see RequestTimer.
@@ -99,6 +100,7 @@ class Server:
         commands: Commands,
         metrics: GatewayMetrics,
         *,
+        idle_s: float | None = None,
         tls: Tls | None = None,
         users: Users | None = None,
         finishes_abandoned: bool = False,
@@ -113,7 +115,7 @@ class Server:
         self.connections: Final[dict[int, Connection]] = {}
         self.sessions: Final[dict[int, Session]] = {}
         self._resources: Final = Resources(_connections_max())
-        self._listener: Final = Listener(self._admit, lambda share: Connection(self, share), tls, metrics)
+        self._listener: Final = Listener(self._admit, lambda share: Connection(self, share, idle_s), tls, metrics)
 
     async def start(self) -> int:
         """Bind the address and start serving. Returns the port.
@@ -173,10 +175,11 @@ class Server:
 class Connection(asyncio.Protocol):
     """One connection. The event loop passes received bytes to it, and a task executes the requests."""
 
-    def __init__(self, server: Server, share: Share) -> None:
+    def __init__(self, server: Server, share: Share, idle_s: float | None) -> None:
         # These attributes never change
         self._server: Final = server
         self._share: Final = share
+        self._idle_s: Final = idle_s
         self._requests: Final = Requests()
         self._loop: Final = asyncio.get_running_loop()
         self._timer: Final = RequestTimer(self._loop.time, finishes_abandoned=server.finishes_abandoned)
@@ -409,7 +412,7 @@ class Connection(asyncio.Protocol):
         """
         if not self._session.login.is_missing:
             self._login_due_s = None
-            return None
+            return None if self._session.subscriber.topics else self._idle_s
         now_s = self._loop.time()
         self._login_due_s = self._login_due_s or now_s + LOGIN_S
         if now_s >= self._login_due_s:

@@ -44,6 +44,11 @@ async def test_requests_before_a_protocol_error_are_answered() -> None:
         assert metrics.errors == 1
 
 
+async def test_a_server_with_an_idle_time_closes_a_silent_connection_without_a_reply() -> None:
+    async with serving(idle_s=0.05) as (port, _metrics):
+        assert await talk(port, b"PING\r\n") == b"+PONG\r\n"
+
+
 async def test_long_pipelines_are_answered_in_order_until_quit() -> None:
     count = 3 * server_module.PIPELINE_MAX
     async with serving() as (port, _metrics):

@@ -65,12 +65,12 @@ class SelectionBase(Generic[T, R]):
     def _records(
         self, pairs: list[KV], stored: Mapping[bytes, bytes | None], loop: Iteration | PageSeries | None = None
     ) -> Iterator[R]:
-        prefix = self._schema.layout.records
-        for key, value in pairs:
+        prefix, found = self._schema.layout.records, []
+        for key, value in pairs:  # the caller's writes must not change records that were already fetched
             primary = key[len(prefix) :] if self._index is None else value[1:]
             raw = value if self._index is None else stored[prefix + primary]
-            if loop is not None:
-                raw = loop.current(key, primary, raw)
+            found.append((primary, raw if loop is None else loop.current(key, primary, raw)))
+        for primary, raw in found:
             if raw is not None:  # an entry lacks its record while a restore is running
                 try:
                     record = self._schema.typed(primary, raw)

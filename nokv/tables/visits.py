@@ -40,7 +40,7 @@ PAGE_SERIES: Final[WeakKeyDictionary[TxnContent, dict[str, dict[bytes | None, "P
 
 
 class Iteration:
-    """A loop in a transaction. It follows the entries that existed at its beginning, and returns current records."""
+    """A loop in a transaction. It follows the entries that existed at its beginning, and fetches current records."""
 
     def __init__(self, tx: TxnContent, schema: Schema[Any, Any], selected: Selected) -> None:
         self.tx: Final[TxnContent] = tx

@@ -57,7 +57,7 @@ def test_a_loop_that_moves_records_changes_each_once(db: MemoryClient, index: st
         with db.begin() as tx:
             found = (table := items.on(tx)).find("price", reverse=reverse)
             for turn, item in enumerate(in_pages(lambda found=found: found) if way == "pages" else found):
-                assert turn < COUNT + 7 * ((index, way) == ("each", "pages"))  # a page may have two elements
+                assert turn < COUNT * (1 + (index == "each"))  # a chunk or page may have both elements
                 if way == "delete and insert":
                     table.delete((item.shop, item.id))
                 table.put(replace(item, price=item.price + step, sizes=[size + step for size in item.sizes]))
@@ -92,9 +92,18 @@ def test_a_loop_does_not_meet_the_records_that_it_inserts(
     assert [item.id for item in items.scan()] == list(range(1000, 1000 + COUNT))
 
 
-@pytest.mark.parametrize("at", [3, 100])
-def test_a_loop_sees_earlier_writes_and_the_current_values_of_later_records(db: MemoryClient, at: int) -> None:
-    items, met = items_with(db, "global"), {}
+def test_a_loop_that_shifts_a_few_records_gets_them_as_they_were_fetched(db: MemoryClient) -> None:
+    items = items_with(db, "global")
+
+    with db.begin() as tx:
+        for item in items.on(tx).find("price", end=4):
+            items.on(tx).put(replace(item, id=item.id + 1))
+
+    assert [items.get((0, number)).price for number in range(6)] == [0, 0, 1, 2, 3, 5]
+
+
+def test_a_loop_sees_earlier_writes_and_the_current_values_of_later_chunks(db: MemoryClient) -> None:
+    items, met, at = items_with(db, "global"), {}, 100
 
     with db.begin() as tx:
         table, shop = items.on(tx), at // 60

@@ -75,7 +75,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """CURVE public key of each seed, if their keys differ."""
     reserve_timeout: float = HOLD_MS_MAX / 1000
     """Seconds for which one attempt of a transaction may make writers of its keys wait."""
-    call_window: int = 1024
+    call_window: int = 0
     """Calls of an asynchronous client that begin at once. Further ones wait while these are slow. 0: none waits."""
 
     def __post_init__(self) -> None:

@@ -81,8 +81,8 @@ class IndexChange(NamedTuple):
 RULES: Final = (
     Rule(
         KeptField,
-        lambda one: one.before.types != one.now.types,
-        "A field gets another type, more or fewer enum values, `None`, or another limit such as `max_length`",
+        lambda one: sorted(map(_without_limits, one.before.types)) != sorted(map(_without_limits, one.now.types)),
+        "A field gets another type, more or fewer enum values, or `None`",
         "Add a migration with a `downgrade` and the field in `changes`. Write new values only after `migrate()`",
         "the field {0.path!r} changes from {before} to {now}",
     ),
@@ -99,6 +99,14 @@ RULES: Final = (
         "A default changes, comes or goes, and a release omits the field (`omit_defaults`, `UNSET`, `NotRequired`)",
         "Keep the default",
         "the field {0.path!r} changes its default, which one of the releases does not store",
+    ),
+    Rule(
+        KeptField,
+        lambda one: one.before.types != one.now.types,
+        "A field gets another limit such as `max_length`, or another tag",
+        "Add a migration with a `downgrade` and the field in `changes`. Write new values only after `migrate()`",
+        "the field {0.path!r} changes from {before} to {now}",
+        severity=Severity.WARNING,
     ),
     Rule(KeptField, bool, "Any other default changes, comes or goes"),
     Rule(
@@ -239,11 +247,13 @@ def _may_be_alike(*fields: TypeField) -> bool:
     """Whether two fields may have the same type, of which 0.5 has described one: in another order, without limits, with
     the names of unusual classes, and by only one member of a union of objects."""
     texts = [" ".join(field.types) for field in fields]
-    first, second = (
-        {*re.findall(r"'[^']*'|\w+", re.sub(r"\(\w+=.*?\)(?=$|[] ,(])", "", one))} - {"Any", "object"} for one in texts
-    )
+    first, second = ({*re.findall(r"'[^']*'|\w+", _without_limits(one))} - {"Any", "object"} for one in texts)
     is_unusual = any(word[0].isalpha() and word not in _WORDS_OF_0_5 for word in first ^ second)
     return first == second or is_unusual or "(member=" in "".join(texts)
+
+
+def _without_limits(text: str) -> str:
+    return re.sub(r"\(\w+=.*?\)(?=$|[] ,(])", "", text)
 
 
 def _are_unrelated(one: Step, other: Step) -> bool:

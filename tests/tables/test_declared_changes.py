@@ -3,11 +3,12 @@
 import re
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import pytest
+from msgspec import Meta
 
 import nokv
 from nokv.tables import inference, values
@@ -198,6 +199,17 @@ def test_a_release_that_restarted_during_a_rollout_gives_a_warning_and_stops_no_
     declared(db, record()).create(require_compatible=True)
 
     assert "'old' has no default" in caplog.text
+
+
+@pytest.mark.parametrize("limit", [Meta(max_length=3), Meta(max_length=9), Meta(pattern="^(a|b)$")])
+def test_a_changed_limit_gives_a_warning_and_stops_no_release(db, caplog, limit):
+    started(db, record(("names", list[Annotated[str, Meta(max_length=5)]])))
+    new = declared(db, record(("names", list[Annotated[str, limit]])))
+    assert not new.plan().older_can_continue
+
+    new.create(require_compatible=True)
+
+    assert "'names' changes from" in caplog.text
 
 
 def test_a_canary_that_was_rolled_back_gives_a_warning_and_stops_no_later_release(db, caplog):

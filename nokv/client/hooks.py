@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
 from functools import wraps
-from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from nokv.client.errors import NokvError
@@ -155,21 +154,23 @@ def observed(target: str, describe: Describe, **names: str | None) -> Callable[[
     def decorate(cls: C) -> C:
         for key, method in list(vars(cls).items()):
             if inspect.isfunction(method) and (name := names.get(key, None if key.startswith("_") else key)):
-                setattr(cls, key, _wrapped(method, attrgetter(f"{target}._hooks"), describe, name))
+                setattr(cls, key, _wrapped(method, target, describe, name))
         return cls
 
     return decorate
 
 
-def _wrapped(method: Callable[..., Any], hooks_of: Callable[[Any], Any], describe: Describe, name: str) -> object:
+def _wrapped(method: Callable[..., Any], target: str, describe: Describe, name: str) -> object:
+    """A test double of a program may lack the target or its hooks."""
+
     def blocking(self: object, /, *args: object, **kwargs: object) -> object:
-        if not (hooks := hooks_of(self)):
+        if not (hooks := getattr(getattr(self, target, None), "_hooks", None)):
             return method(self, *args, **kwargs)
         with _reported(hooks, *describe(self, name)):
             return method(self, *args, **kwargs)
 
     async def awaiting(self: object, /, *args: object, **kwargs: object) -> object:
-        if not (hooks := hooks_of(self)):
+        if not (hooks := getattr(getattr(self, target, None), "_hooks", None)):
             return await method(self, *args, **kwargs)
         with _reported(hooks, *describe(self, name)):
             return await method(self, *args, **kwargs)

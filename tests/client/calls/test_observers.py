@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from dataclasses import dataclass
+from unittest.mock import Mock
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -249,3 +250,14 @@ def test_waiting_for_a_job_is_one_span_without_an_error_and_renewals_have_none()
                 assert lock.is_held and not spans.paths()
 
     sim.run(scenario())
+
+
+def test_a_fake_table_without_a_client_can_use_inherited_methods() -> None:
+    class Fake(nokv.Table[int, dict[str, int]]):
+        def __init__(self) -> None:
+            pass
+
+        def scan(self, **_bounds: object):
+            return Mock(count=lambda: 3)
+
+    assert Fake().count() == 3

@@ -73,9 +73,9 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """The zone in which the program runs. Follower reads go to a replica in this zone."""
     seed_keys: tuple[str, ...] = ()
     """CURVE public key of each seed, if their keys differ."""
-    reserve_timeout: float = HOLD_MS_MAX / 1000
-    """Seconds for which one attempt of a transaction may make writers of its keys wait."""
-    call_window: int = 0
+    reserve_timeout: float | None = None
+    """Seconds for which one attempt of a transaction may make writers of its keys wait. None: until it ends."""
+    call_window: int = 1024
     """Calls of an asynchronous client that begin at once. Further ones wait while these are slow. 0: none waits."""
 
     def __post_init__(self) -> None:
@@ -84,7 +84,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
         _require(0 < self.timeout < 1e6, f"timeout is {self.timeout}: pass 0 < seconds < 1e6")
         _require(0 < self.txn_timeout < 1e6, f"txn_timeout is {self.txn_timeout}: pass 0 < seconds < 1e6")
         _require(0 < self.connect_timeout < 1e6, f"connect_timeout is {self.connect_timeout}: pass 0 < seconds < 1e6")
-        too_short = not 1000 * self.reserve_timeout >= HOLD_MS_MAX
+        too_short = self.reserve_timeout is not None and not 1000 * self.reserve_timeout >= HOLD_MS_MAX
         _require(not too_short, f"reserve_timeout is {self.reserve_timeout}: pass {HOLD_MS_MAX // 1000} s or more")
         _require(self.max_inflight > 0, f"max_inflight must be above 0, not {self.max_inflight}")
         _require(self.call_window >= 0, f"call_window must be 0 or more, not {self.call_window}")

@@ -3,55 +3,78 @@
 import math
 import sys
 import time
-from contextlib import suppress
-from contextvars import ContextVar, Token
+from contextvars import ContextVar
+from dataclasses import dataclass
 from types import TracebackType
 from typing import Final
 
 from nokv.client.errors import UsageError
 from nokv.client.limits import checked_seconds
 
-_deadline: ContextVar[float] = ContextVar("nokv_deadline", default=math.inf)
+
+@dataclass(slots=True)
+class Block:
+    """A `deadline` block. The tasks that it starts share this object, so they see when the block has ended."""
+
+    until: float
+    """Infinite after the block has ended."""
+    outer: "Block | None"
+
+
+_block: Final[ContextVar[Block | None]] = ContextVar("nokv_deadline", default=None)
 
 
 class deadline:
     """Limit all calls in the block to `seconds` in total. A nested block can only shorten the time.
 
-    The limit applies to the task or thread that enters the block. A task that is started inside the block keeps the
-    limit for its whole life, unless it gets a context of its own.
+    The limit applies to the task or thread that enters the block. It also applies to tasks that are started inside the
+    block, but only until the block ends.
 
     Raises:
         UsageError: `seconds` is negative.
         TypeError: it is not a number.
     """
 
-    __slots__ = ("_seconds", "_token")
+    __slots__ = ("_own", "_seconds")
 
     def __init__(self, seconds: float) -> None:
         if not checked_seconds("a deadline", seconds) >= 0:
             raise UsageError(f"a deadline must be 0 or more seconds from now, not {seconds!r}")
         self._seconds = seconds
-        self._token: Token[float] | None = None
+        self._own: Block | None = None
 
     def __enter__(self) -> None:
-        self._token = _deadline.set(min(_deadline.get(), _now() + self._seconds))
+        outer = _block.get()
+        self._own = Block(min(math.inf if outer is None else block_deadline(), _now() + self._seconds), outer)
+        _block.set(self._own)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._token is not None
-        with suppress(ValueError):  # a framework may run each step of a generator in another context
-            _deadline.reset(self._token)
-        self._token = None
+        own, self._own = self._own, None
+        assert own is not None
+        own.until = math.inf
+        if _block.get() is own:  # a framework may run each step of a generator in another context
+            _block.set(own.outer)
 
 
-block_deadline: Final = _deadline.get
-"""Returns when the innermost `deadline` block ends, on the clock of the running loop (else the monotonic clock)."""
+innermost_block: Final = _block.get
+"""Returns None outside all blocks. Calls test this first, because it costs less than `block_deadline`."""
+
+
+def block_deadline() -> float:
+    """When the innermost open `deadline` block ends, on the clock of the running loop (else the monotonic clock)."""
+    block = _block.get()
+    while block is not None and block.until == math.inf:
+        block = block.outer
+    return math.inf if block is None else block.until
 
 
 def move_deadline(seconds: float) -> None:
     """Let the innermost `deadline` block end `seconds` from now. REQUIRES: the caller has entered that block."""
-    _deadline.set(_now() + seconds)
+    block = _block.get()
+    assert block is not None
+    block.until = _now() + seconds
 
 
 def _now() -> float:

@@ -119,8 +119,8 @@ async def steady_rate(call: Callable[[], Awaitable[None]], tasks: int) -> float:
 async def measure(url: str, name: str, timeout_s: float, factors: Sequence[int]) -> bool:
     """Print the results of one call. Returns whether a limit was missed."""
     async with (
-        nokv.AsyncClient(url, timeout=60, txn_timeout=60, call_window=1024) as patient_db,
-        nokv.AsyncClient(url, timeout=timeout_s, txn_timeout=timeout_s, call_window=1024) as db,
+        nokv.AsyncClient(url, timeout=60, txn_timeout=60) as patient_db,
+        nokv.AsyncClient(url, timeout=timeout_s, txn_timeout=timeout_s) as db,
     ):
         patient, numbers, is_missed = Calls(patient_db), count(), False
         await patient.users.create()

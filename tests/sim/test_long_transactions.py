@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import Context
 from random import Random
 from typing import Any
 
@@ -27,7 +26,7 @@ def run(scenario: Callable[[World, nokv.AsyncClient, nokv.AsyncClient], Awaitabl
     world = calm(workers=2)
 
     async def main() -> None:
-        db, other = world.clients.connect(0, 20, reserve_timeout=200), world.clients.connect(3, 20)
+        db, other = world.clients.connect(0, 20), world.clients.connect(3, 20)
         await db.cluster.raise_data_format()
         await db.cluster.split(keys[len(keys) // 2])
         for first in range(0, len(keys), 1000):
@@ -158,8 +157,8 @@ def test_others_wait_only_for_the_keys_of_a_long_attempt_and_only_while_its_clie
     run(scenario, keys)
 
 
-@pytest.mark.parametrize(("given_s", "limit_s"), [(None, 3), (8, 8)])
-def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(given_s: int | None, limit_s: int) -> None:
+@pytest.mark.parametrize("limit_s", [3, 8])
+def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(limit_s: int) -> None:
     keys = keys_of(10)
 
     async def scenario(world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
@@ -173,39 +172,13 @@ def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(given_s:
                 is_repeated.set()
             await asyncio.sleep(4 if tx.attempt == 1 else 100)
 
-        limited = world.clients.connect(6, 20, reserve_timeout=given_s)
+        limited = world.clients.connect(6, 20, reserve_timeout=limit_s)
         holder = asyncio.create_task(limited.attempts(timeout=200).run(slow))
         await is_repeated.wait()
         began_s = world.loop.time()
         await other.run(lambda tx: tx.put(keys[2], b"other"))
         assert limit_s - 1 < world.loop.time() - began_s < limit_s + 0.3
         holder.cancel()
-
-    run(scenario, keys)
-
-
-def test_a_kept_reservation_outlasts_the_reserve_timeout_also_in_further_attempts() -> None:
-    keys = keys_of(10)
-
-    async def scenario(world: World, _db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
-        attempts, tasks = world.clients.connect(6, 20).attempts(timeout=60), []
-
-        async def slow(tx: nokv.AsyncTxn) -> int:
-            await tx.put_many(dict.fromkeys(keys, b"1"))
-            if tx.attempt == 1:
-                await other.put(keys[0], b"1")
-            elif tx.attempt == 2:
-                tasks.append(asyncio.create_task(attempts.keep_reserved()))
-                await asyncio.sleep(0.1)
-                raise nokv.ConflictError("another conflict", key=keys[0])
-            else:
-                tasks.append(asyncio.create_task(keep_adding(other, keys, [], "transaction"), context=Context()))
-                await asyncio.sleep(8)
-            return tx.attempt
-
-        assert await attempts.run(slow) == 3
-        for task in tasks:
-            task.cancel()
 
     run(scenario, keys)
 

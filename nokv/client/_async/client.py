@@ -36,7 +36,7 @@ from nokv.client.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.async_admission import admission_of
 from nokv.client.connections.connection import Dial
-from nokv.client.deadline import block_deadline
+from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import AsyncCommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
@@ -873,7 +873,7 @@ class AsyncClient:
         now = self._net.check()
         if until is None:
             until = now + (self._timeout_s if timeout is None else checked_seconds("timeout", timeout))
-        deadline = min(until, block_deadline())
+        deadline = until if innermost_block() is None else min(until, block_deadline())
         trace = next(self._trace_ids.ids) | priority_bits()
         return CallContext(name, now, deadline, self._random, self._hooks, self._net, trace, self._admission)
 

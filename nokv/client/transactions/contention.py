@@ -58,7 +58,6 @@ class Reservation:
         "attempt_s",
         "contended",
         "is_in_use",
-        "is_kept",
         "is_queued",
         "is_renewed",
         "keys",
@@ -88,8 +87,6 @@ class Reservation:
         """Whether a leader may have this reservation."""
         self.is_renewed = False
         """Whether the client renews the reservation during the current attempt, and releases it afterwards."""
-        self.is_kept = False
-        """Whether its renewals continue beyond the `reserve_timeout` of the client."""
         self.is_in_use = False
         """Whether the program's code runs under this reservation. It also runs if no leader has the reservation."""
 

@@ -22,15 +22,22 @@ def test_put_until_warns_about_a_time_in_1970(expire_ms: int) -> None:
         tx.put_until(b"a", b"v", expire_ms)
 
 
-async def test_a_task_keeps_the_deadline_of_its_block_unless_it_has_a_context_of_its_own() -> None:
+async def test_a_task_has_the_deadline_of_a_block_only_until_the_block_ends() -> None:
+    async def read(go: asyncio.Event) -> bytes | None:
+        await go.wait()
+        return await db.get(b"a")
+
     async with AsyncMemoryClient() as db:
         await db.put(b"a", b"v")
+        inside, after = asyncio.Event(), asyncio.Event()
         with nokv.deadline(0):
-            limited = asyncio.create_task(db.get(b"a"))
-            free = asyncio.create_task(db.get(b"a"), context=contextvars.Context())
-        with pytest.raises(nokv.TimeoutError):
-            await limited
-        assert await free == b"v"
+            with nokv.deadline(60):
+                early, late = asyncio.create_task(read(inside)), asyncio.create_task(read(after))
+            inside.set()
+            with pytest.raises(nokv.TimeoutError):
+                await early
+        after.set()
+        assert await late == b"v"
 
 
 def test_a_generator_may_leave_a_deadline_in_another_context() -> None:

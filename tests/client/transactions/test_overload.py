@@ -78,16 +78,6 @@ def test_the_window_grows_for_a_distant_cluster(sim, window):
     sim.run(scenario())
 
 
-def test_by_default_a_burst_that_fits_into_its_timeout_succeeds(sim):
-    async def scenario():
-        async with sim.client(timeout=1, txn_timeout=1) as db:
-            await db.connect()
-            sim.net.reply_s = 0.1
-            await asyncio.gather(*(db.run(write, key) for key in KEYS))
-
-    sim.run(scenario())
-
-
 @pytest.mark.parametrize("state", ["down", "stalled"])
 def test_waiting_calls_outlast_an_outage(sim, state):
     async def scenario():

@@ -16,7 +16,7 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts, admit
 from nokv.client.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.deadline import block_deadline
+from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import (
     ConflictError,
     LimitError,
@@ -248,7 +248,7 @@ class AsyncAttempt(AsyncTxn):
             ctx.reservation, ctx.trace = self._reservation, self._reservation.trace or ctx.trace
 
     def _yields(self) -> bool:
-        until = min(self._deadline, block_deadline())
+        until = self._deadline if innermost_block() is None else min(self._deadline, block_deadline())
         return self._may_queue and self._parts.reservations.can_queue(until - self._first_begun_s)
 
     def _is_followed(self, error: BaseException, *, at_commit: bool) -> bool:

@@ -6,9 +6,8 @@ polling. nokv.workers.replica.wait_queues has the rules of the leaders.
   with its next attempt. A long or large attempt would be wasted, so it waits for a leader that does not answer.
 - A leader ends a reservation when it has answered the write of the call. Reservations that no write has used are
   released in the background, and expire if the release is lost.
-- The reservation of a long or large attempt is renewed in the background, within the `reserve_timeout`, and is made
-  again if a leader has lost it. A dead client frees its keys within HOLD_MS_MAX, and so does a client whose renewals
-  are late.
+- The reservation of a long or large attempt is renewed in the background until the attempt ends, and is made again if a
+  leader has lost it. A dead client frees its keys within HOLD_MS_MAX, and so does a client whose renewals are late.
 """
 
 import math
@@ -102,15 +101,14 @@ class Reservations(Forkable):
             raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
         if reservation.is_renewed and reservation.trace:  # a leader that was missing may come in time
             parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
-            limit_s = math.inf if reservation.is_kept else self._sender.config.reserve_timeout
-            last_s = self._net.now() + limit_s - HOLD_MS_MAX / 1000
+            last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000
             self._begin_renewals(reservation, Renewal(min(ctx.deadline, last_s), parts_sent))
         return outcome is WaitOutcome.GRANTED
 
     async def keep(self, reservation: Reservation) -> None:
         """Renew a reservation until the caller is cancelled or the client is closed."""
         try:
-            reservation.strictness, reservation.is_renewed, reservation.is_kept = Strictness.STRICT, True, True
+            reservation.strictness, reservation.is_renewed = Strictness.STRICT, True
             self._begin_renewals(reservation, Renewal(math.inf, 0))
             self._renewal_task.wake()
             while not self._net.is_closing:

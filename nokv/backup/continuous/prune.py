@@ -30,7 +30,7 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.runtime.files import sync_directory
 
 WORK_NAME: Final = "pruning"
-"""The directory for an unfinished base, and for directories that are being removed."""
+"""The directory for an unfinished base, or one that is being removed. A full disk has no space to create it."""
 FUTURE_MS_MAX: Final = 1_000
 """A moment up to this far in the future means now, because it may come from another clock."""
 _RIVAL: Final = "another `backup --prune` runs"
@@ -138,7 +138,7 @@ def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePla
         approve(plan)
         work = archive.path / WORK_NAME
         work.remove_tree()
-        _make_directory(archive, work if archive.locks else archive.path)
+        archive.path.make()  # checks the server of a bucket
         try:
             _carry_out(archive, plan, work)
         except BackupDamagedError as error:
@@ -194,12 +194,6 @@ def _renew(archive: Archive, plan: PrunePlan) -> None:
         file.renew()
 
 
-def _make_directory(archive: Archive, path: Location) -> None:
-    """Create a directory that the owner of the backup can remove if this process is killed."""
-    path.make()
-    _give_to_owner(archive, path)
-
-
 def _give_to_owner(archive: Archive, path: Location) -> None:
     if archive.locks is not None and path.local is not None:
         archive.locks.give_to_owner(path.local)
@@ -220,10 +214,9 @@ def _scratch_directory(parent: Path | None) -> Iterator[Path]:
 
 def _write_base(archive: Archive, span: Span, ts: Ts, work: Location) -> None:
     base = Directory(span.base_path(ts).draft(work / "base"))
-    _make_directory(archive, base.path)
+    base.path.make()
     with _scratch_directory(work.plain) as scratch:  # the changes are not encrypted
-        if work.plain is not None:
-            _give_to_owner(archive, work)
+        _give_to_owner(archive, work)  # the owner must be able to remove it if this process is killed
         state = chain_at(span, ts, ALL_KEYS, scratch)
         parts = tuple(Part(part.file, part.start, part.end) for part in state[-2][1].parts)
         index = base.begin(msgspec.structs.replace(state[-1][1], format=FORMAT, parts=parts, parent=None))
@@ -260,7 +253,8 @@ def _remove_base(archive: Archive, base: Directory, work: Location) -> None:
 
 def _remove(path: Location, work: Location) -> None:
     if path.local is not None and work.local is not None:
-        path.local.rename(work.local / "removed")
+        work.remove_tree()
+        path.local.rename(work.local)
         sync_directory(path.local.parent)
-        path = work / "removed"
+        path = work
     path.remove_tree()

@@ -19,7 +19,7 @@ from nokv.backup.clocks import ClusterTime
 from nokv.backup.continuous import appenders, follow, locks, log, replay
 from nokv.backup.continuous.archive import Archive
 from nokv.backup.continuous.moments import last_time_up_to, parse_moment, time_of
-from nokv.backup.continuous.prune import prune
+from nokv.backup.continuous.prune import PrunePlan, prune
 from nokv.backup.continuous.replay import verify_span
 from nokv.backup.dump import back_up
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
@@ -509,12 +509,36 @@ async def test_pruning_removes_nothing_if_a_file_that_stays_is_damaged(tmp_path:
     assert state_at(tmp_path, moments[0][0]) == moments[0][1]
 
 
+async def test_pruning_frees_a_disk_that_has_no_space_for_a_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with AsyncMemoryClient(clock=ManualClock(time.time() - 1000)) as lost:
+        await history(lost, tmp_path, 1)
+    async with AsyncMemoryClient() as db:
+        async with following(db, tmp_path, wait=False) as follower:
+            await follower.until(lambda: follower.metrics.gaps)
+            await db.put(b"new", b"x")
+            await follower.caught_up()
+        mkdir = os.mkdir
+
+        def needing_space(path: Path, mode: int = 0o777) -> None:
+            if (tmp_path / "span-00001").exists() and not os.path.exists(path):
+                raise OSError(errno.ENOSPC, "No space left on device")
+            mkdir(path, mode)
+
+        monkeypatch.setattr(os, "mkdir", needing_space)
+        prune(Archive(tmp_path), ts_of(wall_ms()), wall_ms())
+        assert await restored(tmp_path) == {b"new": b"x"}
+
+
 async def test_pruning_waits_for_readers_and_the_follower_continues(db: AsyncMemoryClient, tmp_path: Path) -> None:
     moments = await history(db, tmp_path, 3)
     async with following(db, tmp_path) as follower:
         with follower.archive.reading():
-            pruning = asyncio.create_task(asyncio.to_thread(prune, follower.archive, moments[2][0], wall_ms()))
-            await follower.until((tmp_path / "pruning").exists)
+            plans: list[PrunePlan] = []
+            call = asyncio.to_thread(prune, follower.archive, moments[2][0], wall_ms(), plans.append)
+            pruning = asyncio.create_task(call)
+            await follower.until(lambda: plans)
             await db.put(b"later", b"x")
             await follower.caught_up()
             assert_sound(tmp_path, moments)

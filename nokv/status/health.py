@@ -304,8 +304,10 @@ def _assess(
         return ClusterHealth(HealthState.HEALTHY, sentence, rows, len(routes), 0, 0, 0, ready=True)
     sound = alive & {row.store_id for row in rows if row.state in ("up", UNKNOWN)}
     # `leaderless` includes the regions without a quorum.
-    fail = no_control_leader or leaderless or full or (degraded and count_unhealthy(routes, sound).without_quorum)
-    is_slow = any(one.kind == DISK_SLOW for one in reports) and not (survives and survives.has_majorities)
+    fail = no_control_leader or leaderless or (degraded and count_unhealthy(routes, sound).without_quorum)
+    others_write = survives is not None and survives.has_majorities
+    fail = fail or (full and not others_write)
+    is_slow = any(one.kind == DISK_SLOW for one in reports) and not others_write
     faults.append("some writes fail" if fail else "writes are slow or fail" if is_slow else "writes OK")
     inferred = (problem for problem in problems if not _has_reported_cause(problem, reports))
     return ClusterHealth(HealthState.DEGRADED, "; ".join(faults), *counted, (*reports, *inferred), ready=ready)
@@ -422,7 +424,8 @@ def _degraded_node(row: NodeRow) -> ProblemRow:
 
 
 def _disk_full(store_id: int) -> ProblemRow:
-    remedy = f"enlarge the disk, or delete keys and wait for garbage collection and nokv-node compact {store_id}"
+    remedy = "enlarge the disk; unless it has no space at all, you can also delete keys and wait for garbage collection"
+    remedy += f" and nokv-node compact {store_id}"
     return ProblemRow("disk-full", f"the disk of node {store_id} is full", remedy, store_id)
 
 

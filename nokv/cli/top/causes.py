@@ -74,7 +74,7 @@ def _disk_full(row: WorkerRow) -> str:
     if row.state != "disk_full":
         return ""
     free = _mib(row.free_bytes)
-    return f"refuses writes: {free} free, less than storage.free_bytes_resume; deleting keys frees no space"
+    return f"refuses writes: {free} free, less than storage.free_bytes_resume; see nokv-node doctor"
 
 
 def _cold(row: WorkerRow) -> str:

@@ -23,6 +23,7 @@ def health(
     *regions: Region,
     control: tuple[int, ...] = (1, 3, 5),
     down: tuple[int, ...] = (),
+    full: tuple[int, ...] = (),
     leader_zone: str = "",
     problems: tuple[Problem, ...] = (),
 ) -> ClusterHealth:
@@ -31,6 +32,8 @@ def health(
     answers: dict[str, StatusReply | str] = {}
     for one in stores:
         node = replace(node_status(one.id), problems=problems, uptime_ms=SETTLED_MS)
+        if one.id in full:
+            node = replace(node, workers=tuple(replace(worker, state="disk_full") for worker in node.workers))
         answers[one.client_addr] = "no answer" if one.id in down else StatusReply(node, layout=layout)
     return assess_health(stores, answers, [RegionRoute(one, one.peers[0].store_id) for one in regions])
 
@@ -123,6 +126,13 @@ def test_a_node_that_cannot_acknowledge_writes_neither_counts_nor_lets_a_restart
     assert found.survives is not None
     assert (found.survives.losses["node"], found.ready) == (0, False)
     assert found.sentence.endswith("writes OK")
+
+
+@pytest.mark.parametrize(("full", "words"), [((1,), "writes OK"), ((1, 3), "some writes fail")])
+def test_full_disks_make_writes_fail_only_if_the_other_nodes_have_no_majority(
+    full: tuple[int, ...], words: str
+) -> None:
+    assert health(SIX, SPREAD, full=full).sentence.endswith(f"its disk is full; {words}")
 
 
 def test_with_a_majority_of_slow_disks_writes_are_not_called_fine() -> None:

@@ -2,8 +2,10 @@
 
 import json
 import os
+import socket
 import subprocess
 import sys
+import tarfile
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -96,6 +98,30 @@ def test_a_cluster_with_all_nodes_up_is_healthy(nodes: list[FakeNode], capsys: p
     text = capsys.readouterr().out
     assert text.splitlines()[0].startswith("HEALTHY  3 nodes up, 5 regions")
     assert text.splitlines()[2].split()[:5] == ["1", nodes[0].address, "up", "1m01s", "2/2"]
+
+
+def test_wait_ready_warns_of_a_silent_address_that_has_not_joined(
+    nodes: list[FakeNode], capsys: pytest.CaptureFixture[str]
+) -> None:
+    alias = nodes[1].address.replace("127.0.0.1", "localhost")
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        silent = f"127.0.0.1:{unused.getsockname()[1]}"
+        assert run(node, "nokv-node", ["wait-ready", "--url", f"nokv://{nodes[0].address},{alias},{silent}"]) == 0
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.startswith(f"warning: {silent} does not answer")
+
+
+def test_a_bundle_has_the_findings_about_the_machine_despite_a_faulty_configuration_file(
+    nodes: list[FakeNode], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "nokv.toml").write_text("[")
+    monkeypatch.chdir(tmp_path)
+    assert run(node, "nokv-node", ["debug", "bundle", "b.tar.gz", "--url", f"nokv://{nodes[0].address}"]) == 0
+    with tarfile.open("b.tar.gz") as archive:
+        file = archive.extractfile("nokv-debug/findings.json")
+        assert file is not None
+        assert {one["check"] for one in json.load(file)} >= {"python", "disk-space", "settings", "quorum"}
 
 
 def test_with_one_of_three_nodes_down_writes_continue_in_a_degraded_cluster(

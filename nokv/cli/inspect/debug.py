@@ -25,10 +25,11 @@ from nokv.cli.common.options import json_option, reach_options, stopped_node_opt
 from nokv.cli.common.output import emit_json, key_from_argument, table
 from nokv.cli.common.paths import LocalPath
 from nokv.cli.common.reach import Reach, why_unasked
-from nokv.cli.doctor.cluster_checks import check_cluster
 from nokv.cli.doctor.cluster_facts import cluster_facts
 from nokv.cli.doctor.dump import DUMP_ERRORS, DumpError, key_dump, log_dump, region_dump
+from nokv.cli.inspect.doctor import basic_findings
 from nokv.node.local_nodes import LocalNodeProcess, find_local, silent_local
+from nokv.node.settings import load
 from nokv.proto.region import printable
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_DEGRADED, EXIT_FINE, EXIT_UNEXPECTED, EXIT_UNREACHABLE
 
@@ -189,12 +190,14 @@ def bundle(file: Path, url: str, topology: str, timeout: float) -> None:
             timeout_ms=int(timeout * 1000),
             replicas=False,
         )
+    # Running nodes tell their settings. A faulty file in this directory must not prevent a bug report.
+    defaults = load(config_path=os.devnull, environ={}, flags={}, sets=(), cwd=Path.cwd())
     version = {"nokv": __version__, "python": platform.python_version(), "system": platform.platform()}
     content = {
         "version.json": msgspec.json.encode(version),
         "nodes.json": msgspec.json.encode(facts.answers),
         "directory.json": msgspec.json.encode({"stores": facts.stores, "regions": facts.routes}),
-        "findings.json": msgspec.json.encode(check_cluster(facts)),
+        "findings.json": msgspec.json.encode(basic_findings(defaults, facts, (), probe=False)),
     }
     for node in find_local(facts.answers):
         log_path = log_of(node)

@@ -25,7 +25,7 @@ from nokv.cli.doctor.finding import Finding, Level, worst
 from nokv.cli.doctor.host_checks import PROBE, check_host
 from nokv.cli.doctor.host_facts import host_facts
 from nokv.config import ConfigError, NodeConfig
-from nokv.node.settings import load
+from nokv.node.settings import Settings, load
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE
 
 SCHEMA = "nokv.cli.doctor.v1"
@@ -97,15 +97,12 @@ def doctor(
                 replicas=replicas,
                 tso_window_ms=config.manifest.tso_window_ms,
             )
-    findings = check_host(host_facts(own, cluster, data_dirs, probe=probe_disk))
-    findings += check_settings(own.warnings, cluster.settings if cluster is not None else {})
-    if cluster is not None:
-        findings += check_cluster(cluster)
-        if collections:
-            from nokv.cli.doctor.collection_checks import check_collections  # here, because it loads the gateway
+    findings = basic_findings(own, cluster, data_dirs, probe=probe_disk)
+    if cluster is not None and collections:
+        from nokv.cli.doctor.collection_checks import check_collections  # here, because it loads the gateway
 
-            db = nokv.AsyncClient(url, topology=topology or None, timeout=max(timeout, READ_TIMEOUT_S))
-            findings += asyncio.run(check_collections(db))
+        db = nokv.AsyncClient(url, topology=topology or None, timeout=max(timeout, READ_TIMEOUT_S))
+        findings += asyncio.run(check_collections(db))
     if data_dirs:
         findings += check_data([data_facts(path, deep=deep) for path in data_dirs])
     place = given_place()
@@ -115,6 +112,13 @@ def doctor(
     unchecked = {one.check for one in findings if one.level is Level.UNKNOWN} - (set() if replicas else {"replicas"})
     code = show(findings, as_json=as_json, fix_script=fix_script)
     return EXIT_DEGRADED if PROBE in unchecked or (strict and unchecked) else code
+
+
+def basic_findings(own: Settings, cluster: ClusterFacts | None, dirs: Sequence[Path], *, probe: bool) -> list[Finding]:
+    """Check this machine, the settings and the cluster. See `host_facts` for the arguments."""
+    findings = check_host(host_facts(own, cluster, dirs, probe=probe))
+    findings += check_settings(own.warnings, cluster.settings if cluster is not None else {})
+    return findings if cluster is None else findings + check_cluster(cluster)
 
 
 def show(findings: Sequence[Finding], *, as_json: bool, fix_script: bool) -> int:

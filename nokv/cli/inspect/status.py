@@ -10,7 +10,9 @@ from nokv.cli.common.hints import complete
 from nokv.cli.common.options import json_option, reach_options, timeout_option
 from nokv.cli.common.output import duration, emit_json, table
 from nokv.cli.common.quantities import timeout_type
+from nokv.cli.common.questions import warn
 from nokv.cli.common.reach import Reach
+from nokv.cli.doctor.cluster_facts import connection_error
 from nokv.proto.labels import labels_text
 from nokv.proto.stats import RECLAIMABLE_BYTES_NOTED
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_UNREACHABLE
@@ -62,6 +64,9 @@ def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: 
                 unrefused_at = time.monotonic()
             if health.ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
                 show(health, as_json=as_json)
+                for seed in reach.seeds if health.ready and not reach.listed else ():
+                    if all(node.address != seed for node in health.nodes) and (why := connection_error(seed, 1.0)):
+                        warn(f"{seed} does not answer ({why}); no node of the cluster has this address yet")
                 return EXIT_FINE if health.ready else EXIT_UNREACHABLE
             time.sleep(WAIT_POLL_S)
 

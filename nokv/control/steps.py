@@ -152,6 +152,9 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
             right = max(region, view.regions[step.target], key=lambda one: one.description.start)
             if not (right.automatic_start or step.even_if_fixed):
                 return f"the border at {printable(right.description.start)} is fixed"
+            for store_id in region.stores:  # the merge would keep the region busy, so its replica would stay
+                if _leaves(store_id, view) and (_is_silent(store_id, view) or view.stores[store_id].disk_full):
+                    return f"store {store_id} is leaving and cannot take part in the merge"
         case MoveToWorker():
             if step.store not in region.stores:
                 return f"store {step.store} has no replica any more"

@@ -136,7 +136,8 @@ def _harm(right: RegionView, view: ClusterView, settings: ScheduleSection) -> st
 
 def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView, spread: Spread) -> list[Step] | None:
     """The steps that bring the replicas of `source` to those of `target`. None if that is not possible now."""
-    if any(id_ not in view.stores or not is_fresh(view.stores[id_]) for id_ in (*source.stores, *target.stores)):
+    stores = [view.stores.get(id_) for id_ in (*source.stores, *target.stores)]
+    if any(one is None or not is_fresh(one) or (one.leaving and one.disk_full) for one in stores):
         return None
     gone, new = sorted(set(source.stores) - set(target.stores)), sorted(set(target.stores) - set(source.stores))
     if not (_can_follow(source, target) if gone or new else not merge_fault(source.description, target.description)):

@@ -64,6 +64,27 @@ def test_a_merge_is_cancelled_when_its_border_becomes_fixed(source: int, target:
     assert operation.state is OperationState.CANCELLED and "is fixed" in operation.waiting
 
 
+@pytest.mark.parametrize(
+    ("store", "is_cancelled"),
+    [
+        ({"leaving": True, "disk_full": True}, True),
+        ({"leaving": True, "age_ms": REPORT_TIMEOUT_MS}, True),
+        ({"leaving": True}, False),
+        ({"disk_full": True}, False),
+    ],
+)
+def test_a_merge_does_not_hold_up_a_leaving_store_that_cannot_take_part(store: dict, is_cancelled: bool) -> None:
+    operations, cluster = queue(), model()
+    plan = OperationPlan(OperationKind.MERGE, RegionId(1), (MergeInto(RegionId(2)),), "test", "")
+    operation = operations.offer(plan, 0)
+    assert operation is not None and operations.tick(cluster.view(), 0)
+
+    cluster.stores[StoreId(3)] = msgspec.structs.replace(cluster.stores[StoreId(3)], **store)
+    operations.tick(cluster.view(), STEP_RETRY_MS)
+
+    assert (operation.state is OperationState.CANCELLED) == is_cancelled
+
+
 def test_a_full_queue_drops_and_counts_further_plans() -> None:
     operations = queue(queue_max=2)
     assert [operations.offer(transfer(region, 2), 0) is not None for region in (1, 2, 3, 4)] == [

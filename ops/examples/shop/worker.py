@@ -5,6 +5,7 @@ Any number of workers may run. If a worker dies, another worker takes its job.
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import replace
 
 import nokv
@@ -38,10 +39,13 @@ async def main() -> None:
         async for job in confirmations:
             try:
                 await confirm(job)
+            except nokv.TableError:  # this release is too old for the table, so every job would fail
+                raise
             except Exception:
                 log.exception("attempt %d to confirm %s has failed", job.attempt, job.value)
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
-    asyncio.run(main())
+    with suppress(KeyboardInterrupt):
+        asyncio.run(main())

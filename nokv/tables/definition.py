@@ -203,10 +203,11 @@ class Annex(Struct, frozen=True, omit_defaults=True):
 
 class BuildPosition(Struct, frozen=True):
     """How far a build or migration is: up to the encoded primary key `last`, which is the record number `records`.
-    The job of a selection counts only the records that it has changed."""
+    A job counts only the records that it has changed, and stores the encoded arguments of its `selection`."""
 
     last: bytes = b""
     records: int = 0
+    selection: bytes | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def decode(cls, raw: bytes | None) -> Self:

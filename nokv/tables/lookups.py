@@ -9,10 +9,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
+from nokv.client.errors import UsageError
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
-from nokv.tables.bounds import Selected
-from nokv.tables.definition import PERMANENT
+from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
+from nokv.tables import values
+from nokv.tables.bounds import Bounds, selected
+from nokv.tables.definition import PERMANENT, BuildPosition
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import Indexer, NewRecord
 from nokv.tables.schema import Schema
@@ -27,18 +30,38 @@ _DIGEST_BYTES: Final = 6
 class SelectionBase(Generic[T, R]):
     """Records of the type R, which are read through a client, transaction or snapshot of the type T."""
 
-    _target: T
-    _schema: Schema[Any, R]
-    _index: str | None
-    _reverse: bool
-    _on_error: Callable[[RecordError], object]
-    _selected: Selected
+    def __init__(
+        self,
+        target: T,
+        schema: Schema[Any, R],
+        index: str | None,
+        bounds: Bounds,
+        *,
+        reverse: bool,
+        errors: OnCodecError = "strict",
+    ) -> None:
+        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        self._target = target
+        self._schema = schema
+        self._index = index
+        self._bounds = bounds
+        self._reverse = reverse
+        self._on_error: Callable[[RecordError], object] = codec_error_handler(errors)
+        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
 
     def __bool__(self) -> NoReturn:
         raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
+
+    def _job_position(self, stored: bytes | None) -> BuildPosition:
+        """The position of a job of this selection. Its `start` and `end` may change, as they often follow the clock."""
+        own = values.encode((self._index, self._bounds.prefix, *self._bounds.equal))
+        position = BuildPosition(selection=own) if stored is None else BuildPosition.decode(stored)
+        if position.selection != own:
+            raise UsageError(f"the job of {self!r} was begun with another index or other values: use a new name")
+        return position
 
     def _changes(
         self, change: SelectionChange[R], stored: Mapping[bytes, bytes]

@@ -667,7 +667,7 @@ class Schema(Generic[K, R]):
         # A field that the type reads under another name is not unknown. Some types differ in each read anyway.
         if difference(plain, record, data_fields) and not difference(plain, self.codec.decode(body), data_fields):
             return body
-        text = "%s keeps stored fields that its record type lacks (%s): pass unknown_fields='drop' to remove them"
+        text = "%s keeps stored fields that its record type lacks (%s): if obsolete, pass unknown_fields='drop'"
         self._log_once(text, {path for path, _ in unknown_values(document, new)})
         return merged
 

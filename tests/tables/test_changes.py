@@ -106,6 +106,39 @@ def test_a_complete_job_warns_that_it_changes_nothing(users: Users, caplog: pyte
     assert "already complete" in caplog.text
 
 
+def test_a_complete_job_warns_also_if_it_has_found_no_record(users: Users, caplog: pytest.LogCaptureFixture) -> None:
+    users.scan(start=COUNT).update(older, job="older")
+    assert not caplog.text
+
+    assert users.scan().update(older, job="older") == 0
+    assert "already complete" in caplog.text
+
+
+def test_another_selection_cannot_use_up_a_job(users: Users) -> None:
+    with pytest.raises(ZeroDivisionError):
+        users.find("place", "Oslo").update(older, job="older", on_progress=crash_after(5))
+
+    for other in (users.find("place", "Rome"), users.find("place", prefix="Oslo"), users.find("email", "Oslo")):
+        with pytest.raises(nokv.UsageError, match="begun with another index or other values"):
+            other.update(older, job="older")
+
+    assert users.find("place", "Oslo", end=1000).update(older, job="older") == COUNT
+    assert changes(users) == [1] * COUNT
+
+
+def test_of_two_selections_that_begin_a_job_at_once_only_one_gets_it(users: Users) -> None:
+    pending = [lambda: users.find("place", "Rome").update(older, job="older")]
+
+    def older_beside_another_call(user: User) -> User:
+        while pending:
+            pending.pop()()
+        return older(user)
+
+    with pytest.raises(nokv.UsageError, match="begun with another index or other values"):
+        users.find("place", "Oslo").update(older_beside_another_call, job="older")
+    assert not any(changes(users))
+
+
 def test_a_wrong_on_progress_is_refused_before_the_first_batch(users: Users) -> None:
     with pytest.raises(TypeError, match="on_progress must be a plain function, not True"):
         users.scan().update(older, on_progress=True)

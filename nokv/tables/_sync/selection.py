@@ -5,12 +5,11 @@
 from collections.abc import Iterator, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Final, TypeVar
 from uuid import uuid4
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
-from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.connections.blocking_net import across_loops
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError, is_disk_full
@@ -19,18 +18,17 @@ from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.priority import draining, low_priority
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
-from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
 from nokv.tables._sync.walks import Walk, sample
 from nokv.tables._sync.writes import prepare, write, write_in_parts
-from nokv.tables.bounds import Bounds, Row, selected, type_probes
+from nokv.tables.bounds import Row, selected, type_probes
 from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import subject
 from nokv.tables.indexes import UNSEEN, Order
 from nokv.tables.lookups import Search, SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
-from nokv.tables.schema import Schema, log
+from nokv.tables.schema import log
 from nokv.tables.visits import (
     END,
     PAGE_SERIES,
@@ -62,25 +60,6 @@ class Selection(SelectionBase[Target, R]):
         RecordError: a record cannot be decoded, and `errors` is "strict".
         NokvError: a request has failed.
     """
-
-    def __init__(
-        self,
-        target: Readable,
-        schema: Schema[Any, R],
-        index: str | None,
-        bounds: Bounds,
-        *,
-        reverse: bool,
-        errors: OnCodecError = "strict",
-    ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
-        self._target = cast("Target", target)
-        self._schema = schema
-        self._index = index
-        self._bounds = bounds
-        self._reverse = reverse
-        self._on_error = codec_error_handler(errors)
-        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
 
     @across_loops
     def __iter__(self) -> Iterator[R]:
@@ -155,7 +134,8 @@ class Selection(SelectionBase[Target, R]):
             on_progress: called after each batch. A transaction is one batch.
 
         Raises:
-            UsageError: as for the table's `update`; or this is a snapshot, or a transaction with a `job`.
+            UsageError: as for the table's `update`; this is a snapshot, or a transaction with a `job`; or the job was
+                begun with another index, other values or another `prefix`.
         """
         return self._change(checked_function(function), job, on_progress)
 
@@ -167,19 +147,19 @@ class Selection(SelectionBase[Target, R]):
     def _change(self, function: Update[R] | None, job: str | None, on_progress: OnProgress) -> int:
         db, report = self._target, checked_callback(on_progress)
         if isinstance(db, Txn) and job is None:
-            self._visit_keys((change := SelectionChange(function, None)).add)
-            done = write_in_parts(db, self._schema, change.primaries, partial(self._write_part, db, change))
+            self._visit_keys((whole := SelectionChange(function, None)).add)
+            done = write_in_parts(db, self._schema, whole.primaries, partial(self._write_part, db, whole))
             report(BuildProgress(self._index or "", done, done))
             return done
         if not isinstance(db, Client):
             raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
         key = self._schema.layout.job_position(uuid4().hex if job is None else job)
-        done = failures = 0
+        done, failures, change = 0, 0, None
         try:
             while True:
                 try:
-                    if (position := BuildPosition.decode(db.get(key))).last == END:
-                        if not done and position.records:
+                    if (position := self._job_position(db.get(key))).last == END:
+                        if change is None:
                             log.warning("the job %r of %r was already complete: use a new name for new work", job, self)
                         return position.records
                     with low_priority():
@@ -202,10 +182,10 @@ class Selection(SelectionBase[Target, R]):
                     db.delete(key)
 
     def _write_batch(self, change: SelectionChange[R], key: bytes, tx: Txn, size: int) -> Reached:
-        position = BuildPosition.decode(tx.get(key))
+        position = self._job_position(tx.get(key))
         primaries, last = change.batch_after(position.last, size >> (tx.attempt - 1), BATCH_BYTES)
         done = position.records + self._write_part(tx, change, primaries, None)
-        tx.put(key, BuildPosition(last, done).encode())
+        tx.put(key, BuildPosition(last, done, position.selection).encode())
         return Reached(done, last >= change.last)
 
     def _write_part(

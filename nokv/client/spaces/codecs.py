@@ -270,9 +270,9 @@ class _Typed(Generic[T]):
         self._lossless: Convert
         self._is_kept: Callable[[T, T, bytes], bool]
         """A quick test of the given value, the read value and the bytes. If it fails, all parts are compared."""
-        if not uses_pydantic(kind):
+        self._rules = rules = None if uses_pydantic(kind) else Conversions(kind)
+        if rules is not None:
             self._round_trip, self._decode = partial(self._checked, self._encode_untyped), encoding.Decoder(kind).decode
-            rules = Conversions(kind)
             self._exact, self._lossless = rules.exact, rules.lossless
             self._is_kept = self._quick_test(rules)
             return
@@ -379,7 +379,7 @@ class Json(_Typed[T]):
     def __init__(self, kind: type[T], *, strict: bool = False) -> None:
         super().__init__(kind, msgspec.json, strict=strict)
         self._unreported = {_NOT_FINITE, _MERGED_KEYS}
-        if not strict and not uses_pydantic(kind) and Conversions(kind).has_untyped_parts:
+        if not strict and self._rules is not None and self._rules.has_untyped_parts:
             self._round_trip = partial(self._with_warnings, self._round_trip)
 
     def _with_warnings(self, round_trip: Callable[[T], tuple[bytes, T]], value: T) -> tuple[bytes, T]:

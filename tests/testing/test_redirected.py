@@ -29,6 +29,15 @@ async def test_an_async_client_can_be_closed_while_it_is_redirected() -> None:
                 assert await db.add(b"n") == 1
 
 
+@pytest.mark.parametrize("kind", [nokv.Client, nokv.AsyncClient])
+def test_a_redirected_client_keeps_the_options_of_its_calls(kind: type[nokv.Client | nokv.AsyncClient]) -> None:
+    db = kind(URL, txn_timeout=77, reserve_timeout=30, max_inflight=7, call_window=0)
+    with redirected(db, MemoryStore()):
+        config = db.config
+
+    assert (config.txn_timeout, config.reserve_timeout, config.max_inflight, config.call_window) == (77, 30, 7, 0)
+
+
 def test_only_a_client_can_be_redirected() -> None:
     with pytest.raises(TypeError, match="not str"), redirected(URL, MemoryStore()):
         pass

@@ -20,6 +20,7 @@ from nokv.client.transactions.read_set import Isolation
 from nokv.testing.memory.store import ADDRESS, MemoryStore
 
 URL = f"nokv://{ADDRESS}"
+KEPT_OPTIONS = ("timeout", "txn_timeout", "reserve_timeout", "isolation", "max_inflight", "call_window")
 
 
 class MemoryClient(Client):
@@ -97,14 +98,14 @@ def redirected(db: Client | AsyncClient, store: MemoryStore | str) -> Iterator[N
     """
     if not isinstance(db, Client | AsyncClient):
         raise TypeError(f"pass the program's nokv.Client or nokv.AsyncClient, not {type(db).__name__}")
-    connect: Callable[..., Client | AsyncClient]
-    if isinstance(store, str):
-        connect = partial(Client if isinstance(db, Client) else AsyncClient, store)
-    else:
-        connect = partial(MemoryClient if isinstance(db, Client) else AsyncMemoryClient, store)
-    twin = connect(timeout=db.config.timeout, hooks=db._hooks, isolation=db.config.isolation)
-    own = db.__dict__
-    twin.__dict__ = db.__dict__ = own | twin.__dict__ | {"expiry_clock": twin.expiry_clock}
+    kind, connection = (Client, _BlockingConnection) if isinstance(db, Client) else (AsyncClient, _AsyncConnection)
+    options = {name: getattr(db.config, name) for name in KEPT_OPTIONS}
+    options |= {"url": store} if isinstance(store, str) else {"url": URL, "dial": partial(connection, store)}
+    twin = kind(hooks=db._hooks, **options)
+    own, added = db.__dict__, dict[str, object](expiry_clock=twin.expiry_clock)
+    if not isinstance(store, str):
+        added = {"store": store, "expiry_clock": lambda: store.expiry_clock}
+    twin.__dict__ = db.__dict__ = own | twin.__dict__ | added
     try:
         yield
     finally:

@@ -34,6 +34,10 @@ class AsyncHelper:
         """The loop's clock, in seconds. It only moves forward."""
         return self._loop.time()
 
+    def has_lost_loop(self) -> bool:
+        """Whether the event loop is closed, so that `main` does not run any more."""
+        return self._loop.is_closed()
+
     @staticmethod
     def caller() -> object:
         """The task that runs, or else the thread."""
@@ -78,6 +82,6 @@ class AsyncHelper:
     async def join(self) -> None:
         """Wait for the end of `main`."""
         task = self._task
-        if task is not None and task is not asyncio.current_task():
+        if task is not None and task is not asyncio.current_task() and not self.has_lost_loop():
             await asyncio.wait((task,), timeout=END_S)
             task.cancel()

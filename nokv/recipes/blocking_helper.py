@@ -28,6 +28,7 @@ class BlockingHelper:
 
     now = staticmethod(time.monotonic)
     """A clock that only moves forward, in seconds."""
+    has_lost_loop = staticmethod(lambda: False)
 
     @staticmethod
     def caller() -> object:

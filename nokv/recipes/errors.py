@@ -1,6 +1,8 @@
 """The errors of recipes, and how recipes treat the errors of the client."""
 
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from nokv.client.errors import (
     CommitUnknownError,
@@ -10,6 +12,8 @@ from nokv.client.errors import (
     TimeoutError,
     WatchCompactedError,
 )
+
+V = TypeVar("V")
 
 
 class LeaseLostError(NokvError):
@@ -41,3 +45,13 @@ def error_text(error: BaseException) -> str:
     with suppress(Exception):  # `__str__` is code of the program
         return f"{type(error).__name__}: {error}".removesuffix(": ")
     return type(error).__name__
+
+
+def decoded(decode: Callable[..., V], *stored: bytes) -> V:
+    """Call a decoder. Raises ValueError also for a codec of the program that raises other errors, as pickle does."""
+    try:
+        return decode(*stored)
+    except Exception as error:
+        if isinstance(error, ValueError):
+            raise
+        raise ValueError(error_text(error)) from error

@@ -19,9 +19,7 @@ import os
 from time import time
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from nokv.client.spaces.codecs import Codec
 from nokv.proto.ids import Ts, physical_ms, ts_of
-from nokv.recipes.errors import error_text
 
 ATTEMPT: Final = b":attempt"
 DELAYED: Final = b"delayed"
@@ -98,13 +96,3 @@ class DeadJob(NamedTuple, Generic[V]):
     def job_id(self) -> str:
         """What `put` has returned."""
         return self.id[TS_DIGITS:]
-
-
-def decode_job(codec: Codec[V], raw: bytes) -> V:
-    """Decode a job. Raises ValueError also for a codec of the program that raises other errors, as pickle does."""
-    try:
-        return codec.decode(raw)
-    except Exception as error:
-        if isinstance(error, ValueError):
-            raise
-        raise ValueError(error_text(error)) from error

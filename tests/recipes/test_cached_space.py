@@ -6,6 +6,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable
+from dataclasses import dataclass
 from random import Random
 
 import pytest
@@ -144,6 +145,25 @@ def test_a_value_that_cannot_be_decoded_is_left_out_with_a_warning(
     assert [name in caplog.text for name in ("age:old", "age:ada", "age:bob")] == [True, True, False]
 
 
+@dataclass
+class Weight:
+    unit: str
+
+    def __post_init__(self) -> None:
+        self.grams = {"kg": 1000}[self.unit]
+
+
+def test_the_copy_continues_after_any_error_of_a_validator(db: MemoryClient, caplog: pytest.LogCaptureFixture) -> None:
+    weights = db.space(b"weight:", key=nokv.Utf8(), value=nokv.Json(Weight))
+    weights["tea"] = Weight("kg")
+    with CachedSpace(weights) as cache:
+        db.put(b"weight:tea", b'{"unit": "lb"}')
+        weights["rice"] = Weight("kg")
+        cache.refresh()
+        assert cache == {"rice": Weight("kg")}
+    assert "weight:tea" in caplog.text and "KeyError: 'lb'" in caplog.text
+
+
 def test_a_closed_copy_keeps_its_content(db: MemoryClient) -> None:
     ages = ages_in(db)
     ages["ada"] = 1
@@ -257,3 +277,17 @@ async def test_the_copy_of_an_asynchronous_client_follows_the_store() -> None:
         assert cache == {"ada": 1, **{str(number): number for number in range(50)}}
         assert cache.age < 1
         await cache.close()
+
+
+def test_a_copy_warns_when_its_event_loop_ends_and_continues_after_a_refresh(
+    db: MemoryClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache = AsyncCachedSpace(AsyncMemoryClient(db.store).space(b"age:", key=nokv.Utf8(), value=nokv.Json(int)))
+    asyncio.run(cache.start())
+    assert "stops with its event loop" in caplog.text
+
+    for age in (1, 2):
+        ages_in(db)["ada"] = age
+        asyncio.run(cache.refresh())
+        assert cache == {"ada": age}
+    asyncio.run(cache.close())

@@ -10,6 +10,7 @@ committed before the request.
 """
 
 import math
+from asyncio import CancelledError
 from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self, TypeVar
@@ -20,7 +21,6 @@ from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
     ClientClosedError,
-    CodecError,
     NokvError,
     SnapshotTooOldError,
     TimeoutError,
@@ -31,8 +31,10 @@ from nokv.client.errors import (
 from nokv.client.results import Change
 from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.watching.async_watch import AsyncWatch
+from nokv.proto.region import printable
 from nokv.recipes._async.retries import log
 from nokv.recipes.async_helper import AsyncHelper
+from nokv.recipes.errors import decoded
 from nokv.recipes.local_copy import LocalCopy
 
 K = TypeVar("K")
@@ -56,6 +58,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
     - `age` says how old the copy can be. `refresh` waits until the copy has caught up.
     - A loop over `items()`, `keys()` or `values()` sees one moment of the store, with complete transactions.
     - Reads raise UsageError before `start`. In the child of a fork, call `start` again.
+    - The copy stops with its event loop. A `refresh` in the next loop lets it continue.
     - The copy is read-only. Write to the space instead.
     - A value that the codec cannot read is left out, with a warning of the logger `nokv.recipes`.
     """
@@ -72,7 +75,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         # Constant
         self._db = space.target
         self._space = space
-        self._prefix = prefix
+        self._prefix = space.prefix + prefix
 
         self._reset()
         self._forks = ForkNotice(self._forked)
@@ -89,7 +92,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         self._measured_ts = 0
         self._measured_at = -math.inf
         """When `_measured_ts` was requested."""
-        self._changes: AsyncWatch[tuple[Change[K, V], ...]] | None = None
+        self._changes: AsyncWatch[tuple[Change[bytes, bytes], ...]] | None = None
         self._failure: NokvError | None = None
         """Why the copy is never updated again."""
         self._denial: NokvError | None = None
@@ -168,6 +171,9 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         helper = self._helper
         if helper is None or helper.is_ending:
             raise UsageError("the cached space is not open: use a with block, or call start()")
+        if helper.has_lost_loop():
+            self._helper, self._changes = (helper := AsyncHelper("nokv-cached-space")), None
+            helper.start(self._follow)
         if self.age <= max_age:
             return
         until = min(helper.now() + self._db.config.timeout, block_deadline())
@@ -204,9 +210,10 @@ class AsyncCachedSpace(LocalCopy[K, V]):
                 await self._read_changes(helper)
             except (WatchCompactedError, SnapshotTooOldError):
                 self._position = 0
-            except ClientClosedError as error:
-                self._failure = error
-                break
+            except CancelledError:
+                if not helper.is_ending:
+                    log.warning("%r stops with its event loop: close it, or call refresh() in the next loop", self)
+                raise
             except ACCESS_ERRORS as error:
                 if denied_at != self._position:
                     log.error("%r is not updated until its user may read it again: %s", self, error)
@@ -215,7 +222,8 @@ class AsyncCachedSpace(LocalCopy[K, V]):
                 await helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
                 if not error.retryable:
-                    log.error("%r is not updated any more: %s", self, error)
+                    if not isinstance(error, ClientClosedError):
+                        log.error("%r is not updated any more: %s", self, error)
                     self._failure = error
                     break
                 await helper.wait_for(lambda: False, RETRY_S)
@@ -223,10 +231,10 @@ class AsyncCachedSpace(LocalCopy[K, V]):
 
     async def _load(self, helper: AsyncHelper) -> None:
         """Replace the content by that of a new snapshot."""
-        began = helper.now()
+        began, found = helper.now(), dict[K, V]()
         async with self._db.snapshot() as snapshot:
-            pairs = self._space.on(snapshot).scan(prefix=self._prefix, errors=self._leave_out)
-            found = {key: value async for key, value in pairs}
+            async for key, value in snapshot.scan(prefix=self._prefix):
+                self._decode(key, value, found, set())
         self._replace(found)
         self._position, self._complete_at = snapshot.ts, began
         self._measured_ts, self._measured_at = 0, -math.inf
@@ -234,17 +242,17 @@ class AsyncCachedSpace(LocalCopy[K, V]):
     async def _read_changes(self, helper: AsyncHelper) -> None:
         if not self._position:
             await self._load(helper)
-        async with self._space.watch(
-            prefix=self._prefix, since=self._position, progress=True, batches=True, errors=self._leave_out
-        ) as changes:
+        async with self._db.watch(prefix=self._prefix, since=self._position, progress=True, batches=True) as changes:
             self._changes = changes
             if helper.is_ending:
                 return
             changes.request_progress()  # for a `refresh` that waits already
             async for batch in changes:
-                written = {change.key: change.value for change in batch if change.kind == "put"}
-                removed = [change.key for change in batch if change.kind in ("delete", "expire")]
-                self._change(written, removed)  # type: ignore[arg-type]
+                written, changed = dict[K, V](), set[K]()
+                for change in batch:
+                    if change.kind != "progress":
+                        self._decode(change.key, change.value, written, changed)
+                self._change(written, changed.difference(written))
                 self._position = batch[0].commit_ts
                 await self._measure(helper)
                 helper.notify()
@@ -259,11 +267,11 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             with suppress(UnreachableError):  # the copy becomes older
                 self._measured_ts, self._measured_at = await self._db.now(), began
 
-    def _leave_out(self, error: CodecError) -> None:
-        """Log an undecodable pair and remove its key, because the previous value is outdated."""
-        log.warning("%r skips a pair that cannot be decoded: %s", self, error)
+    def _decode(self, raw_key: bytes, raw: bytes | None, written: dict[K, V], changed: set[K]) -> None:
+        """Add a key to `changed`, and its value to `written` unless it is deleted or cannot be decoded."""
         try:
-            key = self._space.decoded_key(error.key)
-        except CodecError:
-            return
-        self._change({}, (key,))
+            changed.add(key := decoded(self._space.decoded_key, raw_key))
+            if raw is not None:
+                written[key] = decoded(self._space.decoded_value, raw_key, raw)
+        except ValueError as error:
+            log.warning("%r skips the key %s, which cannot be decoded: %s", self, printable(raw_key), error)

@@ -24,8 +24,9 @@ from nokv.recipes._async.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.claims import Hints, Undecodable
+from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
-from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, decode_job
+from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
@@ -254,7 +255,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         for job_id, raw in values.items():
             attempts, _, error = reasons.get(keys.dead_reasons + job_id, b"0").partition(b" ")
             try:
-                value = decode_job(self._codec, raw)
+                value = decoded(self._codec.decode, raw)
             except ValueError:
                 value = None
             found.append(DeadJob(job_id.decode(), value, raw, int(attempts), error.decode()))

@@ -3,6 +3,7 @@
 # ruff: noqa
 
 import math
+from asyncio import CancelledError
 from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self, TypeVar
@@ -13,7 +14,6 @@ from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
     ClientClosedError,
-    CodecError,
     NokvError,
     SnapshotTooOldError,
     TimeoutError,
@@ -24,8 +24,10 @@ from nokv.client.errors import (
 from nokv.client.results import Change
 from nokv.client.spaces.blocking_space import Space
 from nokv.client.watching.blocking_watch import Watch
+from nokv.proto.region import printable
 from nokv.recipes._sync.retries import log
 from nokv.recipes.blocking_helper import BlockingHelper
+from nokv.recipes.errors import decoded
 from nokv.recipes.local_copy import LocalCopy
 
 K = TypeVar("K")
@@ -49,6 +51,7 @@ class CachedSpace(LocalCopy[K, V]):
     - `age` says how old the copy can be. `refresh` waits until the copy has caught up.
     - A loop over `items()`, `keys()` or `values()` sees one moment of the store, with complete transactions.
     - Reads raise UsageError before `start`. In the child of a fork, call `start` again.
+    - The copy stops with its event loop. A `refresh` in the next loop lets it continue.
     - The copy is read-only. Write to the space instead.
     - A value that the codec cannot read is left out, with a warning of the logger `nokv.recipes`.
     """
@@ -65,7 +68,7 @@ class CachedSpace(LocalCopy[K, V]):
         # Constant
         self._db = space.target
         self._space = space
-        self._prefix = prefix
+        self._prefix = space.prefix + prefix
 
         self._reset()
         self._forks = ForkNotice(self._forked)
@@ -82,7 +85,7 @@ class CachedSpace(LocalCopy[K, V]):
         self._measured_ts = 0
         self._measured_at = -math.inf
         """When `_measured_ts` was requested."""
-        self._changes: Watch[tuple[Change[K, V], ...]] | None = None
+        self._changes: Watch[tuple[Change[bytes, bytes], ...]] | None = None
         self._failure: NokvError | None = None
         """Why the copy is never updated again."""
         self._denial: NokvError | None = None
@@ -161,6 +164,9 @@ class CachedSpace(LocalCopy[K, V]):
         helper = self._helper
         if helper is None or helper.is_ending:
             raise UsageError("the cached space is not open: use a with block, or call start()")
+        if helper.has_lost_loop():
+            self._helper, self._changes = (helper := BlockingHelper("nokv-cached-space")), None
+            helper.start(self._follow)
         if self.age <= max_age:
             return
         until = min(helper.now() + self._db.config.timeout, block_deadline())
@@ -197,9 +203,10 @@ class CachedSpace(LocalCopy[K, V]):
                 self._read_changes(helper)
             except (WatchCompactedError, SnapshotTooOldError):
                 self._position = 0
-            except ClientClosedError as error:
-                self._failure = error
-                break
+            except CancelledError:
+                if not helper.is_ending:
+                    log.warning("%r stops with its event loop: close it, or call refresh() in the next loop", self)
+                raise
             except ACCESS_ERRORS as error:
                 if denied_at != self._position:
                     log.error("%r is not updated until its user may read it again: %s", self, error)
@@ -208,7 +215,8 @@ class CachedSpace(LocalCopy[K, V]):
                 helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
                 if not error.retryable:
-                    log.error("%r is not updated any more: %s", self, error)
+                    if not isinstance(error, ClientClosedError):
+                        log.error("%r is not updated any more: %s", self, error)
                     self._failure = error
                     break
                 helper.wait_for(lambda: False, RETRY_S)
@@ -216,10 +224,10 @@ class CachedSpace(LocalCopy[K, V]):
 
     def _load(self, helper: BlockingHelper) -> None:
         """Replace the content by that of a new snapshot."""
-        began = helper.now()
+        began, found = helper.now(), dict[K, V]()
         with self._db.snapshot() as snapshot:
-            pairs = self._space.on(snapshot).scan(prefix=self._prefix, errors=self._leave_out)
-            found = {key: value for key, value in pairs}
+            for key, value in snapshot.scan(prefix=self._prefix):
+                self._decode(key, value, found, set())
         self._replace(found)
         self._position, self._complete_at = snapshot.ts, began
         self._measured_ts, self._measured_at = 0, -math.inf
@@ -227,17 +235,17 @@ class CachedSpace(LocalCopy[K, V]):
     def _read_changes(self, helper: BlockingHelper) -> None:
         if not self._position:
             self._load(helper)
-        with self._space.watch(
-            prefix=self._prefix, since=self._position, progress=True, batches=True, errors=self._leave_out
-        ) as changes:
+        with self._db.watch(prefix=self._prefix, since=self._position, progress=True, batches=True) as changes:
             self._changes = changes
             if helper.is_ending:
                 return
             changes.request_progress()  # for a `refresh` that waits already
             for batch in changes:
-                written = {change.key: change.value for change in batch if change.kind == "put"}
-                removed = [change.key for change in batch if change.kind in ("delete", "expire")]
-                self._change(written, removed)  # type: ignore[arg-type]
+                written, changed = dict[K, V](), set[K]()
+                for change in batch:
+                    if change.kind != "progress":
+                        self._decode(change.key, change.value, written, changed)
+                self._change(written, changed.difference(written))
                 self._position = batch[0].commit_ts
                 self._measure(helper)
                 helper.notify()
@@ -252,11 +260,11 @@ class CachedSpace(LocalCopy[K, V]):
             with suppress(UnreachableError):  # the copy becomes older
                 self._measured_ts, self._measured_at = self._db.now(), began
 
-    def _leave_out(self, error: CodecError) -> None:
-        """Log an undecodable pair and remove its key, because the previous value is outdated."""
-        log.warning("%r skips a pair that cannot be decoded: %s", self, error)
+    def _decode(self, raw_key: bytes, raw: bytes | None, written: dict[K, V], changed: set[K]) -> None:
+        """Add a key to `changed`, and its value to `written` unless it is deleted or cannot be decoded."""
         try:
-            key = self._space.decoded_key(error.key)
-        except CodecError:
-            return
-        self._change({}, (key,))
+            changed.add(key := decoded(self._space.decoded_key, raw_key))
+            if raw is not None:
+                written[key] = decoded(self._space.decoded_value, raw_key, raw)
+        except ValueError as error:
+            log.warning("%r skips the key %s, which cannot be decoded: %s", self, printable(raw_key), error)

@@ -24,9 +24,10 @@ from nokv.recipes._sync.job import add_job, fail_job, give_back_job, make_dead, 
 from nokv.recipes._sync.lease import remove_lease, run_timed
 from nokv.recipes._sync.retries import add_to, transact
 from nokv.recipes.claims import PAGE, Claimed, Claims, Free, Hints, Taken, Undecodable, claim_request, claims_in
+from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import Predecessors, Terms, Written
 from nokv.recipes.local_line import Blocked
-from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, decode_job, job_id_at
+from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
 
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""
@@ -96,7 +97,7 @@ class NextJobs(Generic[V]):
         for job in batch:
             with suppress(ValueError):
                 if not job.attempts:
-                    value = decode_job(self.codec, job.raw)
+                    value = decoded(self.codec.decode, job.raw)
                     taken.jobs.append(Claimed(job.job_id, value, 1, self._terms(taken, job.job_id)))
                     continue
             to_move.append(job)
@@ -195,7 +196,7 @@ class NextJobs(Generic[V]):
             make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
             return []
         try:
-            value = decode_job(self.codec, raw)
+            value = decoded(self.codec.decode, raw)
         except ValueError as error:
             policy, reason = self.policy, f"cannot be decoded: {error}"
             if policy.max_attempts is None:  # a damaged job would return for ever

@@ -77,7 +77,7 @@ class SessionState:
         """Whether the client has sent QUIT. Requests after QUIT are ignored."""
 
         # The state of MULTI and WATCH
-        self._queue: list[tuple[Request, Database]] | None = None
+        self.queue: list[tuple[Request, Database]] | None = None
         """The requests that wait for EXEC. None if the client has not sent MULTI."""
         self._queue_bytes = 0
         self._queue_database = DEFAULT
@@ -89,7 +89,7 @@ class SessionState:
     def state_bytes(self) -> int:
         """About the memory that the connection keeps between its requests."""
         names_bytes = len(self.name) + len(self.library) + len(self.library_version) + self.subscriber.size_bytes
-        return names_bytes + (self._queue_bytes if self._queue else 0) + (self._watched_bytes if self._watched else 0)
+        return names_bytes + (self._queue_bytes if self.queue else 0) + (self._watched_bytes if self._watched else 0)
 
     @property
     def server_address(self) -> tuple[str, int]:
@@ -105,7 +105,7 @@ class SessionState:
 
     def description(self, now_ms: int) -> bytes:
         """The line of this connection in CLIENT LIST."""
-        queued = -1 if self._queue is None else len(self._queue)
+        queued = -1 if self.queue is None else len(self.queue)
         topics = self.subscriber.topics
         patterns = sum(topic.is_pattern for topic in topics)
         fields: dict[str, object] = {
@@ -120,6 +120,8 @@ class SessionState:
             "psub": patterns,
             "multi": queued,
             "watch": len(self._watched),
+            # redis-py 5 cannot parse a line without these fields
+            **dict.fromkeys(("idle", "qbuf", "qbuf-free", "argv-mem", "obl", "oll", "omem", "tot-mem"), 0),
             "user": self.login.name,
             "resp": self.protocol,
             "lib-name": self.library.decode(),

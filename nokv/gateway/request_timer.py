@@ -46,9 +46,11 @@ class RequestTimer:
         self.limit_s = REQUEST_S
         self._active_s = now()
         """When bytes have last arrived, or requests have last made progress."""
-        self._prolonged_s = 0.0
-        self.is_closed = False
-        self._is_lost = self._has_left = False
+        self.prolonged_s = 0.0
+        """The deadline of a large request that has made progress. 0 for other requests."""
+        self.is_closed = self.is_lost = self._has_left = False
+        self.closes_to_give_up = False
+        """Whether the client's library never closes only its side of a connection."""
         self.must_finish = False
         """Whether the current request continues without its client, because it cannot be undone."""
         self.on_close: Final[list[Callable[[], None]]] = []
@@ -72,7 +74,7 @@ class RequestTimer:
 
     def answered(self, replies: Sequence[Reply]) -> None:
         """Record that requests have been executed."""
-        self._prolonged_s, self.must_finish = 0.0, False
+        self.prolonged_s, self.must_finish = 0.0, False
         if not all(isinstance(reply, ClusterError) for reply in replies):
             self.resumed()
 
@@ -87,19 +89,15 @@ class RequestTimer:
 
     def prolong(self, extra_s: float) -> None:
         """Record that a large request has made progress."""
-        due_s = max(self._prolonged_s, self._now() + self.limit_s + extra_s)
-        self._prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
+        due_s = max(self.prolonged_s, self._now() + self.limit_s + extra_s)
+        self.prolonged_s = min(due_s, self._active_s + LARGE_REQUEST_S)
 
-    def closed(self, *, has_left: bool = False, is_lost: bool = False) -> None:
+    def closed(self, *, is_lost: bool = False) -> None:
         """Record that the client sends no more data. Only the first call decides whether the client has given up.
-
-        Args:
-            has_left: the client's library closes a connection only to give up.
-            is_lost: no further reply can be sent.
-        """
+        `is_lost`: no further reply can be sent."""
         if not self.is_closed and not self._finishes_abandoned:
-            self._has_left = has_left or self._now() - self._active_s > CLOSED_S
-        self.is_closed, self._is_lost = True, is_lost
+            self._has_left = self.closes_to_give_up or self._now() - self._active_s > CLOSED_S
+        self.is_closed, self.is_lost = True, is_lost
         for function in filter(None, (self._wake, *self.on_close)):
             function()
 
@@ -122,7 +120,7 @@ class RequestTimer:
     def left_s(self) -> float:
         """Seconds that the next request may take. 0: the request must not start."""
         now_s = self._now()
-        return max(0.0, self._active_s + self.limit_s - now_s, self._prolonged_s - now_s)
+        return max(0.0, self._active_s + self.limit_s - now_s, self.prolonged_s - now_s)
 
     def check(self) -> None:
         """Check that the client is still connected.
@@ -132,7 +130,7 @@ class RequestTimer:
         """
         if self._wake is not None and not self._may_block:
             raise ConnectionError("the gateway stops")
-        is_gone = self._has_left or self._is_lost or self._now() - self._active_s > CLOSED_S
+        is_gone = self._has_left or self.is_lost or self._now() - self._active_s > CLOSED_S
         is_dropped = self._wake is not None or (is_gone and not self._finishes_abandoned)
         if self.is_closed and is_dropped and not self.must_finish:
             raise ConnectionError("the client has disconnected")

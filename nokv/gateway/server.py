@@ -5,7 +5,8 @@
 - While the requests of a connection are executed and its replies wait, the server continues to read. Most clients send
   a whole pipeline before they read a reply, and repeat it if they cannot send.
 - A client's timeout begins again with each reply, or with each byte. So a waiting client gets a sign of life: a QUEUED
-  that was held back, or else one more byte of a push message that it ignores.
+  that was held back, or else one more byte of a push message that it ignores. It gets none if a repetition is harmless
+  and no large request makes progress, because a cache must fail fast in an outage.
 - A client that reads no replies for WRITE_S is disconnected. A silent client stays connected, as in Redis.
 - A connection that has to log in gets small limits, and is closed if it has not logged in after LOGIN_S.
 - A connection is closed if its requests or its state exceed the memory that its user may hold.
@@ -31,6 +32,7 @@ from nokv.gateway.fairness.share import COUNTED_BYTES_MIN, Buffer, Resources, Sh
 from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.request_timer import CLOSED_S, QUEUE_REQUEST_S, REQUEST_S, RequestTimer
+from nokv.gateway.requests import READS, WRITES, effects_of
 from nokv.gateway.resp import (
     LINE_BYTES_MAX,
     OBJECT_BYTES,
@@ -195,7 +197,8 @@ class Connection(asyncio.Protocol):
         self._time_slice = share.time_slice()
         self._has_received = False
         """Whether bytes have arrived since the last requests were taken."""
-        self._is_lost = False
+        self._effects = 0
+        """The `effects_of` the current pipeline. A client that times out also repeats its answered requests."""
         self._is_stopping = False
         self._is_reading = True
         self._can_write = True
@@ -238,25 +241,22 @@ class Connection(asyncio.Protocol):
         self._wake()
         if (held_bytes := self._requests.held_bytes) < COUNTED_BYTES_MIN:
             return
-        try:
+        with suppress(LimitError):  # the task tries again, and reports the error after the replies to earlier requests
             self._share.hold(Buffer.RECEIVED, held_bytes)
-            is_full = not self._may_read_ahead()
-        except LimitError:  # the task tries again, and reports the error after the replies to earlier requests
-            is_full = True
-        if is_full:
-            self._is_reading = False
-            self._transport.pause_reading()
+            if self._may_read_ahead():
+                return
+        self._is_reading = False
+        self._transport.pause_reading()
 
     def eof_received(self) -> bool:
         """Handle a client that sends no more data, but may still read replies. TLS connections always end."""
-        self._timer.closed(has_left=self._session.library.startswith(b"redis-py"))  # it never closes only one side
+        self._timer.closed()
         self._wake()
         return self._transport.get_extra_info("ssl_object") is None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Let the task end after its current request."""
-        self._is_lost = True
-        self._timer.closed(has_left=self._session.library.startswith(b"redis-py"), is_lost=True)
+        self._timer.closed(is_lost=True)
         self._wake()
 
     def pause_writing(self) -> None:
@@ -277,14 +277,12 @@ class Connection(asyncio.Protocol):
         self._messages.extend(encode(message, self._session.protocol))
         if self._can_write:
             self._send_messages()
-        try:
-            self._share.hold(Buffer.MESSAGES, self._unsent_bytes + len(self._messages))
-            is_full = self._unsent_bytes + len(self._messages) > MESSAGES_BYTES_MAX
-        except LimitError:
-            is_full = True
-        if is_full:
-            self._messages.clear()
-            self.abort()
+        with suppress(LimitError):
+            self._share.hold(Buffer.MESSAGES, waiting_bytes := self._unsent_bytes + len(self._messages))
+            if waiting_bytes <= MESSAGES_BYTES_MAX:
+                return
+        self._messages.clear()
+        self.abort()
 
     def _send_messages(self) -> None:
         if not self._is_replying and not self._transport.is_closing():
@@ -309,7 +307,7 @@ class Connection(asyncio.Protocol):
         self._sign_timer = None
         if not self._changed.done() or self._session.unblock is not None or self._transport.is_closing():
             return
-        if self._is_quiet and not self._is_replying:
+        if self._is_quiet and not self._is_replying and (self._effects == READS | WRITES or self._timer.prolonged_s):
             if self._held_replies:
                 self._transmit(encode(self._held_replies.pop(0), self._session.protocol))
             elif self._session.ignores_pushes:
@@ -350,6 +348,7 @@ class Connection(asyncio.Protocol):
             batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX)
             if len(batch) == 1 and not requests.pending_bytes and self._is_reading and session.is_plain(batch[0]):
                 self._has_received = has_more = False  # the usual case, without the layers for pipelines
+                self._effects |= effects_of(batch[0])
                 await self._send(await session.answer_plain(batch[0]))
                 self._share.hold(Buffer.RECEIVED, requests.held_bytes)
                 self._share.release_command()
@@ -362,6 +361,8 @@ class Connection(asyncio.Protocol):
             if not (has_more or self._has_received or session.is_closing):
                 if self._timer.is_closed:
                     return
+                if not requests.pending_bytes and session.queue is None:
+                    self._effects = 0
                 await self._next_change(patience_s)
 
     def _next_change(self, patience_s: float | None) -> Awaitable[None]:
@@ -380,12 +381,13 @@ class Connection(asyncio.Protocol):
         fault = await self._take(batch)
         self._has_received = False
         has_more = bool(batch and self._requests.pending_bytes)
-        if batch:
-            async for replies in self._session.answer(batch):
-                self._held_replies.extend(replies)
-                await self._send_held(HELD_REPLIES_MAX if replies[-1] is QUEUED else 0)
-                self._share.release_command()
-                self._share.hold(Buffer.STATE, self._session.state_bytes)
+        for request in batch:
+            self._effects |= effects_of(request)
+        async for replies in self._session.answer(batch):
+            self._held_replies.extend(replies)
+            await self._send_held(HELD_REPLIES_MAX if replies[-1] is QUEUED else 0)
+            self._share.release_command()
+            self._share.hold(Buffer.STATE, self._session.state_bytes)
         if fault or self._session.is_closing or not has_more:
             await self._send_held(0)
         if fault and not self._session.is_closing:
@@ -401,7 +403,7 @@ class Connection(asyncio.Protocol):
         """Send the last reply of the connection."""
         self._server.metrics.errors += 1
         self._session.is_closing = True
-        if not self._is_lost:
+        if not self._timer.is_lost:
             self._transmit(encode(ErrorReply(error), self._session.protocol))
 
     def _patience_s(self) -> float | None:
@@ -455,10 +457,10 @@ class Connection(asyncio.Protocol):
             self._send_messages()
 
     async def _write(self, parts: list[bytes]) -> None:
-        if self._is_lost:
+        if self._timer.is_lost:
             raise ConnectionError("the client has disconnected")
         self._transmit(b"".join(parts))
-        while not self._can_write and not self._is_lost:
+        while not self._can_write and not self._timer.is_lost:
             await self._next_change(WRITE_S)
             self._timer.resumed()
 
@@ -527,13 +529,10 @@ class Connection(asyncio.Protocol):
             await self._deliver_and_close()
             limit.cancel()
         self._transport.close()
-        deadline_s = self._loop.time() + WRITE_S
-        while not self._is_lost:
-            try:
-                await self._next_change(max(0, deadline_s - self._loop.time()))
-            except TimeoutError:
-                self._transport.abort()
-                deadline_s = self._loop.time() + WRITE_S
+        limit = self._loop.call_later(WRITE_S, self.abort)
+        while not self._timer.is_lost:
+            await self._next_change(None)
+        limit.cancel()
         self._server.metrics.active -= 1
         self._share.close()
         del self._server.connections[self._session.id], self._server.sessions[self._session.id]

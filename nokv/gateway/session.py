@@ -101,17 +101,15 @@ class Session(SessionState):
             self.timer.check()
             end = at + 1
             name = requests[at][0].upper()
-            if (name in _WAITING and self._queue is None) or (self.subscriber.topics and self._is_restricted(name)):
+            if (name in _WAITING and self.queue is None) or (self.subscriber.topics and self._is_restricted(name)):
                 async for reply in self._answer_waiting(name, requests[at]):
                     self.timer.answered([reply])
                     yield [reply]
-            elif self._queue is not None or name in _SESSION_COMMANDS:
-                is_queued = self._queue is not None and (name not in _SESSION_COMMANDS or name == b"UNWATCH")
+            elif self.queue is not None or name in _SESSION_COMMANDS:
+                is_queued = self.queue is not None and (name not in _SESSION_COMMANDS or name == b"UNWATCH")
                 block = [self._enqueue(requests[at]) if is_queued else await self._execute(name, requests[at])]
                 while (
-                    self._queue is not None
-                    and end < len(requests)
-                    and requests[end][0].upper() not in _SESSION_COMMANDS
+                    self.queue is not None and end < len(requests) and requests[end][0].upper() not in _SESSION_COMMANDS
                 ):
                     block.append(self._enqueue(requests[end]))
                     end += 1
@@ -132,7 +130,7 @@ class Session(SessionState):
 
     def is_plain(self, request: Request) -> bool:
         """Whether a request is a command on keys that needs no login, no prefix, no MULTI and no subscription."""
-        has_state = self._queue is not None or self.subscriber.topics or self.database.prefix
+        has_state = self.queue is not None or self.subscriber.topics or self.database.prefix
         return not (has_state or self.login.users.login_required) and len(request) <= 4 and _can_join(request)
 
     async def answer_plain(self, request: Request) -> Sequence[Reply]:
@@ -252,15 +250,15 @@ class Session(SessionState):
         self.commands.count(name)
         try:
             self._check(with_prefix(request, self.database), self.database)
-            if name == b"AUTH" and self._queue is not None:
+            if name == b"AUTH" and self.queue is not None:
                 raise CommandError("ERR Command not allowed inside a transaction")
         except CommandError as error:
             reply = self._refused(name, error)
             if name == b"EXEC":
-                self._queue, self._watched = None, {}
+                self.queue, self._watched = None, {}
                 return ErrorReply(f"EXECABORT Transaction discarded because of: {reply.removeprefix('ERR ')}")
-            if self._queue is not None:
-                self._queue, self._is_aborted = [], True
+            if self.queue is not None:
+                self.queue, self._is_aborted = [], True
             return reply
         try:
             return await _SESSION_COMMANDS[name](self, request)
@@ -286,7 +284,7 @@ class Session(SessionState):
 
     def _enqueue(self, request: Request) -> Reply:
         """Keep a request until EXEC."""
-        assert self._queue is not None
+        assert self.queue is not None
         prefixed = with_prefix(request, self._queue_database)
         try:
             self._check(prefixed, self._queue_database)
@@ -294,29 +292,29 @@ class Session(SessionState):
             if self._queue_bytes > QUEUE_BYTES_MAX:
                 raise CommandError(f"ERR the transaction has more than {QUEUE_BYTES_MAX >> 20} MiB")
         except CommandError as error:
-            self._queue, self._is_aborted = [], True
+            self.queue, self._is_aborted = [], True
             return self._refused(request[0], error)
         if request[0].upper() == b"SELECT":
             with suppress(CommandError):  # EXEC reports it
                 self._queue_database = database_of(request[1])
         if not self._is_aborted:
-            self._queue.append((prefixed, self._queue_database))
+            self.queue.append((prefixed, self._queue_database))
         return QUEUED
 
     # ---- commands ---------------------------------------------------------------------------------------------------
 
     async def _multi(self, _request: Request) -> Reply:
-        if self._queue is not None:
+        if self.queue is not None:
             raise CommandError("ERR MULTI calls can not be nested")
-        self._queue, self._queue_bytes, self._is_aborted = [], 0, False
+        self.queue, self._queue_bytes, self._is_aborted = [], 0, False
         self._queue_database = self.database
         return OK
 
     async def _exec(self, _request: Request) -> Reply:
-        queue, watched = self._queue, self._watched
+        queue, watched = self.queue, self._watched
         if queue is None:
             raise CommandError("ERR EXEC without MULTI")
-        self._queue, self._watched = None, {}
+        self.queue, self._watched = None, {}
         if self._is_aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         requests = [request for request, _database in queue]
@@ -332,14 +330,14 @@ class Session(SessionState):
         return reply
 
     async def _discard(self, _request: Request) -> Reply:
-        if self._queue is None:
+        if self.queue is None:
             raise CommandError("ERR DISCARD without MULTI")
-        self._queue, self._watched = None, {}
+        self.queue, self._watched = None, {}
         return OK
 
     async def _watch(self, request: Request) -> Reply:
         """Remember the values of keys, which EXEC compares with the current ones."""
-        if self._queue is not None:
+        if self.queue is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
         if (refusal := await self._wait_for_rate([request])) is not None:
             return refusal
@@ -418,7 +416,7 @@ class Session(SessionState):
         }
 
     async def _reset(self, _request: Request) -> Reply:
-        self._queue, self._watched = None, {}
+        self.queue, self._watched = None, {}
         self.protocol, self.database, self.name = 2, DEFAULT, b""
         self.commands.services.channels.remove(self.subscriber)
         self.login.log_out()

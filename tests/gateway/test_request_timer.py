@@ -61,7 +61,8 @@ def test_nothing_starts_after_the_client_has_disconnected(clock: ManualClock) ->
 
 def test_with_the_option_a_request_that_has_arrived_starts_without_its_client(clock: ManualClock) -> None:
     timer = RequestTimer(clock, finishes_abandoned=True)
-    timer.closed(has_left=True)
+    timer.closes_to_give_up = True
+    timer.closed()
     clock.advance(1)
     timer.check()
     assert not timer.has_given_up

@@ -193,7 +193,8 @@ async def test_a_disconnected_client_has_no_further_requests_executed() -> None:
         session = Session(gateway.commands, gateway.metrics, timer)
         replies = session.answer([[b"INCR", b"n"], [b"FLUSHDB"]])
         assert await anext(replies) == [1]
-        timer.closed(has_left=True)
+        timer.closes_to_give_up = True
+        timer.closed()
         with pytest.raises(ConnectionError):
             await anext(replies)
         assert await gateway("GET n") == [b"1"]
@@ -206,6 +207,8 @@ async def test_clients_are_listed_with_their_names() -> None:
         [listed] = await gateway("CLIENT LIST")
         assert isinstance(listed, bytes)
         assert {b"name=worker", b"lib-name=redis-py", b"db=3"} <= set(listed.split())
+        needed_by_redis_py_5 = b"id age idle db sub psub multi qbuf qbuf-free obl argv-mem oll omem tot-mem".split()
+        assert set(needed_by_redis_py_5) <= {field.partition(b"=")[0] for field in listed.split()}
 
 
 async def test_info_has_the_fields_that_clients_check() -> None:

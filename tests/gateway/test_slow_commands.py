@@ -4,6 +4,7 @@ import asyncio
 import socket
 import struct
 from contextlib import asynccontextmanager
+from functools import reduce
 
 import pytest
 import redis
@@ -12,9 +13,11 @@ import redis.asyncio
 from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.gateway import request_timer
 from nokv.gateway import server as server_module
+from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.commands import keys
 from nokv.gateway.commands.table import COMMANDS
-from nokv.gateway.data.keyspace import Keyspace
+from nokv.gateway.data.keyspace import PROGRESS_STEPS, Keyspace
+from nokv.gateway.fairness.turns import TimeSlice
 from nokv.gateway.resp import OK
 from tests.gateway.memory_gateway import MemoryGateway, serving
 
@@ -68,6 +71,90 @@ async def test_redis_py_waits_for_a_command_that_takes_longer_than_its_timeout(g
     async with slow(gate) as port:
         with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db:
             assert await asyncio.to_thread(lambda: (call(db), db.llen("q"))) == (1, 1)
+
+
+@pytest.fixture
+def outage(monkeypatch):
+    """A gate before all transactions."""
+    gate, execute = Gate(), Transactions.execute
+
+    async def late(*args, **kwargs):
+        await gate.opened.wait()
+        return await execute(*args, **kwargs)
+
+    monkeypatch.setattr(Transactions, "execute", late)
+    return gate
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda db: db.get("k"),
+        lambda db: db.hget("h", "f"),
+        lambda db: db.set("k", "v", ex=60),
+        lambda db: db.pipeline(transaction=False).get("k").hget("h", "f").execute(),
+        lambda db: reduce(lambda pipeline, key: pipeline.get(key), range(1, 300), db.pipeline()).execute(),
+    ],
+    ids=["GET", "HGET", "SET", "pipeline", "transaction"],
+)
+async def test_redis_py_keeps_its_timeout_if_a_repetition_is_harmless_even_after_an_earlier_write(outage, call):
+    async with serving() as (port, _metrics):
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S, retry=None) as db:
+            outage.opened.set()
+            await asyncio.to_thread(db.incr, "n")
+            outage.opened.clear()
+            asyncio.get_running_loop().call_later(4 * TIMEOUT_S, outage.opened.set)
+
+            with pytest.raises(redis.TimeoutError):
+                await asyncio.to_thread(call, db)
+            outage.opened.set()
+
+
+@pytest.mark.parametrize(
+    ("call", "reply"),
+    [
+        (lambda db: db.set("k", "v", nx=True), True),
+        (lambda db: db.publish("news", "v"), 0),
+        (lambda db: db.pipeline().get("k").set("k", "v").execute(), [None, True]),
+    ],
+    ids=["SET NX", "PUBLISH", "GET and SET"],
+)
+async def test_redis_py_waits_if_a_repetition_would_have_another_result(outage, call, reply):
+    async with slow(outage) as port:
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db:
+            assert await asyncio.to_thread(call, db) == reply
+
+
+async def test_redis_py_waits_for_a_read_behind_the_answered_write_of_its_pipeline(monkeypatch):
+    gate, length = Gate(), COMMANDS[b"LLEN"]
+    monkeypatch.setitem(COMMANDS, b"LLEN", length._replace(run=gate.behind(length.run)))
+    monkeypatch.setattr(server_module, "PIPELINE_MAX", 1)
+    async with slow(gate) as port:
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db:
+            assert await asyncio.to_thread(db.pipeline(transaction=False).rpush("q", "a").llen("q").execute) == [1, 1]
+
+
+async def test_redis_py_waits_for_a_large_read_that_has_made_progress(monkeypatch):
+    gate = Gate()
+    monkeypatch.setattr(Keyspace, "load", gate.behind(Keyspace.load))
+    async with slow(gate) as port:
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db:
+            assert await asyncio.to_thread(db.exists, *range(PROGRESS_STEPS)) == 0
+
+
+async def test_redis_py_waits_for_a_listing_of_keys_that_has_made_progress(monkeypatch):
+    gate, stored_names = Gate(), keys.stored_names
+
+    async def slow_names(*arguments):
+        async for found in stored_names(*arguments):
+            yield found
+            await gate.opened.wait()
+
+    monkeypatch.setattr(keys, "stored_names", slow_names)
+    monkeypatch.setattr(TimeSlice, "is_over", True)
+    async with slow(gate) as port:
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db:
+            assert await asyncio.to_thread(lambda: db.set("k", "v") and db.keys()) == [b"k"]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -164,7 +251,8 @@ async def test_a_client_that_gives_up_leaves_a_shared_transaction_to_the_identic
         abandoned, other = (asyncio.create_task(gateway("RPUSH q a", session=session)) for session in sessions)
         await gate.reached.wait()
 
-        sessions[0].timer.closed(has_left=True)
+        sessions[0].timer.closes_to_give_up = True
+        sessions[0].timer.closed()
         gate.opened.set()
 
         with pytest.raises(ConnectionError):
@@ -202,7 +290,8 @@ async def test_a_flush_ends_without_its_client_and_before_its_repetition(monkeyp
         await gate.reached.wait()
         monkeypatch.setattr(gateway.db, "delete_many", delete_many)
 
-        session.timer.closed(has_left=True)
+        session.timer.closes_to_give_up = True
+        session.timer.closed()
         repeated = asyncio.create_task(gateway("FLUSHDB", "SET f new"))
         assert not (await asyncio.wait([repeated], timeout=0.1))[0]
         gate.opened.set()

@@ -162,6 +162,7 @@ async def client(call: Call, request: Request) -> Reply:
         case b"SETINFO", [option, value]:
             if option.upper() == b"LIB-NAME":
                 session.library = checked_name(value, "lib-name")
+                session.timer.closes_to_give_up = value.startswith(b"redis-py")
             elif option.upper() == b"LIB-VER":
                 session.library_version = checked_name(value, "lib-ver")
             else:

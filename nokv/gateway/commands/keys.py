@@ -286,6 +286,7 @@ async def _listed(call: Call, start: bytes, end: bytes | None, expected: int = P
                 await time_slice.pause()
                 if call.keyspace is None:
                     call.session.timer.check()
+                    call.session.timer.prolong(0)
             yield found
 
 

@@ -436,4 +436,4 @@ def test_keys_are_divided_into_parts_of_equal_size() -> None:
 @pytest.mark.parametrize("load", workers.FACTORS_MIN)
 def test_each_load_of_the_scaling_benchmark_gets_right_answers(load: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert not workers.main([load, "--workers", "2", "--share", "1", "--seconds", "0.5"])
-    assert json.loads(capsys.readouterr().out)["all_workers"] > 0
+    assert json.loads(capsys.readouterr().out)["per_s"][-1] > 0

@@ -167,13 +167,13 @@ def test_repeated_reports_give_medians_and_the_highest_counts() -> None:
     assert (part.rounds, part.report) == (3, {"rows": [{"per_s": 2.0, "errors": 4}]})
 
 
-def test_a_limit_that_is_missed_in_any_round_appears_below_the_table_and_at_the_top() -> None:
-    run = run_with(part=measured({"passed": True}, {"passed": False, "missed": ["too slow"]}, {"passed": False}))
+def test_a_limit_that_is_missed_in_any_round_is_recorded_but_the_pages_show_only_results() -> None:
+    part = measured({"passed": True}, {"passed": False, "missed": ["too slow"]}, {"passed": False})
 
-    text = " ".join(of_part("part", lambda _report: "table")(run).split())
+    text = of_part("part", lambda _report: "table")(run_with(part=part))
 
-    assert "table Rounds: 3. **Missed limits: too slow; at least one of those that `--help`" in text
-    assert "**Missed limits: 2.**" in rendered("<!-- results: conditions -->\n<!-- end -->", run)
+    assert part.missed == ["too slow", "at least one of those that `--help` of the command describes"]
+    assert text.startswith("table\n\nMeasured in 3 rounds by") and "too slow" not in text
 
 
 @pytest.mark.parametrize(

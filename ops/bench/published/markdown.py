@@ -1,6 +1,5 @@
 """What all generated blocks of the manual share. A block is a function from the results to Markdown."""
 
-import shlex
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
@@ -48,16 +47,11 @@ def of_parts(names: Sequence[str], show: Callable[..., str]) -> Block:
 
 
 def of_part(name: str, show: Callable[[Report], str]) -> Block:
-    """The block that shows the report of one part, between its command and its rounds and missed limits."""
+    """The block that shows the report of one part, above its rounds and its program. The arguments name cases by codes
+    for developers, so only the file of the results has them."""
 
     def block(run: Run) -> str:
         part = run.parts[name]
-        missed = f"**Missed limits: {'; '.join(part.missed)}.**" if part.missed else "Missed limits: none."
-        return "\n\n".join([_shell(part.command), show(part.report), paragraph(f"Rounds: {part.rounds}. {missed}")])
+        return f"{show(part.report)}\n\nMeasured in {part.rounds} rounds by `{part.command.partition(' --')[0]}`."
 
     return block
-
-
-def _shell(command: str) -> str:
-    lines = textwrap.wrap(shlex.join(shlex.split(command)), WIDTH - 6, break_long_words=False, break_on_hyphens=False)
-    return "```sh\n" + " \\\n    ".join(lines) + "\n```"

@@ -32,7 +32,7 @@ PROCESSES: Final = {"client": "clients", "router": "routers", "worker": "workers
 
 
 def conditions(run: Run) -> str:
-    """Commit, dates and machine, and the parts that have missed limits."""
+    """Commit, dates and machine."""
     machine = run.machine
     row = {
         "commit": ", ".join(run.commits),
@@ -44,9 +44,7 @@ def conditions(run: Run) -> str:
         "Python": machine.python,
         "other work, at most": f"{max(part.other_cores for part in run.parts.values()):.2f} cores",
     }
-    missed = sum(len(part.missed) for part in run.parts.values())
-    verdict = f"**Missed limits: {missed}.** Each is named below its table." if missed else "Missed limits: none."
-    return f"{table(list(row), [list(row.values())])}\n\n{verdict}"
+    return table(list(row), [list(row.values())])
 
 
 # ---- the comparison with etcd ---------------------------------------------------------------------------------------

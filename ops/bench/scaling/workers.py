@@ -301,14 +301,14 @@ def with_schedulers(load: str, goal_per_s: float | None, options: argparse.Names
 
 def run(load: str, options: argparse.Namespace) -> dict[str, Any]:
     """The results of one load, with its missed limits."""
-    rounds = [
-        [with_manual_cuts(load, workers, options) for workers in (1, options.workers)] for _ in range(options.rounds)
-    ]
-    one, many = (round(median(pair[at].per_s for pair in rounds)) for at in (0, 1))
-    factor = round(median(several.per_s / single.per_s for single, several in rounds), 2)
-    result = {"load": load, "one_worker": one, "all_workers": many, "factor": factor, "busy": rounds[-1][1].busy}
+    counts = sorted({1, *options.between, options.workers})
+    rounds = [[with_manual_cuts(load, workers, options) for workers in counts] for _ in range(options.rounds)]
+    rates = [round(median(periods[at].per_s for periods in rounds)) for at in range(len(counts))]
+    one, many = rates[0], rates[-1]
+    factor = round(median(periods[-1].per_s / periods[0].per_s for periods in rounds), 2)
+    result = {"load": load, "workers": counts, "per_s": rates, "factor": factor, "busy": rounds[-1][-1].busy}
     for name in ("workers_us", "routers_us"):
-        result[name] = round(median(getattr(several, name) for _single, several in rounds))
+        result[name] = round(median(getattr(periods[-1], name) for periods in rounds))
     has_limit = options.workers == 8 and not options.own_clients
     missed = [f"the factor is below {FACTORS_MIN[load]}"] if has_limit and factor < FACTORS_MIN[load] else []
     if options.automatic:
@@ -325,22 +325,27 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("loads", nargs="*", metavar="LOAD", help="default: all")
     parser.add_argument("--workers", type=int, default=8, choices=range(2, TABLES + 1))
+    parser.add_argument("--between", type=int, action="append", default=[], help="a further number of workers")
     parser.add_argument("--share", type=float, default=0.06, help="of a core for each worker; 1: no limit")
     parser.add_argument("--seconds", type=float, default=6, help="of each measurement")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--automatic", action="store_true", help="also measure the cuts of the schedulers")
     parser.add_argument("--own-clients", action="store_true", help="a client for each concurrent call")
     parser.add_argument("--within", type=float, default=300, help="seconds that the schedulers get")
-    options, is_missed = parser.parse_args(arguments), False
+    parser.add_argument("--json", action="store_true", help="end with one report of all loads")
+    options, results = parser.parse_args(arguments), []
     if unknown := set(options.loads) - FACTORS_MIN.keys():
         parser.error(f"unknown loads: {', '.join(sorted(unknown))}; choose from {', '.join(FACTORS_MIN)}")
     if options.share < 1 and os.geteuid():
         parser.error("a control group needs root; with a core for each worker, use --share 1")
     for load in options.loads or FACTORS_MIN:
-        result = run(load, options)
-        print(json.dumps(result), flush=True)
-        is_missed |= bool(result["missed"])
-    return is_missed
+        results.append(run(load, options))
+        print(json.dumps(results[-1]), flush=True)
+    missed = [f"{result['load']}: {line}" for result in results for line in result["missed"]]
+    if options.json:
+        conditions = {"rounds": options.rounds, "share": options.share}
+        print(json.dumps({**conditions, "loads": results, "passed": not missed, "missed": missed}))
+    return bool(missed)
 
 
 if __name__ == "__main__":

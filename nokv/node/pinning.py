@@ -16,6 +16,7 @@ import os
 import re
 import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from math import ceil
 from pathlib import Path, PurePosixPath
 from types import TracebackType
@@ -101,16 +102,10 @@ def by_core(numbers: Sequence[int], core_of: Mapping[int, int]) -> list[int]:
 
 def _cpu_list(cpus: Sequence[int]) -> str:
     """CPU numbers as ranges, such as 0-3,6."""
-    parts: list[str] = []
-    ordered = sorted(set(cpus))
-    at = 0
-    while at < len(ordered):
-        last = at
-        while last + 1 < len(ordered) and ordered[last + 1] == ordered[last] + 1:
-            last += 1
-        parts.append(str(ordered[at]) if last == at else f"{ordered[at]}-{ordered[last]}")
-        at = last + 1
-    return ",".join(parts)
+    firsts = sorted({cpu for cpu in cpus if cpu - 1 not in cpus})
+    lasts = sorted({cpu for cpu in cpus if cpu + 1 not in cpus})
+    ranges = zip(firsts, lasts, strict=True)
+    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
 
 
 class PinnedCpus:
@@ -171,10 +166,8 @@ def read_affinity(pid: int) -> dict[int, tuple[int, ...]]:
     """
     found = {}
     for thread in _threads(pid):
-        try:
+        with suppress(ProcessLookupError):
             found[thread] = tuple(sorted(os.sched_getaffinity(thread)))
-        except ProcessLookupError:
-            continue
     return found
 
 
@@ -188,10 +181,8 @@ def set_affinity(pid: int, cpus: Iterable[int]) -> None:
     done: set[int] = set()
     while fresh := {thread for thread, has in read_affinity(pid).items() if has != wanted} - done:
         for thread in fresh:  # a thread may have started others meanwhile
-            try:
+            with suppress(ProcessLookupError):
                 os.sched_setaffinity(thread, wanted)
-            except ProcessLookupError:
-                continue
         done |= fresh
 
 
@@ -253,7 +244,7 @@ def read_cpu_infos(cpus: Sequence[int], sysfs: Path = SYSFS) -> tuple[CpuInfo, .
     for cpu in sorted(cpus):
         base = sysfs / "cpu" / f"cpu{cpu}"
         siblings = _siblings(sysfs, cpu)
-        governor = _read_text(base / "cpufreq" / "scaling_governor")
+        governor = read_kernel_file(base / "cpufreq" / "scaling_governor")
         found.append(CpuInfo(cpu, min(siblings), siblings, nodes.get(cpu, -1), governor))
     return tuple(found)
 
@@ -264,16 +255,17 @@ def _siblings(sysfs: Path, cpu: int) -> tuple[int, ...]:
 
 
 def _read_cpu_list(path: Path) -> tuple[int, ...]:
-    text = _read_text(path)
+    text = read_kernel_file(path)
     try:
         return tuple(parse_cpu_list("sysfs", text)) if text else ()
     except ConfigError:
         return ()
 
 
-def _read_text(path: Path) -> str:
+def read_kernel_file(path: str | Path) -> str:
+    """The stripped text of a file such as those in /proc and /sys; "" if it cannot be read."""
     try:
-        return path.read_text().strip()
+        return Path(path).read_text().strip()
     except OSError:
         return ""
 
@@ -299,14 +291,9 @@ def parse_quota(text: str) -> float | None:
 
 def _quota_of(directory: Path) -> float | None:
     """The quota of one cgroup: the file of version 2, or the two of version 1."""
-    try:
-        return parse_quota((directory / "cpu.max").read_text())
-    except OSError:
-        pass
-    try:
-        quota, period = ((directory / name).read_text().strip() for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
-    except OSError:
-        return None
+    if text := read_kernel_file(directory / "cpu.max"):
+        return parse_quota(text)
+    quota, period = (read_kernel_file(directory / name) for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
     return parse_quota(f"{quota} {period}")
 
 

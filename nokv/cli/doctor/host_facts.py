@@ -68,7 +68,7 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         usable_cpus=cpus.usable,
         quota_cpus=cpus.quota,
         workers=workers or config.node.workers,
-        governor=_read(f"/sys/devices/system/cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
+        governor=pinning.read_kernel_file(f"/sys/devices/system/cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
         steal_share=_steal_share(),
         swap_used_bytes=psutil.swap_memory().used,
         numa_nodes=len(list(Path("/sys/devices/system/node").glob("node[0-9]*"))),
@@ -86,13 +86,6 @@ def _library(name: str, module: str) -> str:
         import_module(module)
         return version(name)
     except (ImportError, PackageNotFoundError):
-        return ""
-
-
-def _read(path: str | Path) -> str:
-    try:
-        return Path(path).read_text().strip()
-    except OSError:
         return ""
 
 
@@ -126,8 +119,10 @@ def _processes(node: LocalNodeProcess, settings: Values | None) -> Iterator[Proc
     plan = plan_of(node, settings)
     others = [("manifest", 0, node.manifest), *(("router", at, one) for at, one in enumerate(node.routers))]
     for kind, index, process in (*others, *(("worker", at, one) for at, one in node.workers.items())):
+        if process is None:
+            continue
         # Unlike prlimit(2), this file is open to other accounts.
-        if process is None or not (files := re.search(r"open files +(\w+)", _read(f"/proc/{process.pid}/limits"))):
+        if not (files := re.search(r"open files +(\w+)", pinning.read_kernel_file(f"/proc/{process.pid}/limits"))):
             continue
         # Each thread has an affinity of its own.
         cpus = tuple(sorted({cpu for allowed in pinning.read_affinity(process.pid).values() for cpu in allowed}))
@@ -171,7 +166,7 @@ def _container() -> str:
         return "a Docker container"
     if os.environ.get("KUBERNETES_SERVICE_HOST"):
         return "a Kubernetes pod"
-    name = _read("/run/systemd/container")
+    name = pinning.read_kernel_file("/run/systemd/container")
     return f"a {name} container" if name else ""
 
 

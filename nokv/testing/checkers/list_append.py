@@ -119,19 +119,17 @@ def _graph(log: ListLog, edges: Sequence[Dependency], *, real_time: bool) -> Gra
 
 def _in_words(log: ListLog, cycle: Sequence[tuple[int, str]]) -> Anomaly:
     """Describe a cycle as an anomaly."""
-    transactions = 2 * len(log.transactions)
-    at = next(index for index, (node, _) in enumerate(cycle) if node < transactions)
-    turned = [*cycle[at:], *cycle[:at]]
-    steps = [(node // 2, label) for node, label in turned if node < transactions]
+    steps = [(node // 2, label) for node, label in cycle if node < 2 * len(log.transactions)]
     numbers = [number for number, _ in steps]
     lines = [f"{log.in_words(number)} {WORDS[kind]}" for number, kind in steps] + [f"T{numbers[0]}"]
-    return Anomaly(_name([kind for _, kind in steps]), "\n  ".join(lines))
+    return Anomaly(cycle_name([kind for _, kind in steps], several="G-nonadjacent"), "\n  ".join(lines))
 
 
-def _name(kinds: Sequence[str]) -> str:
-    anti = kinds.count("rw")
+def cycle_name(kinds: Sequence[str], *, several: str) -> str:
+    """The anomaly of a cycle with these kinds of dependencies. `several`: its name with several anti-dependencies."""
+    anti = kinds.count("rw") + kinds.count("prw")
     if anti:
-        name = "G-single" if anti == 1 else "G-nonadjacent"
+        name = "G-single" if anti == 1 else several
     else:
         name = "G1c" if "wr" in kinds else "G0"
     return f"{name}-realtime" if "rt" in kinds else name

@@ -38,7 +38,7 @@ from msgspec.structs import replace
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.graph import Graph, Timed
 from nokv.testing.checkers.history import Call
-from nokv.testing.checkers.list_append import CYCLES_SHOWN, Dependency
+from nokv.testing.checkers.list_append import CYCLES_SHOWN, Dependency, cycle_name
 
 WORDS: Final = {
     "ww": "wrote before",
@@ -132,9 +132,4 @@ def _possible(graph: Graph, calls: Sequence[Call], depths: Sequence[int], choice
 def _anomaly(cycle: Sequence[tuple[int, str]], in_words: Callable[[int], str]) -> Anomaly:
     lines = [f"{in_words(number)} {WORDS[kind]}" for number, kind in cycle] + [in_words(cycle[0][0])]
     kinds = [kind for _, kind in cycle]
-    anti = kinds.count("rw") + kinds.count("prw")
-    if anti > 1:
-        name = "G2" if "prw" in kinds else "G2-item"
-    else:
-        name = "G-single" if anti else "G1c" if "wr" in kinds else "G0"
-    return Anomaly(f"{name}-realtime" if "rt" in kinds else name, "\n  ".join(lines))
+    return Anomaly(cycle_name(kinds, several="G2" if "prw" in kinds else "G2-item"), "\n  ".join(lines))

@@ -14,7 +14,7 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._sync.client import Client
 from nokv.testing.cluster import READY_TIMEOUT_S, ClusterError, LocalCluster
 from nokv.testing.faults import is_whole, isolated, suspended
-from nokv.testing.local_node import KINDS, POLL_S, LocalNode, kill_processes
+from nokv.testing.local_node import POLL_S, LocalNode, kill_processes
 from nokv.testing.slow_network import EVERYBODY
 
 SETTINGS: Final = {"chaos.enabled": True}
@@ -90,7 +90,7 @@ class Harness:
 
     def kill_worker(self, node: int, worker: int = 0) -> None:
         """Kill one worker. The supervisor starts a new one."""
-        self._kill(node, "worker", worker)
+        kill_processes([self._node(node).children("worker")[worker]])
 
     def kill_router(self, node: int, router: int | None = None) -> None:
         """Kill all routers of a node, or only the one with this index. The supervisor starts new ones."""
@@ -99,7 +99,7 @@ class Harness:
 
     def kill_manifest(self, node: int) -> None:
         """Kill the manifest process of a node. The supervisor starts a new one."""
-        self._kill(node, "manifest", 0)
+        kill_processes([self._node(node).children("manifest")[0]])
 
     @contextmanager
     def paused(self, node: int) -> Iterator[None]:
@@ -196,7 +196,3 @@ class Harness:
     def _node(self, number: int) -> LocalNode:
         assert number in self.nodes, f"there is no node {number}; there are {self.nodes}"
         return self.cluster.node(number)
-
-    def _kill(self, node: int, kind: str, index: int) -> None:
-        assert kind in KINDS
-        kill_processes([self._node(node).children(kind)[index]])

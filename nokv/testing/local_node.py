@@ -11,6 +11,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -126,12 +127,9 @@ class LocalNode:
         if self._process is None:
             return
         self._ended_by_us = True
-        family = self.processes()
-        for process in family:
-            quietly(process.kill)
+        kill_processes(self.processes())
         self._process.kill()
         self._process.wait()
-        kill_processes(family)
 
     def processes(self) -> list[psutil.Process]:
         """The running processes: the supervisor and its children."""
@@ -201,10 +199,8 @@ def _kind_and_index(process: psutil.Process) -> tuple[str, int] | None:
 
 def quietly(act: Callable[[], None]) -> None:
     """Send a signal to a process that may have ended."""
-    try:
+    with suppress(psutil.NoSuchProcess):
         act()
-    except psutil.NoSuchProcess:
-        return  # it has ended already
 
 
 def is_alive(process: psutil.Process) -> bool:

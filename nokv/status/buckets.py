@@ -5,7 +5,9 @@ buckets, so that the upper end of a bucket is at most a quarter above the true v
 on are counted in the last bucket. Benchmarks use the finer buckets of nokv.cli.bench.histogram.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from typing import Final
 
 from nokv.proto.stats import Histogram
@@ -100,14 +102,8 @@ def mean_us(histogram: Histogram) -> float:
 def at_most(histogram: Histogram, bounds_us: Sequence[int]) -> list[int]:
     """How many values are at or below each bound. The bounds are upper ends of buckets (`upper_us`) in ascending
     order."""
-    found, seen, bucket = [], 0, 0
-    counts = histogram.counts
-    for bound in bounds_us:
-        while bucket < len(counts) and upper_us(bucket) <= bound:
-            seen += counts[bucket]
-            bucket += 1
-        found.append(seen)
-    return found
+    buckets, totals = range(len(histogram.counts)), [0, *accumulate(histogram.counts)]
+    return [totals[bisect_right(buckets, bound, key=upper_us)] for bound in bounds_us]
 
 
 def trimmed(counts: Sequence[int]) -> tuple[int, ...]:

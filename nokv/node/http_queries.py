@@ -65,9 +65,12 @@ def read_pages(
     found: SimpleQueue[tuple[str, StatusPage | None]] = SimpleQueue()
     deadline = time.monotonic() + timeout_ms / 1000
     wanted = {client: page for client, page in addresses.items() if page}
-    for client, page in wanted.items():
-        arguments = (found, client, page, headers or {}, timeout_ms / 1000)
-        threading.Thread(target=_read_into, args=arguments, daemon=True).start()
+
+    def read(client: str) -> None:
+        found.put((client, _read(client, wanted[client], headers or {}, timeout_ms / 1000)))
+
+    for client in wanted:
+        threading.Thread(target=read, args=(client,), daemon=True).start()
     pages = {}
     for _ in wanted:
         try:
@@ -86,16 +89,6 @@ def status_of(page: StatusPage) -> StatusReply:
         for worker in page.own.node.workers
     )
     return msgspec.structs.replace(page.own, node=msgspec.structs.replace(page.own.node, workers=workers))
-
-
-def _read_into(
-    found: "SimpleQueue[tuple[str, StatusPage | None]]",
-    client: str,
-    address: str,
-    headers: Mapping[str, str],
-    timeout_s: float,
-) -> None:
-    found.put((client, _read(client, address, headers, timeout_s)))
 
 
 def _read(client: str, address: str, headers: Mapping[str, str], timeout_s: float) -> StatusPage | None:

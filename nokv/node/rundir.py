@@ -11,6 +11,7 @@ import os
 import stat
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -93,10 +94,8 @@ def clear(path: Path) -> None:
     for name in (*own, *links, ORACLE_LINK_NAME, runtime_settings.FILE_NAME):
         (path / name).unlink(missing_ok=True)
     status_file.clear(path)
-    try:
+    with suppress(OSError):  # it contains files of others
         path.rmdir()
-    except OSError:
-        return  # it contains files of others
 
 
 def _fits(path: Path) -> bool:

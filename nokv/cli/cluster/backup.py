@@ -12,7 +12,7 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -42,7 +42,6 @@ from nokv.cli.common.options import NODES, json_option, prefix_option, table_opt
 from nokv.cli.common.output import counted, duration, emit_json, key_from_argument, range_text
 from nokv.cli.common.paths import LocalPath, SecretFile
 from nokv.cli.common.questions import ask_to_continue, warn, yes_option
-from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import Ts
 from nokv.proto.key_text import encode, escaped
 from nokv.proto.stats import WALL_OFF_MS_MAX
@@ -460,7 +459,8 @@ def _plan_text(plan: RestorePlan) -> str:
 def _emit_restored(folder: Location, done: Restored, plan: RestorePlan, *, dry_run: bool) -> None:
     fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
     counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
-    moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": _ranges_json(done.missing)}
+    missing = [{"start": encode(keys.start), "end": encode(keys.end)} for keys in done.missing]  # empty end: no bound
+    moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": missing}
     planned = {"overwritten": plan.overwritten, "first_deleted": list(map(encode, plan.first_deleted))}
     setup = {"added": _setup_names(plan.setup), "enabled_access": plan.setup.enables_access}
     emit_json("nokv.restore.v1", {**fields, **counts, **moment, **planned, **setup, "dry_run": dry_run})
@@ -513,11 +513,6 @@ def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
         except BaseException:
             clean_up()
             raise
-
-
-def _ranges_json(ranges: Iterable[KeyRange]) -> list[dict[str, str]]:
-    """Ranges of keys, for JSON. An empty end is no bound."""
-    return [{"start": encode(keys.start), "end": encode(keys.end)} for keys in ranges]
 
 
 def run_with_client(connect: Callable[[], "nokv.AsyncClient"], work: Callable[["nokv.AsyncClient"], Awaitable[T]]) -> T:

@@ -16,7 +16,6 @@ from nokv.cli.common.options import json_option, reach_options, stopped_node_opt
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.reach import Cluster, Reach
 from nokv.cli.doctor.data_facts import data_facts
-from nokv.cli.doctor.facts import DataFacts
 from nokv.proto.control import StatusReply, StoreInfo
 from nokv.proto.ids import GROUP_ZERO
 from nokv.proto.region import RegionState
@@ -122,10 +121,6 @@ def stopped(data_dir: Path) -> ManifestRow:
     fault = facts.error or next((f"{part.name}: {part.error}" for part in facts.parts if part.error), "")
     if fault:
         raise CommandError(f"{data_dir}: {fault}", EXIT_DATA_DIR)
-    return _stopped(facts, data_dir)
-
-
-def _stopped(facts: DataFacts, data_dir: Path) -> ManifestRow:
     parts = tuple(
         PartRow(
             part.name,

@@ -123,7 +123,7 @@ def asked_figures(url: str, topology: str, timeout_ms: int) -> dict[str, dict[st
         str(answer.node.store_id): {
             **region_figures(answer, len(cluster.routes)),
             **flat(answer.node),
-            **_summary(answer),
+            **({} if answer.summary is None else flat(answer.summary, "second.")),
             **from_files.get(str(answer.node.store_id), {}),
         }
         for answer in answers.values()
@@ -171,10 +171,6 @@ def region_figures(answer: StatusReply, total: int) -> dict[str, object]:
 def flat(value: msgspec.Struct, prefix: str = "") -> dict[str, object]:
     """A Struct as dotted names with values. Histograms become count, mean and percentiles."""
     return dict(_walk(value, prefix))
-
-
-def _summary(answer: StatusReply) -> dict[str, object]:
-    return {} if answer.summary is None else flat(answer.summary, "second.")
 
 
 def _walk(value: Any, prefix: str) -> Iterator[tuple[str, object]]:

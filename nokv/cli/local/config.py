@@ -20,7 +20,7 @@ from nokv.config import ConfigError, NodeConfig, check, from_json
 from nokv.node import runtime_settings
 from nokv.node.local_nodes import LocalNodeProcess, run_dir_of
 from nokv.node.rundir import EFFECTIVE_NAME
-from nokv.node.settings import Settings, doubts_of, file_layer, load, merge, read_topology, with_changes
+from nokv.node.settings import doubts_of, file_layer, load, merge, read_topology, with_changes
 from nokv.proto.key_text import hex_text, key_text
 from nokv.proto.labels import NO_LABELS, label_doubts, labels_text
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_FINE, EXIT_UNREACHABLE
@@ -63,7 +63,8 @@ def show(
                 "--cluster shows running nodes, so --config and --set have no effect: leave them out"
             )
         return of_cluster.show_nodes(url, topology, as_json=as_json)
-    own = _load(config_path, sets)
+    with exit_on(ConfigError, code=EXIT_CONFIG):
+        own = load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd())
     for text in own.warnings:
         warn(text)
     try:
@@ -320,8 +321,3 @@ def as_toml(values: NodeConfig, origins: Mapping[str, str] | None = None) -> str
 def _toml(value: object) -> str:
     """Encode text, numbers and booleans as TOML, which equals JSON for these types."""
     return json.dumps(value)
-
-
-def _load(config_path: str | None, sets: tuple[str, ...]) -> Settings:
-    with exit_on(ConfigError, code=EXIT_CONFIG):
-        return load(config_path=config_path, environ=os.environ, flags={}, sets=sets, cwd=Path.cwd())

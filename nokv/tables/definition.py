@@ -203,11 +203,11 @@ class Annex(Struct, frozen=True, omit_defaults=True):
 
 class BuildPosition(Struct, frozen=True):
     """How far a build or migration is: up to the encoded primary key `last`, which is the record number `records`.
-    A job counts only the records that it has changed, and stores the encoded arguments of its `selection`."""
+    A job counts only the records that it has changed, and stores its encoded `selection`: call, start and end."""
 
     last: bytes = b""
     records: int = 0
-    selection: bytes | msgspec.UnsetType = msgspec.UNSET
+    selection: tuple[bytes, bytes, bytes] | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def decode(cls, raw: bytes | None) -> Self:

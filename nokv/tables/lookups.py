@@ -19,7 +19,7 @@ from nokv.tables.definition import PERMANENT, BuildPosition
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import Indexer, NewRecord
 from nokv.tables.schema import Schema
-from nokv.tables.visits import Iteration, PageSeries, SelectionChange, changed, is_selected
+from nokv.tables.visits import Iteration, PageSeries, SelectionChange, Update, changed, is_selected
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -55,16 +55,19 @@ class SelectionBase(Generic[T, R]):
     def __bool__(self) -> NoReturn:
         raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
 
-    def _job_position(self, stored: bytes | None) -> BuildPosition:
-        """The position of a job of this selection. Its `start` and `end` may change, as they often follow the clock."""
-        own = values.encode((self._index, self._bounds.prefix, *self._bounds.equal))
-        position = BuildPosition(selection=own) if stored is None else BuildPosition.decode(stored)
-        if position.selection != own:
-            raise UsageError(f"the job of {self!r} was begun with another index or other values: use a new name")
+    def _job_position(self, stored: bytes | None, function: Update[R] | None) -> BuildPosition:
+        """The position of a job of this selection. Its range may move, as `start` and `end` often follow the clock."""
+        bounds = self._bounds
+        call = values.encode((function is None, self._index, bounds.prefix, *bounds.equal))
+        low, high = (values.encode(() if one is None else values.columns_of(one)) for one in (bounds.start, bounds.end))
+        position = BuildPosition(selection=(call, low, high)) if stored is None else BuildPosition.decode(stored)
+        first = position.selection or (b"", b"", b"")
+        if first != (call, low, high) and (first[0] != call or KeyRange(low, high).within(*first[1:]).is_empty):
+            raise UsageError(f"the job of {self!r} was begun with another method or selection: use a new name")
         return position
 
     def _changes(
-        self, change: SelectionChange[R], stored: Mapping[bytes, bytes]
+        self, change: SelectionChange[R], stored: Mapping[bytes, bytes], written: Callable[[bytes], object]
     ) -> tuple[dict[bytes, NewRecord[R]], list[bytes]]:
         """The puts, or without a function the deletes, for those `stored` records that are still selected."""
         schema, records = self._schema, {}
@@ -80,8 +83,10 @@ class SelectionBase(Generic[T, R]):
                 self._on_error(error)
         if (function := change.function) is None:
             return {}, list(records)
-        began_s = time.monotonic()
+        began_s, before = time.monotonic(), list(map(written, stored))
         puts = {primary: changed(schema, function, primary, record) for primary, record in records.items()}
+        if list(map(written, stored)) != before:  # the puts would undo that write
+            raise UsageError("the function of update has written a selected record: write it after the update")
         change.record_s = (time.monotonic() - began_s) / len(puts) if puts else change.record_s
         return puts, []
 

@@ -102,7 +102,7 @@ def test_a_complete_job_warns_that_it_changes_nothing(users: Users, caplog: pyte
     users.scan().update(older, job="older")
     assert not caplog.text
 
-    assert users.scan().delete(job="older") == users.scan().count() == COUNT
+    assert users.scan().update(older, job="older") == sum(changes(users)) == COUNT
     assert "already complete" in caplog.text
 
 
@@ -119,11 +119,48 @@ def test_another_selection_cannot_use_up_a_job(users: Users) -> None:
         users.find("place", "Oslo").update(older, job="older", on_progress=crash_after(5))
 
     for other in (users.find("place", "Rome"), users.find("place", prefix="Oslo"), users.find("email", "Oslo")):
-        with pytest.raises(nokv.UsageError, match="begun with another index or other values"):
+        with pytest.raises(nokv.UsageError, match="begun with another"):
             other.update(older, job="older")
+    with pytest.raises(nokv.UsageError, match="begun with another"):
+        users.find("place", "Oslo").delete(job="older")
 
     assert users.find("place", "Oslo", end=1000).update(older, job="older") == COUNT
     assert changes(users) == [1] * COUNT
+
+
+def test_a_job_continues_only_in_a_range_that_overlaps_its_first_range(users: Users) -> None:
+    with pytest.raises(ZeroDivisionError):
+        users.scan(start=10, end=20).update(older, job="older", on_progress=crash_after(4))
+
+    for other in (users.scan(end=10), users.scan(start=20), users.scan(start=20, end=30)):
+        with pytest.raises(nokv.UsageError, match="begun with another"):
+            other.update(older, job="older")
+
+    assert users.scan(start=11, end=21).update(older, job="older") == 11
+    assert changes(users) == [0] * 10 + [1] * 11 + [0] * 9
+    assert users.scan(start=5, end=5).update(older, job="empty") == 0
+
+
+def test_an_update_does_not_undo_a_write_of_its_function(db: MemoryClient, users: Users) -> None:
+    with db.begin() as tx:
+        table = users.on(tx)
+
+        def remove_next(user: User) -> None:
+            table.delete(user.id + 1)
+
+        with pytest.raises(nokv.UsageError, match="has written a selected record"):
+            table.scan(end=2).update(remove_next)
+        assert table.scan(start=10, end=11).update(remove_next) == 1
+
+    assert not users.get_many([1, 11])
+    assert_correct(users)
+
+
+def test_an_interrupted_update_tells_how_many_records_it_has_changed(users: Users) -> None:
+    with pytest.raises(KeyboardInterrupt) as caught:
+        users.scan().update(older, on_progress=Mock(side_effect=KeyboardInterrupt))
+
+    assert f"have changed {sum(changes(users))} records" in caught.value.__notes__[0]
 
 
 def test_of_two_selections_that_begin_a_job_at_once_only_one_gets_it(users: Users) -> None:
@@ -134,7 +171,7 @@ def test_of_two_selections_that_begin_a_job_at_once_only_one_gets_it(users: User
             pending.pop()()
         return older(user)
 
-    with pytest.raises(nokv.UsageError, match="begun with another index or other values"):
+    with pytest.raises(nokv.UsageError, match="begun with another"):
         users.find("place", "Oslo").update(older_beside_another_call, job="older")
     assert not any(changes(users))
 

@@ -135,7 +135,7 @@ class Selection(SelectionBase[Target, R]):
 
         Raises:
             UsageError: as for the table's `update`; this is a snapshot, or a transaction with a `job`; or the job was
-                begun with another index, other values or another `prefix`.
+                begun by the other method, or with another index, value or `prefix`, or with a separate range.
         """
         return self._change(checked_function(function), job, on_progress)
 
@@ -158,7 +158,7 @@ class Selection(SelectionBase[Target, R]):
         try:
             while True:
                 try:
-                    if (position := self._job_position(db.get(key))).last == END:
+                    if (position := self._job_position(db.get(key), function)).last == END:
                         if change is None:
                             log.warning("the job %r of %r was already complete: use a new name for new work", job, self)
                         return position.records
@@ -171,7 +171,7 @@ class Selection(SelectionBase[Target, R]):
                     failures += 1
                     if failures > FAILED_READS_MAX or is_disk_full(error):
                         raise
-        except Exception as error:
+        except BaseException as error:
             remedy = "The same job continues after them." if job else "Without a job, a new call changes them again."
             if done:
                 error.add_note(f"Earlier batches have changed {done} records. {remedy}")
@@ -182,7 +182,7 @@ class Selection(SelectionBase[Target, R]):
                     db.delete(key)
 
     def _write_batch(self, change: SelectionChange[R], key: bytes, tx: Txn, size: int) -> Reached:
-        position = self._job_position(tx.get(key))
+        position = self._job_position(tx.get(key), change.function)
         primaries, last = change.batch_after(position.last, size >> (tx.attempt - 1), BATCH_BYTES)
         done = position.records + self._write_part(tx, change, primaries, None)
         tx.put(key, BuildPosition(last, done, position.selection).encode())
@@ -196,7 +196,8 @@ class Selection(SelectionBase[Target, R]):
         found = tx.lookup(Query([*wanted, key], stable=key), isolation="snapshot")  # `write` protects its records
         self._follow(tx, found.values[key])
         prepare(tx, schema, schema.definition(found.values[key]), ())
-        return write(tx, schema, *self._changes(change, found.present(wanted)), None, "keep_ttl", postponed=later)
+        puts, deletes = self._changes(change, found.present(wanted), tx.writes.written)
+        return write(tx, schema, puts, deletes, None, "keep_ttl", postponed=later)
 
     def _visit_keys(self, visit: Callable[[bytes], object] | None) -> int:
         """Count the entries in one snapshot, and pass their encoded primary keys to `visit`."""

@@ -6,6 +6,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from random import Random
 
@@ -291,3 +292,14 @@ def test_a_copy_warns_when_its_event_loop_ends_and_continues_after_a_refresh(
         asyncio.run(cache.refresh())
         assert cache == {"ada": age}
     asyncio.run(cache.close())
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore:coroutine .* never awaited")
+def test_a_copy_can_be_closed_after_a_loop_that_has_not_cancelled_its_tasks() -> None:
+    cache = AsyncCachedSpace(AsyncMemoryClient().space(b"age:", key=nokv.Utf8(), value=nokv.Json(int)))
+    with closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(cache.start())
+        loop.run_until_complete(cache.refresh())
+
+    asyncio.run(cache.close())
+    assert cache == {}

@@ -134,7 +134,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         notice_fork()
         if self._helper is not None:
             self._helper.end()
-            if self._changes is not None:
+            if self._changes is not None and not self._helper.has_lost_loop():
                 self._changes.close()
             await self._helper.join()
 

@@ -51,10 +51,9 @@ class SlowNetwork:
                 task = asyncio.current_task()
                 assert task is not None
                 self._connections.add(task)
-                try:
+                task.add_done_callback(self._connections.discard)
+                with suppress(asyncio.CancelledError):  # Python 3.11 logs the cancellation by `close` as an error
                     await self._serve(reader, writer, node, target_port, for_nodes)
-                finally:
-                    self._connections.discard(task)
 
             self._servers.append(await asyncio.start_server(accept, "127.0.0.1", port, limit=CHUNK_BYTES))
 

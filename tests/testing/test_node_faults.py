@@ -69,6 +69,16 @@ def test_a_relay_delays_both_directions_and_keeps_all_data_in_order(echo: int) -
     lease.close()
 
 
+def test_closing_the_relays_logs_no_error_for_an_open_connection(echo: int, caplog: pytest.LogCaptureFixture) -> None:
+    lease, network = PortLease(1), SlowNetwork(lambda *_ports: 1)
+    network.relay(lease.ports[0], 2, echo, for_nodes=False)
+    with socket.create_connection(("127.0.0.1", lease.ports[0])) as connection:
+        round_trip_s(connection)
+        network.close()
+    lease.close()
+    assert not caplog.text
+
+
 def test_closing_the_relays_ends_a_connection_that_is_just_being_accepted(echo: int) -> None:
     lease = PortLease(1)
     for _ in range(50):

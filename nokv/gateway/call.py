@@ -82,14 +82,14 @@ class SessionState:
         self._queue_bytes = 0
         self._queue_database = DEFAULT
         self._is_aborted = False
-        self._watched: dict[bytes, KeyState] = {}
+        self.watched: dict[bytes, KeyState] = {}
         self._watched_bytes = 0
 
     @property
     def state_bytes(self) -> int:
         """About the memory that the connection keeps between its requests."""
         names_bytes = len(self.name) + len(self.library) + len(self.library_version) + self.subscriber.size_bytes
-        return names_bytes + (self._queue_bytes if self.queue else 0) + (self._watched_bytes if self._watched else 0)
+        return names_bytes + (self._queue_bytes if self.queue else 0) + (self._watched_bytes if self.watched else 0)
 
     @property
     def server_address(self) -> tuple[str, int]:
@@ -119,7 +119,7 @@ class SessionState:
             "sub": len(topics) - patterns,
             "psub": patterns,
             "multi": queued,
-            "watch": len(self._watched),
+            "watch": len(self.watched),
             # redis-py 5 cannot parse a line without these fields
             **dict.fromkeys(("idle", "qbuf", "qbuf-free", "argv-mem", "obl", "oll", "omem", "tot-mem"), 0),
             "user": self.login.name,

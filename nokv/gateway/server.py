@@ -362,7 +362,7 @@ class Connection(asyncio.Protocol):
                 if self._timer.is_closed:
                     return
                 if not requests.pending_bytes and session.queue is None:
-                    self._effects = 0
+                    self._effects = READS if session.watched else 0  # a client repeats all steps from its WATCH on
                 await self._next_change(patience_s)
 
     def _next_change(self, patience_s: float | None) -> Awaitable[None]:

@@ -255,7 +255,7 @@ class Session(SessionState):
         except CommandError as error:
             reply = self._refused(name, error)
             if name == b"EXEC":
-                self.queue, self._watched = None, {}
+                self.queue, self.watched = None, {}
                 return ErrorReply(f"EXECABORT Transaction discarded because of: {reply.removeprefix('ERR ')}")
             if self.queue is not None:
                 self.queue, self._is_aborted = [], True
@@ -311,10 +311,10 @@ class Session(SessionState):
         return OK
 
     async def _exec(self, _request: Request) -> Reply:
-        queue, watched = self.queue, self._watched
+        queue, watched = self.queue, self.watched
         if queue is None:
             raise CommandError("ERR EXEC without MULTI")
-        self.queue, self._watched = None, {}
+        self.queue, self.watched = None, {}
         if self._is_aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         requests = [request for request, _database in queue]
@@ -332,7 +332,7 @@ class Session(SessionState):
     async def _discard(self, _request: Request) -> Reply:
         if self.queue is None:
             raise CommandError("ERR DISCARD without MULTI")
-        self.queue, self._watched = None, {}
+        self.queue, self.watched = None, {}
         return OK
 
     async def _watch(self, request: Request) -> Reply:
@@ -347,16 +347,16 @@ class Session(SessionState):
         except nokv.NokvError as error:
             self.metrics.errors += 1
             return self.login.shown(error_reply(error))
-        if not self._watched:
+        if not self.watched:
             self._watched_bytes = 0
         for key, state in found.items():
-            if key not in self._watched:
-                self._watched[key] = state
+            if key not in self.watched:
+                self.watched[key] = state
                 self._watched_bytes += len(key) + len(state.value or b"") + 2 * OBJECT_BYTES
         return OK
 
     async def _unwatch(self, _request: Request) -> Reply:
-        self._watched = {}
+        self.watched = {}
         return OK
 
     async def _auth(self, request: Request) -> Reply:
@@ -416,7 +416,7 @@ class Session(SessionState):
         }
 
     async def _reset(self, _request: Request) -> Reply:
-        self.queue, self._watched = None, {}
+        self.queue, self.watched = None, {}
         self.protocol, self.database, self.name = 2, DEFAULT, b""
         self.commands.services.channels.remove(self.subscriber)
         self.login.log_out()

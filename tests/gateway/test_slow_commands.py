@@ -125,6 +125,19 @@ async def test_redis_py_waits_if_a_repetition_would_have_another_result(outage, 
             assert await asyncio.to_thread(call, db) == reply
 
 
+async def test_redis_py_waits_for_a_plain_set_that_depends_on_a_watched_key(outage):
+    async with serving() as (port, metrics):
+        with redis.Redis(port=port, socket_timeout=TIMEOUT_S) as db, db.pipeline() as pipeline:
+            outage.opened.set()
+            await asyncio.to_thread(pipeline.watch, "n")
+            pipeline.multi()
+            outage.opened.clear()
+            asyncio.get_running_loop().call_later(2 * TIMEOUT_S, outage.opened.set)
+
+            assert await asyncio.to_thread(pipeline.set("n", 1).execute) == [True]
+        assert metrics.accepted == 1
+
+
 async def test_redis_py_waits_for_a_read_behind_the_answered_write_of_its_pipeline(monkeypatch):
     gate, length = Gate(), COMMANDS[b"LLEN"]
     monkeypatch.setitem(COMMANDS, b"LLEN", length._replace(run=gate.behind(length.run)))

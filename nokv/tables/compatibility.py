@@ -253,7 +253,8 @@ def _may_be_alike(*fields: TypeField) -> bool:
 
 
 def _without_limits(text: str) -> str:
-    return re.sub(r"\(\w+=.*?\)(?=$|[] ,(])", "", text)
+    quoted = r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'"""  # a constant or a pattern, which may have parentheses
+    return re.sub(rf"({quoted})|\(\w+=(?:{quoted}|[^)])*\)", r"\1", text)
 
 
 def _are_unrelated(one: Step, other: Step) -> bool:

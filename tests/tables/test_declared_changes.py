@@ -201,7 +201,7 @@ def test_a_release_that_restarted_during_a_rollout_gives_a_warning_and_stops_no_
     assert "'old' has no default" in caplog.text
 
 
-@pytest.mark.parametrize("limit", [Meta(max_length=3), Meta(max_length=9), Meta(pattern="^(a|b)$")])
+@pytest.mark.parametrize("limit", [Meta(max_length=3), Meta(max_length=9), Meta(pattern=r"^(\d)( 'a)*$")])
 def test_a_changed_limit_gives_a_warning_and_stops_no_release(db, caplog, limit):
     started(db, record(("names", list[Annotated[str, Meta(max_length=5)]])))
     new = declared(db, record(("names", list[Annotated[str, limit]])))

@@ -70,7 +70,9 @@ class Description:
             inner = prefix + "*." * (member.name == "dict")
             parts = [self._texts(one, inner, (*outer, id(one))) for one in member.parts if id(one) not in outer]
             elements = ", ".join(map(" | ".join, parts))
-            limits = ", ".join(f"{name}={value}" for name, value in member.limits.items())
+            limits = ", ".join(
+                f"{name}={repr(str(value)) if name == 'pattern' else value}" for name, value in member.limits.items()
+            )
             texts.add(member.name + (elements and f"[{elements}]") + (limits and f"({limits})"))
         return tuple(sorted(texts))
 

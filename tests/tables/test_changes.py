@@ -1,5 +1,6 @@
 """`update` and `delete` of a selection, and writes of more records than one plan has."""
 
+import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -341,3 +342,16 @@ def test_an_index_that_waits_for_a_migration_selects_each_record_once(db: Memory
             assert table.find("new", start=11).update(older) == 40
 
     assert [user.age for user in old.scan()] == [*range(10), *range(110, 150)]
+
+
+@pytest.mark.parametrize("source", [lambda buffer: buffer, iter], ids=["list", "iterator"])
+async def test_put_many_stores_the_records_that_its_source_had_at_the_call(source: Callable[..., Any]) -> None:
+    buffer = [{"id": number} for number in range(1500)]
+    async with AsyncMemoryClient() as db:
+        table = nokv.AsyncTable(db, "events", nokv.Json(dict[str, int]), key="id")
+        await table.create()
+        asyncio.get_running_loop().call_soon(buffer.clear)
+
+        await table.put_many(source(buffer))
+
+        assert await table.count() == 1500

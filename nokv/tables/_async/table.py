@@ -4,7 +4,7 @@ On a client, each write is a transaction of its own, which is repeated after a c
 part of this transaction.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
@@ -441,10 +441,12 @@ class AsyncTable(AsyncView, Generic[K, R]):
     async def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
         schema, puts = self._schema, {}
-        for count, record in enumerate(map(schema.encoded, records), 1):
+        # Other tasks may change the source during a pause. An iterator may reuse one object, so it cannot be copied.
+        may_pause = isinstance(records, Sized) and not isinstance(self._target, AsyncSnapshot)
+        for count, record in enumerate(map(schema.encoded, tuple(records) if may_pause else records), 1):
             puts[record.primary] = record
-            if not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
-                await self._target._net.sleep(0)
+            if may_pause and not count % PART_RECORDS:
+                await cast("AsyncClient | AsyncTxn", self._target)._net.sleep(0)
         deletes = list(map(schema.key.encode, keys))
         if keys:
             await self._check_keys(keys)

@@ -2,7 +2,7 @@
 # fmt: off
 # ruff: noqa
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
@@ -439,10 +439,12 @@ class Table(View, Generic[K, R]):
     def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
         schema, puts = self._schema, {}
-        for count, record in enumerate(map(schema.encoded, records), 1):
+        # Other tasks may change the source during a pause. An iterator may reuse one object, so it cannot be copied.
+        may_pause = isinstance(records, Sized) and not isinstance(self._target, Snapshot)
+        for count, record in enumerate(map(schema.encoded, tuple(records) if may_pause else records), 1):
             puts[record.primary] = record
-            if not count % PART_RECORDS and not isinstance(self._target, Snapshot):
-                self._target._net.sleep(0)
+            if may_pause and not count % PART_RECORDS:
+                cast("Client | Txn", self._target)._net.sleep(0)
         deletes = list(map(schema.key.encode, keys))
         if keys:
             self._check_keys(keys)

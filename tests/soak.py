@@ -46,7 +46,9 @@ STEP_S_MAX = 1200.0
 """Limit for one command. Most commands take less than a minute, so one that exceeds the limit hangs."""
 LOAD_S_MAX = 2400.0
 """Limit for a simulation with `--load`, which needs up to 17 minutes of CPU time and shares its core with the other
-lane. The simulation has its own limits in virtual time. The tests of all releases get this limit too."""
+lane. The simulation has its own limits in virtual time."""
+RELEASED_S_MAX = 5400.0
+"""Limit for the tests of all releases, which take about an hour beside the other lanes."""
 NO_TESTS = 5
 """Exit code of pytest if a file has no test of the chosen kind."""
 SHOWN_LINES = 60
@@ -319,7 +321,8 @@ def run(kind: str, command: Command) -> bool | None:
     """Run a command and print one line about it. If the command fails, print its output and how to repeat it. Returns
     whether it passed, or None if it was skipped."""
     began = time.monotonic()
-    code, output = run_limited(command, LOAD_S_MAX if "--load" in command or command == RELEASED_TESTS else STEP_S_MAX)
+    limit_s = RELEASED_S_MAX if command == RELEASED_TESTS else LOAD_S_MAX if "--load" in command else STEP_S_MAX
+    code, output = run_limited(command, limit_s)
     if code == SKIPPED:
         reason = output.strip().rpartition("\n")[2]
         print(f"skip   {kind}: {shlex.join(command)}: {reason}", flush=True)

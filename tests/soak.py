@@ -47,14 +47,15 @@ STEP_S_MAX = 1200.0
 LOAD_S_MAX = 2400.0
 """Limit for a simulation with `--load`, which needs up to 17 minutes of CPU time and shares its core with the other
 lane. The simulation has its own limits in virtual time."""
-RELEASED_S_MAX = 5400.0
-"""Limit for the tests of all releases, which take about an hour beside the other lanes."""
 NO_TESTS = 5
 """Exit code of pytest if a file has no test of the chosen kind."""
 SHOWN_LINES = 60
 """Number of lines that are printed of the output of a failed command."""
 CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
 RELEASED_TESTS = (".venv/bin/python", "-m", "tests.released")
+REDIS_COPY = (".venv/bin/python", "-m", "ops.bench.copy_redis")
+LONGER_S_MAX = {RELEASED_TESTS: 5400.0, REDIS_COPY: 2400.0}
+"""Limits for the commands that take about an hour and 25 minutes beside the other lanes."""
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
 SMALL_GROWTH = ("--megabytes=24", "--split-mib=2", "--rate=50", "--quiet-s=10", "--watch-s=0")
@@ -234,7 +235,7 @@ def backlogs(_rng: Random) -> Iterator[Command]:
 
 def redis_copy(_rng: Random) -> Iterator[Command]:
     """Copy a Redis with a million keys, with an interruption."""
-    yield ".venv/bin/python", "-m", "ops.bench.copy_redis"
+    yield REDIS_COPY
 
 
 def long_computations(rng: Random) -> Iterator[Command]:
@@ -321,7 +322,7 @@ def run(kind: str, command: Command) -> bool | None:
     """Run a command and print one line about it. If the command fails, print its output and how to repeat it. Returns
     whether it passed, or None if it was skipped."""
     began = time.monotonic()
-    limit_s = RELEASED_S_MAX if command == RELEASED_TESTS else LOAD_S_MAX if "--load" in command else STEP_S_MAX
+    limit_s = LONGER_S_MAX.get(command, LOAD_S_MAX if "--load" in command else STEP_S_MAX)
     code, output = run_limited(command, limit_s)
     if code == SKIPPED:
         reason = output.strip().rpartition("\n")[2]

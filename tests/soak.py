@@ -54,8 +54,9 @@ SHOWN_LINES = 60
 CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
 RELEASED_TESTS = (".venv/bin/python", "-m", "tests.released")
 REDIS_COPY = (".venv/bin/python", "-m", "ops.bench.copy_redis")
-LONGER_S_MAX = {RELEASED_TESTS: 5400.0, REDIS_COPY: 2400.0}
-"""Limits for the commands that take about an hour and 25 minutes beside the other lanes."""
+KNOWN_SEEDS = (".venv/bin/pytest", "-q", "-m", "soak", "tests/sim/test_seeds.py")
+LONGER_S_MAX = {RELEASED_TESTS: 5400.0, REDIS_COPY: 2400.0, KNOWN_SEEDS: 3600.0}
+"""Limits for the commands that take more than STEP_S_MAX beside the other lanes on two cores."""
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
 SMALL_GROWTH = ("--megabytes=24", "--split-mib=2", "--rate=50", "--quiet-s=10", "--watch-s=0")
@@ -202,8 +203,8 @@ def released(_rng: Random) -> Iterator[Command]:
 
 def known_seeds(_rng: Random) -> Iterator[Command]:
     """Run the simulator's fixed seeds and search for all planted bugs. Every commit runs only some of them."""
-    for file in ("tests/sim/test_seeds.py", "tests/sim/impairments/test_availability.py"):
-        yield ".venv/bin/pytest", "-q", "-m", "soak", file
+    yield KNOWN_SEEDS
+    yield ".venv/bin/pytest", "-q", "-m", "soak", "tests/sim/impairments/test_availability.py"
     yield ".venv/bin/pytest", "-q", "tests/sim/mutants/test_mutants.py::test_a_planted_bug_is_found"
 
 

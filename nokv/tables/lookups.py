@@ -12,9 +12,8 @@ from typing import Any, Final, Generic, NoReturn, TypeVar
 from nokv.client.errors import UsageError
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
-from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables import values
-from nokv.tables.bounds import Bounds, selected
+from nokv.tables.bounds import Bounds, Selected
 from nokv.tables.definition import PERMANENT, BuildPosition
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import Indexer, NewRecord
@@ -30,24 +29,13 @@ _DIGEST_BYTES: Final = 6
 class SelectionBase(Generic[T, R]):
     """Records of the type R, which are read through a client, transaction or snapshot of the type T."""
 
-    def __init__(
-        self,
-        target: T,
-        schema: Schema[Any, R],
-        index: str | None,
-        bounds: Bounds,
-        *,
-        reverse: bool,
-        errors: OnCodecError = "strict",
-    ) -> None:
-        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
-        self._target = target
-        self._schema = schema
-        self._index = index
-        self._bounds = bounds
-        self._reverse = reverse
-        self._on_error: Callable[[RecordError], object] = codec_error_handler(errors)
-        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
+    _target: T
+    _schema: Schema[Any, R]
+    _index: str | None
+    _bounds: Bounds
+    _reverse: bool
+    _on_error: Callable[[RecordError], object]
+    _selected: Selected
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"

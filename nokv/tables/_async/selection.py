@@ -7,11 +7,12 @@ error, and every record has the value under which it was found.
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from uuid import uuid4
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
+from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.connections.async_net import across_loops
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError, is_disk_full
@@ -20,17 +21,18 @@ from nokv.client.lookup import NO_RANGE, Query
 from nokv.client.priority import draining, low_priority
 from nokv.client.results import KV
 from nokv.client.routing.key_range import successor
+from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._async.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
 from nokv.tables._async.walks import Walk, sample
 from nokv.tables._async.writes import prepare, write, write_in_parts
-from nokv.tables.bounds import Row, selected, type_probes
+from nokv.tables.bounds import Bounds, Row, selected, type_probes
 from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import subject
 from nokv.tables.indexes import UNSEEN, Order
 from nokv.tables.lookups import Search, SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
-from nokv.tables.schema import log
+from nokv.tables.schema import Schema, log
 from nokv.tables.visits import (
     END,
     PAGE_SERIES,
@@ -62,6 +64,25 @@ class AsyncSelection(SelectionBase[Target, R]):
         RecordError: a record cannot be decoded, and `errors` is "strict".
         NokvError: a request has failed.
     """
+
+    def __init__(
+        self,
+        target: AsyncReadable,
+        schema: Schema[Any, R],
+        index: str | None,
+        bounds: Bounds,
+        *,
+        reverse: bool,
+        errors: OnCodecError = "strict",
+    ) -> None:
+        """`index` None: the primary key. Raises UsageError, TypeError or CodecError if an argument is invalid."""
+        self._target = cast("Target", target)
+        self._schema = schema
+        self._index = index
+        self._bounds = bounds
+        self._reverse = reverse
+        self._on_error = codec_error_handler(errors)
+        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
 
     @across_loops
     async def __aiter__(self) -> AsyncIterator[R]:

@@ -20,6 +20,7 @@ For values there are also `Counter` (decimal text, as used by `add`, `min` and `
 - Decoding never executes code from the data.
 """
 
+import json
 import math
 import struct
 import warnings
@@ -367,6 +368,13 @@ _NOT_FINITE: Final = "stores NaN or infinity as null, which is read as None"
 _MERGED_KEYS: Final = 'stores a dict with keys such as 1 and "1", of which only the last one is read'
 
 
+def _has_duplicate_keys(data: bytes) -> bool:
+    """Whether an object in a JSON text has a key twice. This is slow, so the caller first compares lengths."""
+    objects: list[list[tuple[str, object]]] = []
+    json.loads(data, object_pairs_hook=objects.append)
+    return any(len(dict(pairs)) < len(pairs) for pairs in objects)
+
+
 class Json(_Typed[T]):
     """JSON of values of the type `kind`, e.g. `Json(dict[str, int])`, a msgspec Struct, a dataclass or a pydantic
     model. Other programs can read it. JSON has no NaN and no infinity: they are refused for a declared float, and else
@@ -388,7 +396,7 @@ class Json(_Typed[T]):
         losses = set()
         with suppress(*_FAILURES, ArithmeticError, TypeError):
             if self._unreported and read != value:
-                if len(self._encode_untyped(msgspec.json.decode(data))) < len(data):
+                if len(self._encode_untyped(msgspec.json.decode(data))) < len(data) and _has_duplicate_keys(data):
                     losses.add(_MERGED_KEYS)
                 parts = leaves(value) if b"null" in data else ()
                 if any(isinstance(part, float) and not math.isfinite(part) for _path, part in parts):

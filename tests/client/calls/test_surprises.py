@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import is_dataclass, make_dataclass
 from typing import Any
 
+import msgspec
 import pytest
 
 import nokv
@@ -56,6 +57,12 @@ def test_json_warns_once_about_a_loss_in_a_part_without_a_type(kind, data, text)
     with pytest.warns(RuntimeWarning, match=text) as caught:
         assert codec.encode(value) == codec.encode(value)
     assert len(caught) == 1
+
+
+@pytest.mark.parametrize("text", [b'{ "a": 1 }', b"1.500", rb'"\u0041"'])
+def test_json_does_not_warn_about_raw_text_that_has_a_shorter_form(text, recwarn) -> None:
+    assert nokv.Json(dict).encode({"a": msgspec.Raw(text)}) == b'{"a":%s}' % text
+    assert not recwarn
 
 
 def test_json_does_not_warn_about_none_or_converted_keys(recwarn) -> None:

@@ -201,13 +201,21 @@ class Annex(Struct, frozen=True, omit_defaults=True):
         return structs.replace(stored, dropped=dropped)
 
 
+class JobSelection(Struct, frozen=True, array_like=True):
+    """The encoded arguments with which a job has begun. `call` has the method, the index, the prefix and the values."""
+
+    call: bytes
+    start: bytes
+    end: bytes
+
+
 class BuildPosition(Struct, frozen=True):
     """How far a build or migration is: up to the encoded primary key `last`, which is the record number `records`.
-    A job counts only the records that it has changed, and stores its encoded `selection`: call, start and end."""
+    A job counts only the records that it has changed, and stores its `selection`."""
 
     last: bytes = b""
     records: int = 0
-    selection: tuple[bytes, bytes, bytes] | msgspec.UnsetType = msgspec.UNSET
+    selection: JobSelection | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def decode(cls, raw: bytes | None) -> Self:

@@ -14,11 +14,11 @@ from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange
 from nokv.tables import values
 from nokv.tables.bounds import Bounds, Selected
-from nokv.tables.definition import PERMANENT, BuildPosition
+from nokv.tables.definition import PERMANENT, BuildPosition, JobSelection
 from nokv.tables.errors import PageTokenError, RecordError, subject
 from nokv.tables.indexes import Indexer, NewRecord
-from nokv.tables.schema import Schema
-from nokv.tables.visits import Iteration, PageSeries, SelectionChange, Update, changed, is_selected
+from nokv.tables.schema import Schema, log
+from nokv.tables.visits import END, Iteration, PageSeries, SelectionChange, Update, changed, is_selected
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -43,15 +43,24 @@ class SelectionBase(Generic[T, R]):
     def __bool__(self) -> NoReturn:
         raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
 
-    def _job_position(self, stored: bytes | None, function: Update[R] | None) -> BuildPosition:
-        """The position of a job of this selection. Its range may move, as `start` and `end` often follow the clock."""
+    def _job_position(self, stored: bytes | None, function: Update[R] | None, warn_as: str | None) -> BuildPosition:
+        """The position of a job of this selection. Its range may move, as `start` and `end` often follow the clock.
+
+        With the job's name in `warn_as`, it logs a warning if the position leaves out selected records.
+        """
         bounds = self._bounds
         call = values.encode((function is None, self._index, bounds.prefix, *bounds.equal))
         low, high = (values.encode(() if one is None else values.columns_of(one)) for one in (bounds.start, bounds.end))
-        position = BuildPosition(selection=(call, low, high)) if stored is None else BuildPosition.decode(stored)
-        first = position.selection or (b"", b"", b"")
-        if first != (call, low, high) and (first[0] != call or KeyRange(low, high).within(*first[1:]).is_empty):
+        own, wanted = JobSelection(call, low, high), KeyRange(low, high)
+        position = BuildPosition(selection=own) if stored is None else BuildPosition.decode(stored)
+        first = position.selection or JobSelection(b"", b"", b"")
+        shared = wanted.within(first.start, first.end)
+        if first != own and (first.call != call or shared.is_empty):
             raise UsageError(f"the job of {self!r} was begun with another method or selection: use a new name")
+        if warn_as and position.last == END:
+            log.warning("the job %r of %r was already complete: use a new name for new work", warn_as, self)
+        elif warn_as and shared != wanted:
+            log.warning("the job %r of %r may skip records outside the range with which it has begun", warn_as, self)
         return position
 
     def _changes(

@@ -142,6 +142,18 @@ def test_a_job_continues_only_in_a_range_that_overlaps_its_first_range(users: Us
     assert users.scan(start=5, end=5).update(older, job="empty") == 0
 
 
+@pytest.mark.parametrize(
+    ("start", "end", "warnings"), [(10, 20, 0), (11, 19, 0), (9, 20, 1), (10, 21, 1), (None, None, 1)]
+)
+def test_a_job_warns_once_if_it_continues_in_a_wider_range(users: Users, caplog, start, end, warnings) -> None:
+    with pytest.raises(ZeroDivisionError):
+        users.scan(start=10, end=20).update(older, job="older", on_progress=crash_after(4))
+
+    users.scan(start=start, end=end).update(older, job="older")
+
+    assert caplog.text.count("may skip records") == warnings
+
+
 def test_an_update_does_not_undo_a_write_of_its_function(db: MemoryClient, users: Users) -> None:
     with db.begin() as tx:
         table = users.on(tx)

@@ -32,7 +32,7 @@ from nokv.tables.errors import subject
 from nokv.tables.indexes import UNSEEN, Order
 from nokv.tables.lookups import Search, SelectionBase
 from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
-from nokv.tables.schema import Schema, log
+from nokv.tables.schema import Schema
 from nokv.tables.visits import (
     END,
     PAGE_SERIES,
@@ -177,14 +177,13 @@ class AsyncSelection(SelectionBase[Target, R]):
         if not isinstance(db, AsyncClient):
             raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
         key = self._schema.layout.job_position(uuid4().hex if job is None else job)
-        done, failures, change = 0, 0, None
+        done, failures, warn_as = 0, 0, job
         try:
             while True:
                 try:
-                    if (position := self._job_position(await db.get(key), function)).last == END:
-                        if change is None:
-                            log.warning("the job %r of %r was already complete: use a new name for new work", job, self)
+                    if (position := self._job_position(await db.get(key), function, warn_as)).last == END:
                         return position.records
+                    warn_as = None  # only the position that the call has found at its start can surprise
                     with low_priority():
                         await self._visit_keys((change := SelectionChange(function, position)).add)
                     async for reached in commit_batches(db, partial(self._write_batch, change, key)):
@@ -205,7 +204,7 @@ class AsyncSelection(SelectionBase[Target, R]):
                     await db.delete(key)
 
     async def _write_batch(self, change: SelectionChange[R], key: bytes, tx: AsyncTxn, size: int) -> Reached:
-        position = self._job_position(await tx.get(key), change.function)
+        position = self._job_position(await tx.get(key), change.function, warn_as=None)
         primaries, last = change.batch_after(position.last, size >> (tx.attempt - 1), BATCH_BYTES)
         done = position.records + await self._write_part(tx, change, primaries, None)
         await tx.put(key, BuildPosition(last, done, position.selection).encode())

@@ -161,7 +161,7 @@ def observed(target: str, describe: Describe, **names: str | None) -> Callable[[
 
 
 def _wrapped(method: Callable[..., Any], target: str, describe: Describe, name: str) -> object:
-    """A test double of a program may lack the target or its hooks."""
+    """A method that reports its calls to the observers. A program's test double may lack the target or its hooks."""
 
     def blocking(self: object, /, *args: object, **kwargs: object) -> object:
         if not (hooks := getattr(getattr(self, target, None), "_hooks", None)):

@@ -34,7 +34,7 @@ class AsyncHelper:
         """The loop's clock, in seconds. It only moves forward."""
         return self._loop.time()
 
-    def has_lost_loop(self) -> bool:
+    def is_loop_closed(self) -> bool:
         """Whether the event loop is closed, so that `main` does not run any more."""
         return self._loop.is_closed()
 
@@ -82,6 +82,6 @@ class AsyncHelper:
     async def join(self) -> None:
         """Wait for the end of `main`."""
         task = self._task
-        if task is not None and task is not asyncio.current_task() and not self.has_lost_loop():
+        if task is not None and task is not asyncio.current_task() and not self.is_loop_closed():
             await asyncio.wait((task,), timeout=END_S)
             task.cancel()

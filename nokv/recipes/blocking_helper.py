@@ -28,7 +28,7 @@ class BlockingHelper:
 
     now = staticmethod(time.monotonic)
     """A clock that only moves forward, in seconds."""
-    has_lost_loop = staticmethod(lambda: False)
+    is_loop_closed = staticmethod(lambda: False)
 
     @staticmethod
     def caller() -> object:

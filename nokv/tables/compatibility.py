@@ -78,12 +78,15 @@ class IndexChange(NamedTuple):
     """The stored paths of the fields that only the record type can read."""
 
 
+_MIGRATE: Final = (
+    "Add a migration with a `downgrade` and the field in `changes`. Write new values only after `migrate()`"
+)
 RULES: Final = (
     Rule(
         KeptField,
         lambda one: sorted(map(_without_limits, one.before.types)) != sorted(map(_without_limits, one.now.types)),
         "A field gets another type, more or fewer enum values, or `None`",
-        "Add a migration with a `downgrade` and the field in `changes`. Write new values only after `migrate()`",
+        _MIGRATE,
         "the field {0.path!r} changes from {before} to {now}",
     ),
     Rule(
@@ -104,7 +107,7 @@ RULES: Final = (
         KeptField,
         lambda one: one.before.types != one.now.types,
         "A field gets another limit such as `max_length`, or another tag",
-        "Add a migration with a `downgrade` and the field in `changes`. Write new values only after `migrate()`",
+        _MIGRATE,
         "the field {0.path!r} changes from {before} to {now}",
         severity=Severity.WARNING,
     ),

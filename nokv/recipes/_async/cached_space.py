@@ -134,7 +134,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         notice_fork()
         if self._helper is not None:
             self._helper.end()
-            if self._changes is not None and not self._helper.has_lost_loop():
+            if self._changes is not None and not self._helper.is_loop_closed():
                 self._changes.close()
             await self._helper.join()
 
@@ -171,7 +171,7 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         helper = self._helper
         if helper is None or helper.is_ending:
             raise UsageError("the cached space is not open: use a with block, or call start()")
-        if helper.has_lost_loop():
+        if helper.is_loop_closed():
             self._helper, self._changes = (helper := AsyncHelper("nokv-cached-space")), None
             helper.start(self._follow)
         if self.age <= max_age:

@@ -127,7 +127,7 @@ class CachedSpace(LocalCopy[K, V]):
         notice_fork()
         if self._helper is not None:
             self._helper.end()
-            if self._changes is not None and not self._helper.has_lost_loop():
+            if self._changes is not None and not self._helper.is_loop_closed():
                 self._changes.close()
             self._helper.join()
 
@@ -164,7 +164,7 @@ class CachedSpace(LocalCopy[K, V]):
         helper = self._helper
         if helper is None or helper.is_ending:
             raise UsageError("the cached space is not open: use a with block, or call start()")
-        if helper.has_lost_loop():
+        if helper.is_loop_closed():
             self._helper, self._changes = (helper := BlockingHelper("nokv-cached-space")), None
             helper.start(self._follow)
         if self.age <= max_age:

@@ -3,6 +3,7 @@ exit code 3 means that a check has failed."""
 
 import argparse
 import os
+import shlex
 import sys
 import time
 from collections import Counter
@@ -115,7 +116,7 @@ def replay(seed: int, job: Job) -> str:
     if job.workload:
         words.append(f"--workload {job.workload}")
     if job.faults != "all":
-        words.append(f"--faults {job.faults}")
+        words.append(f"--faults {shlex.quote(job.faults)}")
     if job.impaired:
         words.append(f"--impair {job.impaired}")
     if job.load:

@@ -142,10 +142,10 @@ def _late_read_indexes() -> Patches:
         delayed.setdefault(self, (now_ms + 150, message))
         return False
 
-    def late_tick(self: Replica, effects: Effects, now_ms: int) -> None:
+    def late_tick(self: Replica, effects: Effects, now_ms: int, **options: bool) -> None:
         if self in delayed and delayed[self][0] <= now_ms:
             step(self, delayed.pop(self)[1], now_ms)
-        tick(self, effects, now_ms)
+        tick(self, effects, now_ms, **options)
 
     def late_apply(self: Replica, effects: Effects) -> bool:
         waits = not self.leads and len(self.reads) > 0 and (self in delayed or self.reads.has_proven(self.applied))

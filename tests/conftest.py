@@ -110,3 +110,17 @@ def logging_restored() -> Iterator[None]:
         logger.handlers[:] = handlers
         if logger.level != level:
             logger.setLevel(level)
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
+    """Leave out the threads that renew leases. They report a lock or job that an earlier test has dropped only when its
+    renewal is due. So test the messages of renewals with asyncio."""
+
+    def is_kept(record: logging.LogRecord) -> bool:
+        return record.threadName != "nokv-lease"
+
+    handler = caplog.handler
+    handler.addFilter(is_kept)
+    yield caplog
+    handler.removeFilter(is_kept)

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import threading
 
 import pytest
 
@@ -14,9 +13,7 @@ from tests.recipes.support import ClusterLikeClient, in_virtual_time
 
 
 def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Without those of threads, which may still renew the leases of earlier tests."""
-    own = [record for record in caplog.records if record.thread == threading.get_ident()]
-    return [record.message for record in own if record.levelno >= logging.WARNING]
+    return [record.message for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 def test_a_refresh_fails_while_the_right_is_withdrawn_and_succeeds_as_soon_as_it_has_returned() -> None:

@@ -288,7 +288,7 @@ async def test_the_job_of_a_cancelled_worker_goes_to_an_idle_worker_as_the_same_
 
 @virtual
 async def test_only_an_unfinished_job_that_is_dropped_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    def warnings() -> list[str]:  # threads of earlier tests may still warn about their locks
+    def warnings() -> list[str]:
         return [text for text in caplog.messages if "dropped" in text and "queue:" in text]
 
     async with ClusterLikeClient(Store()) as db:

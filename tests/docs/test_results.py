@@ -2,6 +2,7 @@
 
 from ops.bench.published.render import BLOCKS, MARKED, PAGES, rendered
 from ops.bench.published.run import RESULTS, load
+from ops.bench.published.workers import CHART, chart_caption
 
 
 def test_the_pages_show_the_recorded_run() -> None:
@@ -9,6 +10,11 @@ def test_the_pages_show_the_recorded_run() -> None:
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
         assert text == rendered(text, run), "run: python -m ops.bench.published.render"
+
+
+def test_the_chart_is_that_of_the_recorded_commit() -> None:
+    caption = chart_caption(load(RESULTS).parts["workers"])
+    assert caption in CHART.read_text(encoding="utf-8"), "run: python -m ops.bench.published.render"
 
 
 def test_the_recorded_run_follows_the_rules_for_published_results() -> None:

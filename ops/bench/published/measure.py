@@ -2,7 +2,7 @@
 
 Each part is a program that prints a JSON report. A program without rounds of its own runs three times. The parts run
 one after the other, and each is saved at once. The pages are written when the file has all parts. The comparisons need
-etcd and PostgreSQL: see docs/contributing/benchmarks.md.
+etcd and PostgreSQL, and the part "workers" needs root: see docs/contributing/benchmarks.md.
 
 The program refuses uncommitted changes of the code, a file with results of another commit or machine, and a machine
 that has other work. It discards a part during which the code has changed or other processes have worked.
@@ -162,7 +162,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=RESULTS,
         help="another file than docs/performance.json; the pages stay as they are",
     )
-    parser.add_argument("--minutes", type=float, default=60.0, help="time limit of all parts together: default 60")
+    parser.add_argument("--minutes", type=float, default=90.0, help="time limit of all parts together: default 90")
     parser.add_argument("--parts", nargs="+", choices=list(PARTS), help="default: all")
     earlier = parser.add_mutually_exclusive_group()
     earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has")

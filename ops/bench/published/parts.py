@@ -1,6 +1,6 @@
 """The parts of the published results, and the program that measures each.
 
-The parameters are chosen so that all parts together take about 35 minutes on two slow cores.
+The parameters are chosen so that all parts together take about an hour on two slow cores.
 """
 
 from pathlib import Path
@@ -17,6 +17,8 @@ PARTS: Final = {
     # With one size of values, the cases with many keys need no clusters of their own.
     "etcd-8": "ops.bench.compare_etcd --cases '*-16b-8r,put-8c-8r,get-8c-8r,txn-1c-8r,scan,*-many' --value 128 "
     f"--etcd-load python {COMPARISON}",
+    "workers": "ops.bench.scaling.workers --json --own-clients --between 2 --between 4 --rounds 3 --seconds 3 "
+    "owned-get owned-find owned owned-update global",
     "data": "ops.bench.data_costs --megabytes 100",
     "control-plane": "tests.server.manifest.bench --json 100x2000 100x20000",
     "idle": "ops.cluster_tests idle-cost --settle 10 --rounds 3 --seconds 2",

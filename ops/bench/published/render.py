@@ -1,8 +1,8 @@
 """`python -m ops.bench.published.render`: writes the results in docs/performance.json into the manual.
 
-The program replaces the text between `<!-- results: NAME -->` and `<!-- end -->` with the block of that name. It
-refuses results that are incomplete, of different commits, of a commit that the branch does not contain, of a loaded
-machine, or have fewer than three rounds.
+The program replaces the text between `<!-- results: NAME -->` and `<!-- end -->` with the block of that name, and
+draws the chart. It refuses results that are incomplete, of different commits, of a commit that the branch does not
+contain, of a loaded machine, or have fewer than three rounds.
 """
 
 import argparse
@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from ops.bench.published import application, regions, sizing, tables
+from ops.bench.published import application, regions, sizing, tables, workers
 from ops.bench.published.conditions import is_in_history
 from ops.bench.published.run import RESULTS, ROOT, Run, load
 
-BLOCKS: Final = application.BLOCKS | regions.BLOCKS | tables.BLOCKS | sizing.BLOCKS
+BLOCKS: Final = application.BLOCKS | regions.BLOCKS | tables.BLOCKS | sizing.BLOCKS | workers.BLOCKS
 PAGES: Final = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "operate" / "sizing.md")
 MARKED: Final = re.compile(r"^<!-- results: (\S+) -->\n.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
 
@@ -40,6 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     texts = {page: rendered(page.read_text(encoding="utf-8"), run) for page in PAGES}
     for page, text in texts.items():
         page.write_text(text, encoding="utf-8")
+    workers.draw_chart(run.parts["workers"], workers.CHART)
 
 
 if __name__ == "__main__":

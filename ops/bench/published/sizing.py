@@ -9,6 +9,7 @@ from typing import Final
 
 from ops.bench.published.markdown import Block, number, of_parts, paragraph, table
 from ops.bench.published.run import Report
+from ops.bench.published.workers import READS, TITLES
 
 GB: Final = 1e9
 MIB: Final = 1 << 20
@@ -22,6 +23,7 @@ PUTS_PER_S: Final = 4_000
 CPU_SHARE: Final = 0.6
 DISK_SHARE: Final = 0.7
 """The shares of cores and disks that the example plans to use."""
+TABLE_CALLS_PER_S: Final = {"owned-get": 5000, "owned-find": 5000, "owned": 1000, "owned-update": 500}
 
 # The large cluster
 LARGE_NODES: Final = 100
@@ -41,6 +43,26 @@ def replica_kib(idle: Report, data: Report) -> float:
         for node in idle["nodes"]
     )
     return float(more_mib * 1024 / idle["regions"])
+
+
+def table_cores(workers: Report) -> str:
+    """The cores that the calls of a table need, with an example."""
+    rows, used = [], {"workers_us": 0.0, "routers_us": 0.0}
+    for one in workers["loads"]:
+        replicas = 1 if one["load"] in READS else REPLICAS
+        rows.append((TITLES[one["load"]], *(about(one[kind] * replicas / 1000) for kind in used)))
+        for kind in used:
+            used[kind] += TABLE_CALLS_PER_S.get(one["load"], 0) * one[kind] * replicas / 1e6
+    gets, finds, inserts, changes = TABLE_CALLS_PER_S.values()
+    node_workers, node_routers = (ceil(cores / (NODES - 1) / CPU_SHARE) for cores in used.values())
+    text = (
+        f"For example, {gets:,} gets, {finds:,} finds, {inserts:,} inserts with local indexes and {changes:,} changes "
+        f"per second use {about(used['workers_us'])} cores of workers and {about(used['routers_us'])} of routers. If "
+        f"{NODES - 1} of {NODES} nodes are to use at most {CPU_SHARE * 100:.0f} % of their cores, each node needs "
+        f"{node_workers} workers and {node_routers} cores for routers."
+    )
+    header = ("calculated, for 1,000 calls per second", "cores of workers", "cores of routers")
+    return f"{table(header, rows)}\n\n{paragraph(text)}"
 
 
 def ceilings(comparison: Report) -> str:
@@ -142,6 +164,7 @@ def large_network(control: Report, data: Report) -> str:
 
 
 BLOCKS: Final[dict[str, Block]] = {
+    "sizing-tables": of_parts(["workers"], table_cores),
     "sizing-ceilings": of_parts(["etcd-1"], ceilings),
     "sizing-example": of_parts(["etcd-8", "data", "idle", "control-plane"], example),
     "sizing-regions": of_parts(["control-plane", "data", "idle"], large_cluster),

@@ -1,0 +1,66 @@
+"""The table and the chart that show how the rate of one table grows with the number of workers."""
+
+from pathlib import Path
+from typing import Final
+
+from ops.bench.published.markdown import Block, number, of_part, table
+from ops.bench.published.run import ROOT, Measurement, Report
+
+CHART: Final = ROOT / "docs" / "images" / "workers.svg"
+TITLES: Final = {
+    "owned-get": "get by key",
+    "owned-find": "find by a local index",
+    "owned": "insert with two local indexes",
+    "owned-update": "read and change a record with local indexes",
+    "global": "insert with two global indexes and a growing key",
+}
+READS: Final = ("owned-get", "owned-find")
+
+
+def rates(report: Report) -> str:
+    """The rate with each number of workers, and the CPU time of a call with the most workers."""
+    *between, most = report["loads"][0]["workers"][1:]
+    header = ("calls per second", "1 worker", *map(str, between), f"{most} workers", f"median ratio of {most} to 1")
+    rows = [
+        (
+            TITLES[one["load"]],
+            *map(number, one["per_s"]),
+            f"{one['factor']:.2f}",
+            f"{number(one['workers_us'])} + {number(one['routers_us'])}",
+        )
+        for one in report["loads"]
+    ]
+    return table((*header, f"CPU µs, {most} workers + routers"), rows)
+
+
+def chart_caption(part: Measurement) -> str:
+    """The conditions of the chart, which must stay with the picture wherever it is shown."""
+    share = f"{part.report['share'] * 100:g} % of a core"
+    return f"One table on one node. Each worker is limited to {share}. Commit {part.commit}."
+
+
+def draw_chart(part: Measurement, path: Path) -> None:
+    """Write an SVG file with a line for each call. Reads and writes have their own axes, because reads are faster."""
+    import matplotlib  # only the extra `bench` has it, and the tests render the tables without that extra
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(9, 3.8), layout="constrained")
+    figure.supxlabel(chart_caption(part), fontsize="small")
+    reads, writes = figure.subplots(1, 2)
+    loads = part.report["loads"]
+    for at, one in enumerate(loads):
+        axes = reads if one["load"] in READS else writes
+        axes.plot(one["workers"], one["per_s"], marker="os^Dv"[at], color=f"C{at}", label=TITLES[one["load"]])
+    for axes, title in ((reads, "Reads per second"), (writes, "Writes per second")):
+        top = axes.get_ylim()[1] * 1.25  # leaves space for the legend
+        axes.set(title=title, xlabel="workers", xticks=loads[0]["workers"], ylim=(0, top))
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.grid(axis="y", alpha=0.3)
+        axes.legend(loc="upper left", fontsize="small", frameon=False)
+    # Without random ids and a date, the same results give the same file.
+    with matplotlib.rc_context({"svg.hashsalt": "nokv", "svg.fonttype": "none"}):
+        figure.savefig(path, metadata={"Date": None})
+
+
+BLOCKS: Final[dict[str, Block]] = {"workers": of_part("workers", rates)}
+"""The blocks by the names in their markers."""

@@ -106,7 +106,7 @@ if TYPE_CHECKING:
     from nokv.tables.results import Page as Page
     from nokv.tables.results import TablePlan as TablePlan
 
-__version__ = "0.6.0"
+__version__ = "0.7.0.dev0"
 
 _HOMES: Final = {
     "nokv.client._async.client": ("AsyncClient",),

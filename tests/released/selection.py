@@ -11,6 +11,7 @@ import msgspec
 from tests.released.sources import Sources, Statement
 
 RELEASES: Final = {
+    "0.6": "a40a290408b26ccbe633b14a7203f193a17225e5",
     "0.5": "417786654f05b89a43d05520302849a87e26a47b",
     "0.4": "74f2cbc868dd23819743861f65f6a756c533f58a",
     "0.3": "9df431ee532ccb5e75a379a88a3fa9b4d03b13cb",

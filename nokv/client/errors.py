@@ -24,6 +24,8 @@ from nokv.proto.waiting.reservations import reserved_key
 Outcome = Literal["not_applied", "unknown"]
 """Whether the call may have changed anything."""
 
+RESERVE_HINT: Final = "to limit the wait for a long transaction, give its client reserve_timeout=3"
+
 KEY_DESCRIPTIONS: Final[dict[bytes, Callable[[bytes], str | None]]] = {}
 """Prefix -> a function that names such a key in errors. Higher layers that encode their own keys add to it."""
 
@@ -507,7 +509,8 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
         case wire.NotLeader() | wire.EpochNotMatch() | wire.StaleCommand():
             return TransientError(_routing_text(detail), code="routing", region=detail.region_id)
         case wire.ServerIsBusy() if reserved_key(detail):
-            return ConflictError(f"{_key_text(detail.key)} is reserved by an older transaction", key=detail.key)
+            text = f"{_key_text(detail.key)} is reserved by an older transaction ({RESERVE_HINT})"
+            return ConflictError(text, key=detail.key)
         case wire.ServerIsBusy() if is_throttling(detail):
             return BusyError(detail.reason, code="throttled", retry_after=detail.retry_after_ms / 1000)
         case wire.ServerIsBusy():

@@ -91,6 +91,15 @@ class LeaseState:
         """Transactions that have locked the key and begun to commit."""
         self._denial = ""
         """Why renewals were refused for lack of rights since the last one that has succeeded."""
+        self.is_guard = False
+        """Whether the lease has guarded a transaction, which reserves the key after a conflict."""
+        self._was_blocked = False
+        """Whether a renewal has failed because of other transactions since the last one that has succeeded."""
+
+    @property
+    def _goes_first(self) -> bool:
+        """Whether the next renewal goes ahead of reservations."""
+        return self.is_guard or self._was_blocked
 
     @property
     def is_held(self) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import Context
 from random import Random
 from typing import Any
 
@@ -12,6 +13,7 @@ import nokv
 from nokv.client.transactions import commit_machine
 from nokv.proto.frame import Kind, split
 from nokv.proto.waiting.reservations import HOLD_MS_MAX, RESERVED_KEYS_MAX
+from nokv.recipes import AsyncLock
 from nokv.workers.worker import Worker
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.world import World, calm
@@ -176,6 +178,8 @@ def test_others_wait_for_a_long_attempt_at_most_for_its_reserve_timeout(limit_s:
         holder = asyncio.create_task(limited.attempts(timeout=200).run(slow))
         await is_repeated.wait()
         began_s = world.loop.time()
+        with pytest.raises(nokv.ConflictError, match="reserve_timeout=3"):
+            await other.attempts(timeout=1).run(lambda tx: tx.put(keys[3], b"impatient"))
         await other.run(lambda tx: tx.put(keys[2], b"other"))
         assert limit_s - 1 < world.loop.time() - began_s < limit_s + 0.3
         holder.cancel()
@@ -218,3 +222,88 @@ def test_readers_pass_the_locks_of_a_slow_commit_and_do_not_stop_it(
     run(scenario, keys)
     assert max(duration_s for duration_s, _ in seen) < 1.5
     assert {frozenset(values) for _, values in seen} == {frozenset([b"0"]), frozenset([b"1"])}
+
+
+@pytest.mark.parametrize(("ttl", "isolation"), [(0.6, "snapshot"), (3, "snapshot"), (3, "serializable")])
+def test_a_repeated_attempt_keeps_the_lock_that_guards_it(ttl: float, isolation: Any) -> None:
+    keys = keys_of(10)
+
+    async def scenario(_world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
+        async def slow(tx: nokv.AsyncTxn) -> int:
+            await lock.guard(tx)
+            await tx.put(keys[0], await tx.get(keys[0], b"") + b"!")
+            if tx.attempt < 3:  # not a nested call, so that the third attempt has a strict reservation
+                await asyncio.create_task(other.put(keys[0], b"edited"), context=Context())
+            else:
+                await asyncio.sleep(3 * ttl)
+            return tx.attempt
+
+        async with AsyncLock(db, b"lock", ttl=ttl) as lock, AsyncLock(db, b"unrelated", ttl=ttl) as unrelated:
+            assert await db.attempts(timeout=60, isolation=isolation).run(slow) == 3
+            assert lock.is_held and unrelated.is_held
+
+    run(scenario, keys)
+
+
+def test_a_long_guarded_transaction_gets_its_turn_among_short_ones_of_the_same_lock() -> None:
+    async def scenario(_world: World, db: nokv.AsyncClient, _other: nokv.AsyncClient) -> None:
+        async def guarded(tx: nokv.AsyncTxn, key: bytes, seconds: float) -> int:
+            await lock.guard(tx)
+            await tx.put(key, b"")
+            await asyncio.sleep(seconds)
+            return tx.attempt
+
+        async def keep_writing() -> None:
+            while True:
+                await db.run(guarded, b"short", 0.1)
+
+        async with AsyncLock(db, b"lock", ttl=30) as lock:
+            writer = asyncio.create_task(keep_writing())
+            assert await db.run(guarded, b"long", 2) == 2
+            writer.cancel()
+
+    run(scenario, keys_of(10))
+
+
+@pytest.mark.parametrize("seconds", [1.5, 10])
+def test_a_lock_survives_a_repeated_attempt_that_reads_its_key_and_waits_for_a_short_one(seconds: float) -> None:
+    keys = keys_of(10)
+
+    async def scenario(_world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
+        async def read_all(tx: nokv.AsyncTxn) -> None:
+            await tx.put(b"count", b"%d" % len([pair async for pair in tx.scan()]))
+            if tx.attempt == 1:
+                await other.put(keys[0], b"edited")
+            await asyncio.sleep(1.5 if tx.attempt == 1 else seconds)
+
+        async with AsyncLock(other, b"lock", ttl=6) as lock:
+            with suppress(nokv.ConflictError):
+                await db.attempts(timeout=60, isolation="serializable", max_attempts=2).run(read_all)
+            assert lock.is_held
+            assert (await db.get(b"count") is not None) == (seconds < 2)
+
+    run(scenario, keys)
+
+
+def test_a_single_write_that_times_out_at_any_moment_names_reserve_timeout() -> None:
+    keys = keys_of(10)
+
+    async def scenario(_world: World, db: nokv.AsyncClient, other: nokv.AsyncClient) -> None:
+        is_strict = asyncio.Event()
+
+        async def slow(tx: nokv.AsyncTxn) -> None:
+            await tx.put(keys[0], b"slow")
+            if tx.attempt < 3:
+                await asyncio.create_task(other.put(keys[0], b"first"), context=Context())
+            else:
+                is_strict.set()
+                await asyncio.sleep(100)
+
+        holder = asyncio.create_task(db.attempts(timeout=200).run(slow))
+        await is_strict.wait()
+        for number in range(40):
+            with pytest.raises(nokv.TimeoutError, match="reserve_timeout=3"), nokv.deadline(0.1 + number / 2000):
+                await other.put(keys[0], b"other")
+        holder.cancel()
+
+    run(scenario, keys)

@@ -33,7 +33,7 @@ import msgspec
 from nokv.client.batching.write_ids import is_stale
 from nokv.client.call_context import CallContext, RegionAttempts, SkipReason
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
-from nokv.client.errors import ConnectError, NokvError, ProtocolError, TransientError, error_of
+from nokv.client.errors import ConflictError, ConnectError, NokvError, ProtocolError, TransientError, error_of
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.priority import NO_DISK_WAIT_TRACE
 from nokv.client.routing.backoff import BACKOFF_S_MAX
@@ -240,7 +240,10 @@ def _after_no_answer(
     answer: Answer,
 ) -> tuple[RetryDecision, NokvError]:
     code, reason = answer
-    cause = ConnectError(reason.decode(errors="replace"))
+    text = reason.decode(errors="replace")
+    if isinstance(ctx.last, ConflictError):  # the deadline may cut off the last request of a wait for a reserved key
+        text += f"; before that: {ctx.last}"
+    cause = ConnectError(text)
     if code != UNSENT:
         if kind not in READ_ONLY_KINDS:
             ctx.maybe_applied = True

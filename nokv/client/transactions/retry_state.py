@@ -4,6 +4,7 @@
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
+from typing import Final
 
 from nokv.client.connections.link import Session
 from nokv.client.deadline import block_deadline
@@ -25,6 +26,8 @@ from nokv.proto.kv import Span
 
 OnRetry = Callable[[NokvError, int], None]
 """Called before a retry, with the error and the number of the attempt that failed."""
+FIRST_PRIORITY_MAX: Final = 1 << 32
+"""Lower than all timestamps. A priority also identifies its reservation, so calls that go first choose it at random."""
 
 
 class RetryState:
@@ -54,6 +57,8 @@ class RetryState:
         self._reservation: Reservation | None = None
         self.reserves = True
         """False: attempts only pause after a conflict, so that they delay no writer of a key that they read."""
+        self.goes_first = False
+        """True: after a conflict, the next attempt goes ahead of all reservations, as if this call were the oldest."""
         self._count = 0
         self._limits = session.limits
         """The limits with which the current attempt has begun."""
@@ -86,7 +91,10 @@ class RetryState:
         self, key: bytes, written: Iterable[bytes], reads: Sequence[Span], start_ts: Ts, attempt_s: float
     ) -> None:
         """Let the next attempt reserve the keys and reads of a commit that has failed because of `key`."""
-        self._reservation = self._reservation or Reservation()
+        if self._reservation is None:
+            self._reservation = Reservation()
+            if self.goes_first:
+                self._reservation.priority = Ts(self._random.randint(1, FIRST_PRIORITY_MAX))
         self._reservation.add_conflict(key, written, start_ts, attempt_s)
         self._reservation.add_reads(key, reads)
 

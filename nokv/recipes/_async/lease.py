@@ -7,6 +7,9 @@ the lease valid for SAFE_PART of the TTL, counted from the start of the last ren
   jump. A short lease also has a *marker*: a second key that outlives the estimate even after a jump. An owner that ends
   its lease removes the marker. The next owner waits for markers (`Predecessors`), so two estimates never overlap.
 - Leases that were taken together are renewed together (`Keeper`).
+- A repeated transaction may reserve the key of a lease for longer than its TTL. So a renewal goes ahead of reservations
+  if the lease guards transactions, or if the previous renewal has waited in vain. Other renewals wait, because they
+  would end a serializable transaction that has read the key.
 - Renewal stops when the program drops the lease object. The value then expires.
 - A lease is valid only in the process that took it.
 """
@@ -18,14 +21,15 @@ from functools import partial
 from typing import Final, TypeVar
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.reservations import TICK_S
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import deadline
-from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, NokvError
+from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, ConflictError, NokvError
 from nokv.client.transactions.write import Write
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
-from nokv.recipes._async.retries import add_to, clean_up, commit_if, log, transact
+from nokv.recipes._async.retries import add_to, clean_up, commit_if, log, transact, transact_first
 from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.errors import as_timeout
 from nokv.recipes.lease_terms import OVERDUE_PART, RENEWALS, LeaseState, Renewer, Terms, Written
@@ -34,6 +38,8 @@ RENEWED_TOGETHER_MAX: Final = 32
 """Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
 COMMIT_POLL_S: Final = 0.002
 """How often a renewal checks whether the commits that lock its key have ended."""
+QUEUING_S: Final = 4 * TICK_S
+"""The least time for a renewal that goes first. A call with much less time cannot ask for a reservation."""
 
 R = TypeVar("R")
 
@@ -46,21 +52,25 @@ async def remove_lease(tx: AsyncTxn, terms: Terms) -> bool:
     return found == terms.value
 
 
-async def run_timed(db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]]) -> tuple[R, Written]:
-    """As `db.run`, and also return when the last attempt ran."""
+async def run_timed(
+    db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, goes_first: bool = False
+) -> tuple[R, Written]:
+    """As `db.run`, and also return when the last attempt ran. `goes_first`: see `transact_first`."""
     now = db.expiry_clock().now
 
     async def timed(tx: AsyncTxn) -> tuple[float, R, AsyncTxn]:
         return now(), await work(tx), tx
 
-    since, result, last = await transact(db, timed)
+    since, result, last = await (transact_first(db, timed) if goes_first else transact(db, timed))
     return result, Written(since, last.commit_ts or math.inf)
 
 
-async def run_repeatable(db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]]) -> tuple[R, Written]:
+async def run_repeatable(
+    db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, goes_first: bool = False
+) -> tuple[R, Written]:
     """As `run_timed`, for work that is safe to apply twice. An outage raises an UnreachableError, as for a put."""
     try:
-        return await run_timed(db, work)
+        return await run_timed(db, work, goes_first=goes_first)
     except CommitUnknownError as error:
         raise as_timeout(error) from error
 
@@ -114,8 +124,16 @@ class AsyncLease(LeaseState):
         while any(tx.outcome == "open" for one in leases for tx in one._committing.copy()) and helper.now() < until:
             if await helper.wait_for(lambda: helper.is_ending, COMMIT_POLL_S):
                 break
-        ages, written = await run_repeatable(leases[0]._db, write)
+        goes_first = any(lease._goes_first for lease in leases)
+        try:
+            ages, written = await run_repeatable(leases[0]._db, write, goes_first=goes_first)
+        except NokvError as error:
+            if isinstance(error, ConflictError) or isinstance(error.__cause__, ConflictError):
+                for lease in leases:
+                    lease._was_blocked = True
+            raise
         for lease, age in zip(leases, ages, strict=True):
+            lease._was_blocked = False
             if age is not None:
                 lease._since, lease._written_ts, lease._denial = written.since - age * lease.terms.ttl, written.ts, ""
             elif not lease._is_stopped:
@@ -201,7 +219,8 @@ class AsyncLease(LeaseState):
                 if lease._is_unnecessary():
                     await lease.end()
             if needed := [lease for lease in leases if not lease._is_stopped]:
-                with deadline(period_s):
+                goes_first = any(lease._goes_first for lease in needed)
+                with deadline(max(period_s, QUEUING_S) if goes_first else period_s):
                     await AsyncLease._renew_all(needed)
         except ClientClosedError:
             for lease in leases:

@@ -197,6 +197,7 @@ class AsyncLock(LockState[AsyncLease]):
         """
         checked_kind("tx", tx, AsyncTxn)
         lease, keys = self._taken().lease, self._keys
+        lease.is_guard = True
         # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
         if await tx.get(keys.lock, isolation="snapshot") != lease.terms.value:
             raise lease.lost()

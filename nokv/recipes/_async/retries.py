@@ -44,6 +44,14 @@ async def transact(
         return await db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
 
 
+async def transact_first(db: AsyncClient, function: Callable[[AsyncTxn], Awaitable[R]]) -> R:
+    """As `transact`, ahead of the transactions that have reserved its keys."""
+    with Flagged(DRAINS_TRACE):
+        attempts = db.attempts(isolation=ISOLATION, lazy=True)
+        attempts.goes_first = True
+        return await attempts.run(function)
+
+
 async def commit_if(db: AsyncClient, write: Write) -> bool:
     """Commit a write. Returns False if one of its conditions does not hold."""
     try:

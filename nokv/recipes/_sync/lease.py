@@ -9,14 +9,15 @@ from functools import partial
 from typing import Final, TypeVar
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.transactions.reservations import TICK_S
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.deadline import deadline
-from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, NokvError
+from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, ConflictError, NokvError
 from nokv.client.transactions.write import Write
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
-from nokv.recipes._sync.retries import add_to, clean_up, commit_if, log, transact
+from nokv.recipes._sync.retries import add_to, clean_up, commit_if, log, transact, transact_first
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import as_timeout
 from nokv.recipes.lease_terms import OVERDUE_PART, RENEWALS, LeaseState, Renewer, Terms, Written
@@ -25,6 +26,8 @@ RENEWED_TOGETHER_MAX: Final = 32
 """Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
 COMMIT_POLL_S: Final = 0.002
 """How often a renewal checks whether the commits that lock its key have ended."""
+QUEUING_S: Final = 4 * TICK_S
+"""The least time for a renewal that goes first. A call with much less time cannot ask for a reservation."""
 
 R = TypeVar("R")
 
@@ -37,21 +40,25 @@ def remove_lease(tx: Txn, terms: Terms) -> bool:
     return found == terms.value
 
 
-def run_timed(db: Client, work: Callable[[Txn], R]) -> tuple[R, Written]:
-    """As `db.run`, and also return when the last attempt ran."""
+def run_timed(
+    db: Client, work: Callable[[Txn], R], *, goes_first: bool = False
+) -> tuple[R, Written]:
+    """As `db.run`, and also return when the last attempt ran. `goes_first`: see `transact_first`."""
     now = db.expiry_clock().now
 
     def timed(tx: Txn) -> tuple[float, R, Txn]:
         return now(), work(tx), tx
 
-    since, result, last = transact(db, timed)
+    since, result, last = (transact_first(db, timed) if goes_first else transact(db, timed))
     return result, Written(since, last.commit_ts or math.inf)
 
 
-def run_repeatable(db: Client, work: Callable[[Txn], R]) -> tuple[R, Written]:
+def run_repeatable(
+    db: Client, work: Callable[[Txn], R], *, goes_first: bool = False
+) -> tuple[R, Written]:
     """As `run_timed`, for work that is safe to apply twice. An outage raises an UnreachableError, as for a put."""
     try:
-        return run_timed(db, work)
+        return run_timed(db, work, goes_first=goes_first)
     except CommitUnknownError as error:
         raise as_timeout(error) from error
 
@@ -105,8 +112,16 @@ class Lease(LeaseState):
         while any(tx.outcome == "open" for one in leases for tx in one._committing.copy()) and helper.now() < until:
             if helper.wait_for(lambda: helper.is_ending, COMMIT_POLL_S):
                 break
-        ages, written = run_repeatable(leases[0]._db, write)
+        goes_first = any(lease._goes_first for lease in leases)
+        try:
+            ages, written = run_repeatable(leases[0]._db, write, goes_first=goes_first)
+        except NokvError as error:
+            if isinstance(error, ConflictError) or isinstance(error.__cause__, ConflictError):
+                for lease in leases:
+                    lease._was_blocked = True
+            raise
         for lease, age in zip(leases, ages, strict=True):
+            lease._was_blocked = False
             if age is not None:
                 lease._since, lease._written_ts, lease._denial = written.since - age * lease.terms.ttl, written.ts, ""
             elif not lease._is_stopped:
@@ -192,7 +207,8 @@ class Lease(LeaseState):
                 if lease._is_unnecessary():
                     lease.end()
             if needed := [lease for lease in leases if not lease._is_stopped]:
-                with deadline(period_s):
+                goes_first = any(lease._goes_first for lease in needed)
+                with deadline(max(period_s, QUEUING_S) if goes_first else period_s):
                     Lease._renew_all(needed)
         except ClientClosedError:
             for lease in leases:

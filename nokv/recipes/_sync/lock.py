@@ -199,6 +199,7 @@ class Lock(LockState[Lease]):
         """
         checked_kind("tx", tx, Txn)
         lease, keys = self._taken().lease, self._keys
+        lease.is_guard = True
         # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
         if tx.get(keys.lock, isolation="snapshot") != lease.terms.value:
             raise lease.lost()

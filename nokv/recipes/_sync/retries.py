@@ -46,6 +46,14 @@ def transact(
         return db.attempts(isolation=ISOLATION, lazy=True).run(function, *args, **kwargs)
 
 
+def transact_first(db: Client, function: Callable[[Txn], R]) -> R:
+    """As `transact`, ahead of the transactions that have reserved its keys."""
+    with Flagged(DRAINS_TRACE):
+        attempts = db.attempts(isolation=ISOLATION, lazy=True)
+        attempts.goes_first = True
+        return attempts.run(function)
+
+
 def commit_if(db: Client, write: Write) -> bool:
     """Commit a write. Returns False if one of its conditions does not hold."""
     try:

@@ -25,7 +25,7 @@ from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.async_net import RenewTimestamp
 from nokv.client.connections.forks import Forkable
 from nokv.client.connections.net import BuildBody
-from nokv.client.errors import BusyError, ConflictError, NokvError, UnreachableError
+from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
 from nokv.client.transactions.contention import (
     HOLD_MS_MIN,
@@ -98,7 +98,7 @@ class Reservations(Forkable):
         outcome = await self._wait(ctx, reservation, reservation.hold_ms, until)
         if outcome is WaitOutcome.STILL_QUEUED:
             key = min(reservation.contended)
-            raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
+            raise ConflictError(f"too many older transactions wait for {printable(key)} ({RESERVE_HINT})", key=key)
         if reservation.is_renewed and reservation.trace:  # a leader that was missing may come in time
             parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
             last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000

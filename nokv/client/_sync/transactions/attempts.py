@@ -74,7 +74,7 @@ class Attempts(RetryState, Iterator["Attempt"]):
             raise UsageError("the previous attempt was not entered: use every attempt in a with block")
         if not self._continues:
             raise StopIteration
-        if self._last is None and not self._count and self.reserves:
+        if self._last is None and not self._count and self.reserves and not self.goes_first:
             self._reservation = self._parts.reservations.hot_keys.predict(self._function)
         elif self._delay_s and self._reservation is None:
             self._net.sleep(self._delay_s)
@@ -172,7 +172,8 @@ class Attempts(RetryState, Iterator["Attempt"]):
 
     def committed(self, written: Collection[bytes], attempt_s: float) -> None:
         """Record that the current attempt has committed these keys in `attempt_s` seconds."""
-        self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
+        if not self.goes_first:  # other calls of the function would queue for these keys, and not go first
+            self._parts.reservations.hot_keys.record(self._function, self._reservation, written, attempt_s)
 
     def repeat_with_start_ts(self) -> None:
         """Begin the current attempt again, with a snapshot from its beginning."""

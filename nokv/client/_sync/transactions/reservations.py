@@ -17,7 +17,7 @@ from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import RenewTimestamp
 from nokv.client.connections.forks import Forkable
 from nokv.client.connections.net import BuildBody
-from nokv.client.errors import BusyError, ConflictError, NokvError, UnreachableError
+from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
 from nokv.client.transactions.contention import (
     HOLD_MS_MIN,
@@ -90,7 +90,7 @@ class Reservations(Forkable):
         outcome = self._wait(ctx, reservation, reservation.hold_ms, until)
         if outcome is WaitOutcome.STILL_QUEUED:
             key = min(reservation.contended)
-            raise ConflictError(f"too many older transactions wait for {printable(key)}", key=key)
+            raise ConflictError(f"too many older transactions wait for {printable(key)} ({RESERVE_HINT})", key=key)
         if reservation.is_renewed and reservation.trace:  # a leader that was missing may come in time
             parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
             last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000

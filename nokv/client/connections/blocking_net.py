@@ -45,6 +45,10 @@ RenewTimestamp = Callable[[], None]
 
 THREADS_MAX: Final = 32_768
 """A higher `max_inflight` has no effect: a thread waits for one request at a time."""
+SPARE_CONNECTIONS_MAX: Final = 256
+"""Of ended threads, for all clients of a process. Each also takes a descriptor and memory in a node."""
+OPEN_FILES_PER_SPARE: Final = 32
+"""A connection has four descriptors, so spare connections take an eighth of the limit of open files."""
 
 T = TypeVar("T")
 
@@ -89,13 +93,38 @@ class _Pool:
         weakref.finalize(self, _close_all, self.spare).atexit = False
 
 
+_recent_pools: Final[defaultdict[int, dict["weakref.ref[_Pool]", None]]] = defaultdict(dict)
+"""For each process id: the pools that may have spare connections. The last one has got some most recently."""
+
+
 def _pass_on(free: list[tuple[ThreadLoop, Links]], reference: "weakref.ref[_Pool]") -> None:
     """Keep the connections of a thread that has ended: one set for each thread that still runs, and at least one."""
     if (pool := reference()) is not None:
         with suppress(IndexError):
             pool.spare.append(free.pop())
         _close_all(pool.spare, 0 if pool.closed.is_set() else max(1, len(pool.threads)))
+        _limit_spare_connections(reference)
     _close_all(free)
+
+
+def _limit_spare_connections(newest: "weakref.ref[_Pool]") -> None:
+    """Close the spare connections of the least recently used clients. A finalizer calls this, so it takes no lock."""
+    recent = _recent_pools[os.getpid()]
+    recent.pop(newest, None)
+    others = recent.copy()
+    recent[newest] = None
+    open_files_max = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else 1024  # Windows reports no limit
+    allowed = min(SPARE_CONNECTIONS_MAX, open_files_max // OPEN_FILES_PER_SPARE)
+    for reference in reversed(others):
+        pool = reference()
+        if pool is None or pool.closed.is_set():
+            recent.pop(reference, None)
+            continue
+        connections = sum(len(links.by_address) for _loop, links in pool.spare.copy())
+        allowed -= max(1, connections)  # so that empty pools are forgotten, too
+        if allowed < 0:
+            recent.pop(reference, None)
+            _close_all(pool.spare)
 
 
 def _close_all(free: list[tuple[ThreadLoop, Links]], kept: int = 0) -> None:

@@ -4,10 +4,12 @@ import _thread
 import asyncio
 import gc
 import os
+import resource
 import socket
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -541,3 +543,33 @@ def test_the_sockets_of_ended_threads_do_not_accumulate(nodes: FakeNodes) -> Non
         for thread in threads:
             thread.join()
         assert len(db._net._pool.threads) + len(db._net._pool.spare) <= 2
+
+
+def test_idle_clients_lose_their_spare_connections_and_a_busy_one_keeps_them(
+    nodes: FakeNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_socket = zmq_socket.open_socket
+    opened = []
+
+    def recording(*args: Any, **kwargs: Any) -> Any:
+        opened.append(open_socket(*args, **kwargs))
+        return opened[-1]
+
+    def connections_for_request(db: nokv.Client) -> int:
+        before = len(opened)
+        thread = threading.Thread(target=db.get, args=(b"k",))
+        thread.start()
+        thread.join()
+        return len(opened) - before
+
+    monkeypatch.setattr(zmq_socket, "open_socket", recording)
+    with ExitStack() as stack:
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1024, limits[1]))
+        busy, *tenants = [stack.enter_context(closing(nokv.Client(nodes.url))) for _ in range(40)]
+        own = connections_for_request(busy)
+        for tenant in tenants:
+            assert connections_for_request(tenant) > 0
+            assert connections_for_request(busy) == 0
+        assert sum(not dealer.closed for dealer, _monitor in opened) <= 32 + own

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from nokv.client.errors import NokvError
@@ -128,8 +128,23 @@ class CallLog(Hooks):
 
 def client_hooks(hooks: Iterable[Hooks], address: str) -> tuple[Hooks, ...]:
     """The hooks of a client. If the log level is DEBUG when the client is created, they include a call log."""
-    given = tuple(hook.for_server(address) if address and isinstance(hook, Observer) else hook for hook in hooks)
+    given = tuple(one for hook in hooks for one in _for_server(hook, address))
     return (*given, CallLog()) if _log.isEnabledFor(logging.DEBUG) else given
+
+
+def _for_server(hook: Hooks, address: str) -> tuple[Hooks, ...]:
+    """The hooks that take the place of `hook`. A mock or a proxy, which only poses as an Observer, is not replaced by
+    the object that it wraps or by a made-up result."""
+    if not address or not isinstance(hook, Observer):
+        return (hook,)
+    result: Hooks = hook.for_server(address)
+    if issubclass(type(hook), Observer):
+        return (result,)
+    if any(result is getattr(hook, name, None) for name in ("__wrapped__", "_mock_wraps")):
+        return (hook,)
+    if isinstance(result, Observer):
+        return (result,)
+    return (hook, result)  # a test may look at either mock
 
 
 def observed_transaction(hooks: Iterable[Hooks]) -> ExitStack:
@@ -137,8 +152,16 @@ def observed_transaction(hooks: Iterable[Hooks]) -> ExitStack:
     stack = ExitStack()
     for hook in hooks if not _running_call.get() else ():
         if isinstance(hook, Observer):
-            stack.enter_context(hook.around_transaction())
+            block = hook.around_transaction()
+            if isinstance(block, AbstractContextManager):  # a plain Mock returns no context manager
+                block.__enter__()
+                stack.push(partial(_leave, block))
     return stack
+
+
+def _leave(block: AbstractContextManager[object], *error: Any) -> None:
+    """End the block of an observer. It cannot suppress the error of a transaction."""
+    block.__exit__(*error)
 
 
 def background_context() -> Context:

@@ -6,7 +6,7 @@ import re
 import subprocess
 import sys
 from dataclasses import dataclass
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock, create_autospec
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -20,6 +20,7 @@ from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.recipes import AsyncLock, AsyncQueue, Queue
 from nokv.testing import AsyncMemoryClient, MemoryClient
+from tests.client.fakes.fake_nodes import FakeNodes
 from tests.client.fakes.simulation import Simulation
 
 
@@ -261,3 +262,25 @@ def test_a_fake_table_without_a_client_can_use_inherited_methods() -> None:
             return Mock(count=lambda: 3)
 
     assert Fake().count() == 3
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Mock(spec=nokv.Observer),
+        lambda: MagicMock(spec=nokv.Observer),
+        lambda: create_autospec(nokv.Observer, instance=True),
+        lambda: Mock(spec=nokv.Observer, wraps=Calls()),
+    ],
+)
+def test_a_mock_of_an_observer_gets_the_calls_and_hides_no_error(nodes: FakeNodes, make) -> None:
+    observer = make()
+    failing = Mock(side_effect=KeyError)
+
+    with nokv.Client(nodes.url, hooks=[observer]) as db:
+        db.run(lambda tx: tx.put(b"k", b""))
+        with pytest.raises(KeyError):
+            db.run(lambda _tx: failing())
+
+    assert observer.end.called
+    assert observer.commit.call_count == failing.call_count == 1

@@ -60,7 +60,12 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         is_meant = own.origins["node.data_dir"] != "default" or not (disks or (cluster and cluster.replies))
         if is_meant and all(disk.path != str(Path(config.node.data_dir).absolute()) for disk in disks):
             disks.append(_disk(Path(config.node.data_dir), values, probe=probe))
-        disks = disks or [_unknown_disk("no node of the cluster runs on this machine", probe=probe)]
+    if not disks:
+        why = "no node of the cluster runs on this machine"
+        if probe:
+            disks.append(_disk(Path(config.node.data_dir), values, probe=True))
+            why += f"; the probe is for a new node in {config.node.data_dir}"
+        disks.append(_unknown_disk(why, probe=False))
     return HostFacts(
         python=platform.python_version(),
         libraries={name: _library(name, module) for name, module in LIBRARIES.items()},

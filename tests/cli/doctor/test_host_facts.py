@@ -70,13 +70,14 @@ def test_a_sync_that_does_not_end_counts_with_its_time_so_far(cluster, monkeypat
     assert found["sync-time"].startswith("warn")
 
 
-def test_no_disk_is_approved_on_a_machine_without_a_node(cluster, monkeypatch):
+def test_a_machine_without_a_node_says_so_and_probes_the_disk_of_a_new_node(cluster, monkeypatch):
     monkeypatch.setattr(host_facts, "find_local", lambda _answers: [])
 
     code, found = findings(cluster, "--probe-disk")
 
-    assert code == 3 and found["sync-time"] == found["disk-space"]
-    assert found["sync-time"] == "unknown no node of the cluster runs on this machine"
+    assert code == 0 and "a synced write takes" in found["sync-time"]
+    assert found["disk-space"].startswith("unknown no node of the cluster runs on this machine; the probe is for a new")
+    assert findings(cluster, "--probe-disk", "--strict")[0] == 3
     assert findings(cluster, "--strict")[0] == 3
 
 

@@ -8,7 +8,7 @@ import math
 import sys
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from msgspec import Struct
 
@@ -170,6 +170,11 @@ def as_bytes(name: str, given: object) -> bytes:
     if isinstance(given, str):
         raise TypeError(f"the {name} is a str; NoKV stores bytes: pass {name}.encode() or a b'...' literal")
     raise TypeError(f"the {name} must be bytes-like, not {type(given).__name__}")
+
+
+def frozen(given: Any) -> Any:
+    """A copy of a buffer that its owner may refill for the next item. Other types are left to the later checks."""
+    return bytes(given) if isinstance(given, (bytearray, memoryview)) else given
 
 
 def checked_page(page: int, limit: int | None, limits: Limits) -> int:

@@ -54,6 +54,7 @@ from nokv.client.limits import (
     checked_staleness,
     checked_ttl,
     checked_value,
+    frozen,
 )
 from nokv.client.lookup import Found, Query
 from nokv.client.priority import priority_bits
@@ -375,7 +376,7 @@ class AsyncClient:
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True],
+        batches: Literal[True, "whole"],
     ) -> AsyncWatch[tuple[Change[bytes, bytes], ...]]: ...
     def watch(
         self,
@@ -386,7 +387,7 @@ class AsyncClient:
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool = False,
+        batches: bool | Literal["whole"] = False,
     ) -> AsyncWatch[Change[bytes, bytes]] | AsyncWatch[tuple[Change[bytes, bytes], ...]]:
         """The changes of the key `start`, of `start <= key < end`, or of all keys with `prefix`, as they happen.
 
@@ -469,7 +470,8 @@ class AsyncClient:
             CommitUnknownError: the keys may have been set.
             NokvError: as for `put`.
         """
-        given = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
+        source = pairs.items() if isinstance(pairs, Mapping) else pairs
+        given = [(frozen(key), frozen(value)) for key, value in source]
         await self._learn_limits((key for key, _value in given), [value for _key, value in given])
         limits = self._session.limits
         checked = {checked_key(key, limits.key_bytes_max): checked_value(value, limits) for key, value in given}

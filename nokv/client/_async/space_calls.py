@@ -344,7 +344,7 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True],
+        batches: Literal[True, "whole"],
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[tuple[Change[K, V], ...]]: ...
     def watch(
@@ -356,7 +356,7 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool = False,
+        batches: bool | Literal["whole"] = False,
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[Change[K, V]] | AsyncWatch[tuple[Change[K, V], ...]]:
         """The changes of the key `start`, of `start <= key < end`, or of the whole space, as they happen.
@@ -365,6 +365,7 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
 
         Args:
             prefix, errors: as for `scan`. After a CodecError, the next call continues with the next change.
+            batches: "whole" is like True, but after a CodecError the next call continues with the next batch.
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot, or an argument is invalid. While iterating:

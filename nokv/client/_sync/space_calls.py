@@ -342,7 +342,7 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True],
+        batches: Literal[True, "whole"],
         errors: OnCodecError = "strict",
     ) -> Watch[tuple[Change[K, V], ...]]: ...
     def watch(
@@ -354,7 +354,7 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool = False,
+        batches: bool | Literal["whole"] = False,
         errors: OnCodecError = "strict",
     ) -> Watch[Change[K, V]] | Watch[tuple[Change[K, V], ...]]:
         """The changes of the key `start`, of `start <= key < end`, or of the whole space, as they happen.
@@ -363,6 +363,7 @@ class SpaceCalls(View, SpaceEncoding[K, V]):
 
         Args:
             prefix, errors: as for `scan`. After a CodecError, the next call continues with the next change.
+            batches: "whole" is like True, but after a CodecError the next call continues with the next batch.
 
         Raises:
             UsageError: this is a space on a transaction or a snapshot, or an argument is invalid. While iterating:

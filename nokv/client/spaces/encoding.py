@@ -3,7 +3,7 @@
 from typing import Generic, TypeVar
 
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.limits import BytesLike, as_bytes
+from nokv.client.limits import BytesLike, as_bytes, frozen
 from nokv.client.results import KV, Change
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.spaces.bounds import Bounds
@@ -60,9 +60,10 @@ class SpaceEncoding(Generic[K, V]):
             CodecError: the codec does not support the value. The error names the key.
         """
         try:
-            return self._value.encode(value)
+            encoded: bytes = frozen(self._value.encode(value))
         except CodecError as error:
             raise CodecError(str(error), key=raw_key) from error
+        return encoded
 
     def _decoded(self, codec: Codec[D], raw_key: bytes, raw: bytes) -> D:
         try:

@@ -18,7 +18,7 @@ from nokv.client.errors import NokvError, SnapshotTooOldError, TimeoutError, Usa
 from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange
 from nokv.client.timestamps import checked_moment, watch_position
-from nokv.client.watching.delivery import Commit, Decode, Delivery
+from nokv.client.watching.delivery import Batches, Commit, Decode, Delivery
 from nokv.client.watching.feed import Feed, Feeds
 from nokv.client.watching.reader import RangeReader, ReaderParts, Subject
 from nokv.proto.ids import Ts
@@ -240,7 +240,7 @@ class AsyncWatches:
         self.feeds: Final = Feeds(self.parts)
 
     def watch(
-        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: Batches
     ) -> AsyncWatch[Any]:
         """A new watch."""
         source = ChangeSource(self.feeds, wanted, since, previous=previous, progress=progress)

@@ -21,7 +21,7 @@ from nokv.client.connections.guard import Guard
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import UsageError, WrongThreadError
 from nokv.client.routing.key_range import KeyRange
-from nokv.client.watching.delivery import Decode, Delivery
+from nokv.client.watching.delivery import Batches, Decode, Delivery
 
 if TYPE_CHECKING:
     from nokv.client.watching.background_loop import BackgroundLoop, BackgroundSource
@@ -165,7 +165,7 @@ class BlockingWatches(Forkable):
             return self.background
 
     def watch(
-        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: Batches
     ) -> Watch[Any]:
         """A new watch. Without `since` it begins at once, so that it misses nothing before its first use.
 

@@ -5,13 +5,16 @@ Both clients use it: the asynchronous one in its event loop, the blocking one in
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
 
+from nokv.client.errors import CodecError
 from nokv.client.results import Change
 
 T = TypeVar("T")
+Batches = bool | Literal["whole"]
+"""The argument `batches` of a watch."""
 
 
 class Commit(Struct, frozen=True, gc=False):
@@ -34,7 +37,7 @@ def position_before(commits: Sequence[Commit], read_ts: int) -> int:
 class Delivery(Generic[T]):
     """T is the type of the results: Change, or a tuple of them with `batches`."""
 
-    def __init__(self, *, batches: bool, decode: Decode | None = None) -> None:
+    def __init__(self, *, batches: Batches, decode: Decode | None = None) -> None:
         self._batches: Final = batches
         self._decode: Final = decode
         self._commits: deque[Commit] = deque()
@@ -64,19 +67,15 @@ class Delivery(Generic[T]):
         """The next result, or None if more must be read first.
 
         Raises:
-            CodecError: a change cannot be decoded. The next call continues with the other changes, also of its batch.
+            CodecError: a change cannot be decoded. The next call continues with the other changes, also of its batch
+                unless batches are "whole".
         """
         commits, decode = self._commits, self._decode
         while commits:
             changes = commits[0].changes
             found: Any
             if self._batches:
-                while decode is not None and self._returned < len(changes):
-                    self._returned += 1
-                    self._decoded.append(decode(changes[self._returned - 1]))
-                found = changes if decode is None else tuple(filter(None, self._decoded))
-                commits.popleft()
-                self._returned, self._decoded = 0, []
+                found = self._take_batch()
             else:
                 found = changes[self._returned]
                 self._returned += 1
@@ -89,3 +88,23 @@ class Delivery(Generic[T]):
                 result: T = found
                 return result
         return None
+
+    def _take_batch(self) -> tuple[Change[Any, Any], ...]:
+        if self._decode is None:
+            return self._commits.popleft().changes
+        changes = self._commits[0].changes
+        if self._batches == "whole":
+            self._commits.popleft()
+            return tuple(filter(None, map(self._decode, changes)))
+        try:
+            while self._returned < len(changes):
+                self._returned += 1
+                self._decoded.append(self._decode(changes[self._returned - 1]))
+        except CodecError as error:
+            error.args = (f'{error} (the rest of its batch follows; batches="whole" leaves it out)',)
+            raise
+        found = tuple(filter(None, self._decoded))
+        self._commits.popleft()
+        self._returned = 0
+        self._decoded = []
+        return found

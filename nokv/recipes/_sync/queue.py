@@ -11,7 +11,7 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
 from nokv.client.hooks import NO_JOB, observed
-from nokv.client.limits import BytesLike, as_bytes
+from nokv.client.limits import BytesLike, as_bytes, frozen
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
@@ -118,7 +118,7 @@ class Queue(Iterator[Job[V]]):
         if isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
         db, keys, delay_s = self._db, self._keys, checked_delay("delay", delay)
-        jobs = [(self._new_suffix(), self._codec.encode(value)) for value in values]
+        jobs = [(self._new_suffix(), frozen(self._codec.encode(value))) for value in values]
 
         def add(tx: Txn) -> None:
             for suffix, encoded in jobs:

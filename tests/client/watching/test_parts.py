@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+import nokv
 from nokv.client.errors import CodecError
 from nokv.client.results import Change
 from nokv.client.watching import spool
@@ -14,6 +15,7 @@ from nokv.client.watching.spool import CHANGE_BYTES
 from nokv.client.watching.window import Window
 from nokv.proto.ids import Ts, ts_of
 from nokv.proto.kv import KeyChange
+from nokv.testing import MemoryClient
 
 
 def change(key: bytes, ts: int, value: bytes | None = b"", expire_ms: int = 0) -> KeyChange:
@@ -131,3 +133,16 @@ def test_after_a_change_that_cannot_be_decoded_comes_the_next_one() -> None:
     found = delivery.take()
     assert found is not None
     assert found.key == b"good"
+
+
+@pytest.mark.parametrize(("batches", "following"), [(True, [b"a", b"c"]), ("whole", [b"d"])])
+def test_whole_batches_leave_out_a_transaction_with_an_unreadable_change(batches, following: list[bytes]) -> None:
+    with MemoryClient() as db, db.space(b"s", key=nokv.Raw(), value=nokv.Json(int)).watch(batches=batches) as watch:
+        db.put_many({b"sa": b"1", b"sb": b"?", b"sc": b"3"})
+        db.put(b"sd", b"4")
+
+        with pytest.raises(CodecError) as raised:
+            next(watch)
+
+        assert ('batches="whole"' in str(raised.value)) == (batches is True)
+        assert [change.key for change in next(watch)] == following

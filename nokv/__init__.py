@@ -104,6 +104,7 @@ if TYPE_CHECKING:
     from nokv.tables.results import CheckReport as CheckReport
     from nokv.tables.results import Difference as Difference
     from nokv.tables.results import Page as Page
+    from nokv.tables.results import TableJob as TableJob
     from nokv.tables.results import TablePlan as TablePlan
 
 __version__ = "0.7.0.dev0"
@@ -200,7 +201,7 @@ _HOMES: Final = {
     "nokv.tables._sync.selection": ("Selection",),
     "nokv.tables._sync.table": ("Table",),
     "nokv.tables.errors": ("IndexNotReadyError", "PageTokenError", "RecordError", "TableError", "UniqueError"),
-    "nokv.tables.results": ("BuildProgress", "CheckReport", "Difference", "Page", "TablePlan"),
+    "nokv.tables.results": ("BuildProgress", "CheckReport", "Difference", "Page", "TableJob", "TablePlan"),
     "nokv.tables.indexes": ("Index",),
     "nokv.tables.records.versions": ("Migration", "Rename"),
 }

@@ -39,7 +39,6 @@ WORDS: Final = (
     (r"`async for`", "`for`"),
     (r"Awaitable[R]", "R"),
     (r"Awaitable[T]", "T"),
-    (r"Awaitable[Reached]", "Reached"),
     (r"Awaitable[bytes | None]", "bytes | None"),
     (r"Awaitable[Answer]", "Answer"),
     (r"Awaitable[float | None]", "float | None"),

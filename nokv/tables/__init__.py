@@ -19,29 +19,43 @@ Invariants
 7. The entries of local indexes lie under the prefix of the records. So a range that spans partitions is read with a
    `Walk`, never with a plain scan.
 
+Terms
+-----
+definition   the stored description of a table: its key, its indexes and its version
+annex        further stored facts, which older clients may ignore: the types of indexed fields, and dropped indexes
+release      one version of a user's program. The stored *history* lists the releases that have called `create`
+pending      a migration, until `migrate` has converted all records
+doubtful     an index whose values depend on code or defaults, so that this program may compute other entries
+searched     an index whose entries a pending migration changes, so that lookups compute them from the records
+
 Modules
 -------
-values       the encoding of primary keys and index values, which keeps their order
-definition   the keys of a table, and the definition that is stored in the cluster
-placement    where the records and the entries of global and local indexes lie
-schema       what a program declares, and how it reads and writes records under the stored definition
-declaration  the next definition, from what a program declares
-compatibility
-             the rules that decide which changes of a table are safe
-history      the releases that a table remembers
-releases     the trial of a release
-rehearsal    what a release does with the stored records
-inference/   what is derived from the code of a program that does not declare its changes
-indexes      a declared index, the types of its keys, and the entries of a record
-records/     the stored form of records: types of fields, versions, and fields that a program does not know
-bounds       the ranges of keys that a lookup selects, and the check of the types of its arguments
-lookups      the arguments, page tokens and records of a selection, also in an index that a migration replaces
-visits       the records that a loop or a change of many records visits
-changes      the plan of a write: the records and entries that it adds and removes
-comparison   the comparison of indexes with records, and the search for duplicates
-results      pages, progress and reports
-errors       the exceptions
-_async/      the calls: `table`, lookups in `selection`, `writes`, `catalog` (create, drop),
-             `batches` for `builder` and `migration`, `trials` and `check`; all read ranges through `walks`
-_sync/       the same for threads, generated from _async by `ops/unasync.py`
+The stored format:
+    values       the encoding of primary keys and index values, which keeps their order
+    placement    where the records and the entries of global and local indexes lie
+    definition   the keys of a table, its definition and its annex
+    history      the releases that a table remembers
+    records/     the stored form of records: codec, versions, and fields that a program does not know
+The program:
+    schema       what a program declares, and how that relates to a stored definition
+    indexes      a declared index, the order of its keys, and the entries of a record
+    indexers     how a program computes the entries of the stored indexes
+    cache        what a `Table` object remembers of the definition
+    releases/    whether a release may use a table
+    inference/   what is derived from the code of a program that does not declare its changes
+The rules of calls, without I/O:
+    changes      the plan of a write: the records and entries that it adds and removes
+    bounds       the ranges of keys that a lookup selects, and the check of the types of its arguments
+    lookups      page tokens, and the entries of a searched index
+    visits       loops and updates that write the records which they visit
+    jobs         the position of an `update` or `delete` of a selection
+    comparison   the comparison of indexes with records, and the search for duplicates
+    results, errors
+The calls, in `_async`, from which `ops/unasync.py` generates `_sync`:
+    table, selection     the public methods
+    definitions          when a call reads the definition
+    writes, entries      writes and lookups. They read ranges through `walks`, and check `samples`
+    batches              the one loop for long work: `builder`, `migration`, `selection_jobs`, and the drops
+    catalog, trials      `create`, `plan` and the drops
+    check                `check`
 """

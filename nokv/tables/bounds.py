@@ -9,15 +9,17 @@ only other types. A program asks them until it has found the type once.
 """
 
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Final, TypeVar
 
 from msgspec import Struct
 
 from nokv.client.errors import UsageError
-from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.routing.key_range import KeyRange, prefix_end, successor
 from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.table_keys import column_end
 from nokv.tables import values
-from nokv.tables.indexes import Order
+from nokv.tables.indexes import Order, SearchedOrder
 from nokv.tables.placement import Place
 
 K = TypeVar("K")
@@ -55,6 +57,16 @@ class Selected(Struct, frozen=True):
     rows: list[Row]
     has_gaps: bool
     """Whether other keys may lie in the ranges, because these span partitions."""
+    searched: KeyRange | None = None
+    """For a SearchedOrder: the records that may have entries in the ranges."""
+
+    def after(self, key: bytes | None, *, reverse: bool) -> list[KeyRange]:
+        """The ranges that follow a key, or with None all ranges, in the order of a lookup."""
+        ranges = self.ranges[::-1] if reverse else self.ranges
+        if key is None:
+            return ranges
+        rest = (b"", key) if reverse else (successor(key), b"")
+        return [part for one in ranges if not (part := one.within(*rest)).is_empty]
 
 
 def selected(order: Order, bounds: Bounds) -> Selected:
@@ -65,7 +77,8 @@ def selected(order: Order, bounds: Bounds) -> Selected:
     """
     equal = bounds.equal
     first = _columns(order, 0, equal[0]) if len(equal) == 1 else equal
-    encoded, is_local = values.encode(first, order.index.descending), order.index.local
+    encoded = values.encode(first, order.index.descending)
+    is_local = order.index.local
     base = order.place.key(encoded) if is_local else order.prefix + encoded
     is_partitioned = is_local or (order.name is None and len(order.index.fields) > 1)
     if bounds.prefix is not None or bounds.start is not None or bounds.end is not None:
@@ -73,11 +86,15 @@ def selected(order: Order, bounds: Bounds) -> Selected:
     elif order.name is not None and order.is_flat and len(equal) == 1:
         if order.types_of(0).is_always_tuple and not isinstance(equal[0], tuple | None):
             raise order.wrong_type(0, equal[0], ["tuple"])
-        ranges, rows = [(base + values.END, prefix_end(base + values.END))], [Row(first)]  # without longer tuples
+        ranges = [(base + values.END, prefix_end(base + values.END))]
+        rows = [Row(first)]  # without longer tuples
     elif is_partitioned and not is_local and len(first) == 1:
-        ranges, rows = [(prefix_end(base + values.END), prefix_end(base))], [Row(first)]  # without local entries
+        ranges = [(prefix_end(base + values.END), prefix_end(base))]
+        rows = [Row(first)]  # without local entries
     else:
-        ranges, rows = [(base, prefix_end(base))], [Row(first)]
+        ranges = [(base, prefix_end(base))]
+        rows = [Row(first)]
+    searched = _searched_records(order, first, ranges) if isinstance(order, SearchedOrder) else None
     has_gaps = is_partitioned and not first
     if has_gaps and is_local and ranges:
         ranges = [(_in_partition(order, low), _in_partition(order, high)) for low, high in ranges]
@@ -86,14 +103,40 @@ def selected(order: Order, bounds: Bounds) -> Selected:
     # No key is longer, so these bounds select the same keys.
     size = KEY_BYTES_MAX + 1
     kept = [KeyRange(a[:size], b[:size]) for a, b in ranges if a[:size] < b[:size]]
-    return Selected(order, base, kept, rows, has_gaps)
+    return Selected(order, base, kept, rows, has_gaps, searched)
+
+
+def _searched_records(order: SearchedOrder, first: Columns, ranges: list[Range]) -> KeyRange:
+    """The records that a lookup can select, as far as its values `first` or its ranges limit the primary key."""
+    index = order.index
+    records = order.layout.record_place
+    if len(order.key_fields) == 1 or order.is_flat or index.each in order.key_fields:
+        return records.range  # the index and the key may encode the same field differently
+    given = dict(zip(index.fields, first, strict=False))
+    known = [given[field] for field in takewhile(given.__contains__, order.key_fields)]
+    if known:
+        low = high = values.encode(known)
+    elif ranges and index.fields[:1] == order.key_fields[:1] and 0 not in index.descending:
+        low = _first_column(order, ranges[0][0])
+        high = _first_column(order, ranges[-1][1])
+    else:
+        return records.range
+    return KeyRange(records.key(low)[:KEY_BYTES_MAX], prefix_end(records.key(high)[:KEY_BYTES_MAX]))
+
+
+def _first_column(order: Order, bound: bytes) -> bytes:
+    """The part of a bound that concerns the first field. Empty: the bound does not limit this field."""
+    value = bound[len(order.prefix) :] if bound.startswith(order.prefix) else b""
+    return value[: column_end(value)] or value
 
 
 class TypeProbe:
     """Asks the stored keys for the type of the column that follows the columns `before`."""
 
     def __init__(self, order: Order, before: Columns, column: object) -> None:
-        self._order, self._position, self._column = order, len(before), column
+        self._order = order
+        self._position = len(before)
+        self._column = column
         self._is_descending = self._position in order.index.descending
         self.place: Final = Place(base := order.place.key(values.encode(before, order.index.descending)))
         spans = (values.type_range(column), (values.ABOVE_NONE, values.ABOVE_ALL)) if len(base) < KEY_BYTES_MAX else ()
@@ -105,7 +148,9 @@ class TypeProbe:
 
     def decide(self, key: bytes) -> None:
         """Remember the type of the column if this stored key has it. Otherwise this may raise TypeError."""
-        order, position, rest = self._order, self._position, self.place.value(key)
+        order = self._order
+        position = self._position
+        rest = self.place.value(key)
         stored = values.TYPE_NAMES.get((values.inverted(rest) if self._is_descending else rest)[0])
         if stored is not None and stored == values.type_name(self._column):
             order.types_found.add((position, stored))
@@ -145,7 +190,8 @@ def _in_partition(order: Order, bound: bytes) -> bytes:
 
 def _limited(order: Order, bounds: Bounds, first: Columns, base: bytes) -> tuple[list[Range], list[Row]]:
     """The ranges and rows of a lookup with a prefix, a start or an end after the columns `first`."""
-    at, prefix = len(first), bounds.prefix
+    at = len(first)
+    prefix = bounds.prefix
     low, high = (None if bound is None else _columns(order, at, bound) for bound in (bounds.start, bounds.end))
     limits = [one for one in (None if prefix is None else (prefix,), low, high) if one is not None]
     if order.is_flat and order.types_of(0).tuple_depth and not (bounds.equal or low or prefix is not None):
@@ -170,9 +216,11 @@ def _mirrored(base: bytes, columns: Range) -> Range:
 
 def _columns(order: Order, position: int, value: object) -> tuple[object, ...]:
     """The columns of one argument. A tuple stands for several fields, unless it can be the value of the first one."""
-    depth, inner = 0, value
+    depth = 0
+    inner = value
     while isinstance(inner, tuple):
-        depth, inner = depth + 1, next(iter(inner), None)
+        depth = depth + 1
+        inner = next(iter(inner), None)
     is_one = not depth or (not order.is_flat and depth <= order.types_of(position).tuple_depth)
     return (value,) if is_one else values.columns_of(value)
 
@@ -210,5 +258,6 @@ def _other_types(base: bytes, start: Columns, end: Columns) -> list[Range]:
 
 
 def _without(whole: Range, gap: Range) -> list[Range]:
-    (low, high), (gap_low, gap_high) = whole, gap
+    (low, high) = whole
+    (gap_low, gap_high) = gap
     return [rest for rest in ((low, min(high, gap_low)), (max(low, gap_high), high)) if rest[0] < rest[1]]

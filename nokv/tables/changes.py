@@ -10,10 +10,13 @@ from nokv.client.results import KV
 from nokv.client.transactions.txn_content import TxnContent
 from nokv.proto.kv import Until
 from nokv.tables import values
+from nokv.tables.cache import Accepted, Prepared
 from nokv.tables.definition import EXPIRING, PERMANENT
 from nokv.tables.errors import ProgramError, RecordError, TableError
-from nokv.tables.indexes import BAD_RECORD, Indexer, NewRecord
-from nokv.tables.schema import Prepared, Schema
+from nokv.tables.indexers import probable_entries
+from nokv.tables.indexes import BAD_RECORD, Indexer
+from nokv.tables.records.codec import NewRecord
+from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
@@ -27,7 +30,8 @@ Primaries = dict[Indexer[R], list[bytes]]
 Mode = Literal["put", "insert", "keep_ttl"]
 """What happens to an existing record: it is replaced, the write fails, or it keeps its expiry."""
 Guess = Literal["never", "expect", "assume"]
-"""What a write does with the probable values of entries. "expect": the commit may raise ConditionError."""
+"""What a write does with the probable values of entries. "never": it reads the entries. "expect": the commit raises
+ConditionError if a value is wrong. "assume": the commit repairs the write if a value is wrong."""
 
 
 class Expiry(NamedTuple):
@@ -69,11 +73,17 @@ class Plan(Generic[R]):
         self.new: Final[Entries[R]] = {}
         self.unknown: Final[Primaries[R]] = {}
         """The primary keys of the old records whose entries cannot be computed."""
-        self._schema, self._puts, self._old_records = schema, puts, old
+        self._schema = schema
+        self._puts = puts
+        self._old_records = old
         for primary, raw in old.items():
             self._remove(primary, raw)
         for primary, record in puts.items():
-            self._add(schema.to_store(record, old.get(primary), prepared.definition, prepared))
+            self._add(
+                schema.records.to_store(
+                    record, old.get(primary), prepared.definition, prepared.pinned, prepared.history
+                )
+            )
 
     def expected(self, expiring: Container[bytes] = ()) -> Values:
         """The entries that `changes` needs, with their probable values. `expiring`: the keys of such old records."""
@@ -105,7 +115,7 @@ class Plan(Generic[R]):
         """The entries that old records may have: those of their new versions, and those without their type."""
         entries = [entry for (entry, primary), owner in self.new.items() if owner is indexer and primary in primaries]
         for primary in primaries:
-            entries += self._schema.probable_entries(indexer, primary, self._old_records[primary]) or ()
+            entries += probable_entries(self._schema, indexer, primary, self._old_records[primary]) or ()
         return entries
 
     def correct(self, indexer: Indexer[R], found: Mapping[bytes, Sequence[bytes]]) -> None:
@@ -121,14 +131,16 @@ class Plan(Generic[R]):
         Raises:
             UniqueError: another record has the value of a new record. With `postponed`, the entry is added there.
         """
-        writes, locks = self.records.copy(), []
+        writes = self.records.copy()
+        locks = []
         for entry, primary in self.old:
             if (held := stored[entry]) is not None and held[1:] != primary:
                 locks.append(entry)
             elif held is None or (entry, primary) not in self.new:
                 writes[entry] = None
         for (entry, primary), indexer in self.new.items():
-            held, stays = writes[entry] if entry in writes else stored.get(entry), (entry, primary) in self.old
+            held = writes[entry] if entry in writes else stored.get(entry)
+            stays = (entry, primary) in self.old
             if held is not None and held[1:] != primary:
                 if stays:  # a duplicate from before the index was added is left to the builder, which reports it
                     continue
@@ -144,7 +156,7 @@ class Plan(Generic[R]):
         record = None
         for indexer in self.prepared.indexers:
             try:
-                record = record or self._schema.decoded(primary, raw)
+                record = record or self._schema.records.decoded(primary, raw)
                 for entry in indexer.entries(record):
                     self.old[entry, primary] = indexer
             except BAD_RECORD:
@@ -153,7 +165,7 @@ class Plan(Generic[R]):
     def _add(self, record: NewRecord[R]) -> None:
         self.records[self._schema.layout.records + record.primary] = record.raw
         for indexer in self.prepared.indexers:
-            for entry in indexer.new_entries(record, self._schema.decoded):
+            for entry in indexer.new_entries(record, self._schema.records):
                 self.new[entry, record.primary] = indexer
         for own, older in self.prepared.shared:
             if own.entries(record) != older.entries(record):
@@ -175,13 +187,14 @@ def planned(
         raise cause from cause.__cause__
 
 
-def draft(schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]]) -> tuple[bytes, Plan[R] | None]:
-    """The last stored definition, and the plan of an insert under it. None: only a read can lead to a plan."""
-    last = schema.last_prepared()
+def draft(schema: Schema[Any, R], accepted: Accepted[R] | None, puts: Mapping[bytes, NewRecord[R]]) -> Plan[R] | None:
+    """The plan of an insert under a cached definition. None: only a read can lead to a plan."""
+    if accepted is None or accepted.verified is None:
+        return None
     try:
-        return (b"", None) if last is None else (last[0], Plan(schema, last[1], puts, {}))
+        return Plan(schema, accepted.verified, puts, {})
     except BAD_RECORD:  # the error recurs unless the definition has changed
-        return b"", None
+        return None
 
 
 def is_predictable(plan: Plan[R]) -> bool:
@@ -194,8 +207,8 @@ def entries_of(schema: Schema[Any, R], indexer: Indexer[R], records: Mapping[byt
     """The entries of stored records, each with the encoded primary key. Raises BAD_RECORD."""
     found = []
     for primary, (_key, raw) in records.items():
-        entries = indexer.entries(schema.decoded(primary, raw))
-        indexer.check_stable(entries, schema.decoded(primary, raw))
+        entries = indexer.entries(schema.records.decoded(primary, raw))
+        indexer.check_stable(entries, schema.records.decoded(primary, raw))
         found += [(entry, primary) for entry in entries]
     return found
 
@@ -211,7 +224,8 @@ def missing_entries(
             if held[1:] != primary:
                 raise indexer.duplicate(entry, held[1:], primary)
         elif batch[primary].expire_ms:
-            stored[entry], expiring[primary] = EXPIRING + primary, batch[primary]
+            stored[entry] = EXPIRING + primary
+            expiring[primary] = batch[primary]
         else:
             stored[entry] = permanent[entry] = PERMANENT + primary
     return permanent, expiring
@@ -220,19 +234,10 @@ def missing_entries(
 def check_key_type(schema: Schema[Any, R], primary: bytes, raw: bytes) -> None:
     """Raises TableError if this program reads the primary key of a stored record as another type."""
     try:
-        own = schema.key_of(schema.decoded(primary, raw).typed)
+        own = schema.records.key_of(schema.records.decoded(primary, raw).typed)
         names = [list(map(values.type_name, values.columns_of(one))) for one in (values.shown(primary), own)]
     except (*BAD_RECORD, TypeError):
         return
     if names[0] != names[1] and None not in names[1]:
         text = f"has the primary key {values.shown(primary)!r}, which this program reads as {own!r:.80}"
         raise TableError(f"{text}: keep the type, or copy the records to a new table", table=schema.layout.name)
-
-
-def other_entry(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes, stored: bytes) -> bytes | None:
-    """None if this program computes the `stored` entry of a record. Otherwise its first entry, or `stored`."""
-    try:
-        entries = indexer.entries(schema.decoded(primary, raw))
-    except BAD_RECORD:  # such a record must not stop the writes of other records
-        return None
-    return None if stored in entries else (*entries, stored)[0]

@@ -20,8 +20,10 @@ from nokv.client.spaces.codecs import Json, Msgpack, Raw
 from nokv.tables import values
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, Layout
 from nokv.tables.errors import RecordError, TableError, UniqueError
-from nokv.tables.indexes import BAD_RECORD, Indexer, Record
+from nokv.tables.indexers import Indexers
+from nokv.tables.indexes import BAD_RECORD, Indexer
 from nokv.tables.placement import Place
+from nokv.tables.records.codec import Record
 from nokv.tables.records.fields import MissingFieldError, rows_reader
 from nokv.tables.records.versions import OtherVersionError
 from nokv.tables.results import CheckReport, Difference, DifferenceKind
@@ -61,11 +63,11 @@ class Sums:
         self.entries = 0
 
     def add_record(self, fact: Fact) -> None:
-        """Add the fact of a record."""
+        """Record that the index must have this entry."""
         self._sums[hash(fact.primary) % BUCKETS] += hash(b"%s%s%d" % fact)
 
     def add_entry(self, fact: Fact) -> None:
-        """Add the fact of an entry."""
+        """Record that the index has this entry."""
         self._sums[hash(fact.primary) % BUCKETS] -= hash(b"%s%s%d" % fact)
         self.entries += 1
 
@@ -84,22 +86,23 @@ class Details:
         self._faults: list[tuple[Fact, DifferenceKind]] = []
 
     def add_record(self, fact: Fact) -> None:
-        """Add the fact of a record. All records come before the entries."""
+        """Record that the index must have this entry. All records come before the entries."""
         if hash(fact.primary) % BUCKETS in self._buckets:
             self._expected[fact.primary, fact.entry] = fact.expire_ms
 
     def add_entry(self, fact: Fact) -> None:
-        """Add the fact of an entry."""
+        """Record that the index has this entry."""
         if hash(fact.primary) % BUCKETS in self._buckets:
             expire_ms = self._expected.pop((fact.primary, fact.entry), None)
             if expire_ms != fact.expire_ms and len(self._faults) < DIFFERENCES_MAX:
                 self._faults.append((fact, "stale" if expire_ms is None else "expiry"))
 
-    def differences(self, index: str, place: Place) -> Iterator[Difference]:
-        """The differences of an index."""
+    def differences(self, index: str, place: Place) -> Iterator[tuple[Difference, Fact]]:
+        """The differences of an index, each with its encoded keys."""
         missing: list[tuple[Fact, DifferenceKind]] = [(Fact(*keys, 0), "missing") for keys in self._expected]
-        for (primary, entry, _), kind in (*missing, *self._faults):
-            yield Difference(index, shown(primary), kind, repr(shown(place.value(entry))) if entry else "")
+        for fact, kind in (*missing, *self._faults):
+            value = repr(shown(place.value(fact.entry))) if fact.entry else ""
+            yield Difference(index, shown(fact.primary), kind, value), fact
 
 
 class Findings(Generic[R]):
@@ -126,7 +129,8 @@ class Findings(Generic[R]):
         self._entries: dict[str, int] = {}
         self._differences: dict[str, Difference] = {}
         """By their text, because both passes may find one."""
-        self.wrong_entries: Final[list[Difference]] = []
+        self.wrong_entries: Final[dict[str, list[tuple[Difference, Fact]]]] = {}
+        """For each index, the differences that show that the program computes other entries."""
         self._unchecked: dict[str, str] = {}
         self._reasons: dict[str, str] = {}
         self._undecided: Counter[str] = Counter()
@@ -143,7 +147,8 @@ class Findings(Generic[R]):
             if index.has_one_entry:
                 self.passes[name] = Sums()
             if self._is_comparable(name) or not index.has_one_entry:
-                self._reasons[name], self._entries[name] = reason, 0
+                self._reasons[name] = reason
+                self._entries[name] = 0
             else:
                 self._unchecked[name] = f"the values, because {reason}"
         return name in self._reasons
@@ -153,12 +158,13 @@ class Findings(Generic[R]):
         compares = self._is_comparable(name)
         self._entries[name] += len(pairs)
         for entry, holder in pairs:
-            value, outcome = self.places[name].value(entry), None
+            value = self.places[name].value(entry)
+            outcome = None
             if (raw := found.get(self.layout.records + holder[1:])) is None:
                 outcome = compares  # the sums show it for an index with one entry for each record
             elif compares:
                 with suppress(*DECODE_ERRORS, CodecError):  # the scan of the records reports it
-                    outcome = _agrees(value, self._definition.indexes[name].fields, self._schema.document(raw))
+                    outcome = _agrees(value, self._definition.indexes[name].fields, self._schema.records.document(raw))
             self._undecided[name] += outcome is None
             if outcome is False:
                 self._note(name, holder[1:], "stale", repr(shown(value)))
@@ -188,7 +194,8 @@ class Findings(Generic[R]):
 
     def end_pass(self) -> None:
         """Evaluate the passes. Afterwards, `passes` has only the indexes that need a second pass."""
-        ended, self.passes = self.passes, {}
+        ended = self.passes
+        self.passes = {}
         if self._other_versions:
             self._unchecked[""] = f"{self._other_versions:,} of the records, because they have another version"
             self._other_versions = 0
@@ -196,9 +203,12 @@ class Findings(Generic[R]):
             if len(self._unknown.get(name, ())) > FACTS_MAX:
                 self._unchecked[name] = f"everything, because more than {FACTS_MAX:,} records cannot be read"
             elif isinstance(one, Details):
-                for difference in one.differences(name, self.places[name]):
+                for difference, fact in one.differences(name, self.places[name]):
                     self._report(difference)
-                    self.wrong_entries.append(difference)
+                    # A restore of 0.4 may have left a second entry of a record, which says nothing about the program.
+                    is_extra = difference.kind == "stale" and not self._definition.indexes[name].has_one_entry
+                    if difference.kind == "missing" or is_extra:
+                        self.wrong_entries.setdefault(name, []).append((difference, fact))
             elif buckets := one.differing(self._records):
                 self.passes[name] = Details(buckets)
 
@@ -213,7 +223,7 @@ class Findings(Generic[R]):
         reason = "the function is needed" if index.needs_function else "the record type is needed"
         if self._has_type or (not index.needs_function and self._are_described(index.used_fields)):
             try:
-                self._indexers[name] = self._schema.indexer(self._definition, self._annex, name)
+                self._indexers[name] = Indexers(self._schema, self._definition, self._annex).of(name)
                 self._unknown[name] = set()
                 return None
             except TableError as error:
@@ -231,7 +241,7 @@ class Findings(Generic[R]):
 
     def _decoded(self, primary: bytes, raw: bytes) -> Record[R] | None:
         try:
-            return self._schema.decoded(primary, raw)
+            return self._schema.records.decoded(primary, raw)
         except RecordError as error:
             if isinstance(error.__cause__, OtherVersionError):
                 self._other_versions += 1
@@ -287,7 +297,8 @@ class SeenEntries:
         """Add the entries of a record."""
         marks = self._marks = self._marks or bytearray(1 << MARK_BITS)
         for code in map(hash, entries):
-            first, second = code % len(marks), (code >> MARK_BITS) % len(marks)
+            first = code % len(marks)
+            second = (code >> MARK_BITS) % len(marks)
             bit = 1 << (code >> 2 * MARK_BITS & 7)
             if marks[first] & marks[second] & bit and len(self.candidates) < CANDIDATES_MAX:
                 self.candidates.add(code)
@@ -299,14 +310,15 @@ class Duplicates(Generic[R]):
     """A search for the records that have the same entry. `seen`: the result of the first pass, if there was one."""
 
     def __init__(self, schema: Schema[Any, R], indexer: Indexer[R], seen: SeenEntries | None) -> None:
-        self._schema, self._indexer = schema, indexer
+        self._schema = schema
+        self._indexer = indexer
         self.seen: Final = seen or SeenEntries()
         self._holders: defaultdict[bytes, list[bytes]] = defaultdict(list)
 
     def entries(self, key: bytes, raw: bytes) -> list[bytes]:
         """The entries of a stored record. An unreadable record has none, because a later build reports it."""
         try:
-            return self._indexer.entries(self._schema.decoded(key[len(self._schema.layout.records) :], raw))
+            return self._indexer.entries(self._schema.records.decoded(key[len(self._schema.layout.records) :], raw))
         except BAD_RECORD:
             return []
 

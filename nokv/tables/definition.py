@@ -12,9 +12,9 @@ from typing import Any, Final, Literal, NamedTuple, Self
 import msgspec
 from msgspec import Struct, structs
 
-from nokv.client.errors import CodecError, UsageError
+from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, UsageError
 from nokv.client.routing.key_range import KeyRange, successor
-from nokv.tables.errors import RecordError, TableError
+from nokv.tables.errors import RecordError, TableError, subject
 from nokv.tables.history import History
 from nokv.tables.placement import LocalPlace, Place, RecordPlace
 from nokv.tables.values import shown
@@ -173,6 +173,10 @@ class Annex(Struct, frozen=True, omit_defaults=True):
     dropped: dict[str, list[IndexDefinition]] = {}
     """The indexes that `create` does not add again, by their names."""
 
+    def field(self, name: str) -> StoredField:
+        """The description of a field. It is empty if a client of 0.3 has added the index."""
+        return self.fields.get(name, StoredField())
+
     def after_drop(self, name: str, index: IndexDefinition) -> Self:
         """The annex that remembers the drop of an index."""
         others = [other for other in self.dropped.get(name, ()) if other != index]
@@ -194,7 +198,8 @@ class Annex(Struct, frozen=True, omit_defaults=True):
     @classmethod
     def decode(cls, raw: bytes) -> Self:
         """The annex in stored bytes. Raises msgspec.DecodeError."""
-        stored, dropped = msgspec.json.decode(raw, type=cls), dict[str, list[IndexDefinition]]()
+        stored = msgspec.json.decode(raw, type=cls)
+        dropped = dict[str, list[IndexDefinition]]()
         for name, indexes in stored.dropped.items():
             marked = [structs.replace(index, local=name.endswith(_LOCAL)) for index in indexes]
             dropped.setdefault(name.removesuffix(_LOCAL), []).extend(marked)
@@ -202,7 +207,7 @@ class Annex(Struct, frozen=True, omit_defaults=True):
 
 
 class JobSelection(Struct, frozen=True, array_like=True):
-    """The encoded arguments with which a job has begun. `call` has the method, the index, the prefix and the values."""
+    """The encoded arguments of a job. `call` has the method, the index, the prefix and the values."""
 
     call: bytes
     start: bytes
@@ -235,20 +240,21 @@ class Layout:
 
     def __init__(self, name: str) -> None:
         self.name: Final = checked_name("a table", name)
-        self.definition: Final = b"%s%s/" % (TABLES, name.encode())
-        """The key of the definition, and the prefix of all other keys."""
-        self.records: Final = self.definition + b"r/"
+        self.prefix: Final = b"%s%s/" % (TABLES, name.encode())
+        self.definition: Final = self.prefix
+        """The key of the definition, which is the first key of the table."""
+        self.records: Final = self.prefix + b"r/"
         """The prefix of the records, and of the entries of local indexes."""
         self.record_place: Final = RecordPlace(self.records)
-        self.annex: Final = self.definition + b"a"
-        self.history: Final = self.definition + b"H"
-        self.migration: Final = self.definition + b"m"
+        self.annex: Final = self.prefix + b"a"
+        self.history: Final = self.prefix + b"H"
+        self.migration: Final = self.prefix + b"m"
         """The key of the BuildPosition of `migrate`."""
-        self.jobs: Final = self.definition + b"j/"
+        self.jobs: Final = self.prefix + b"j/"
 
     def entries(self, index: str) -> bytes:
         """The prefix of the entries of a global index."""
-        return b"%si/%s/" % (self.definition, checked_name("an index", index).encode())
+        return b"%si/%s/" % (self.prefix, checked_name("an index", index).encode())
 
     def place(self, name: str | None, index: IndexDefinition) -> Place:
         """The keys of an index, or with None those of the records."""
@@ -258,7 +264,7 @@ class Layout:
 
     def build_position(self, index: str) -> bytes:
         """The key of the BuildPosition of an index."""
-        return b"%sb/%s" % (self.definition, index.encode())
+        return b"%sb/%s" % (self.prefix, index.encode())
 
     def records_after(self, position: BuildPosition) -> KeyRange:
         """The keys of the records that a build or migration has not reached."""
@@ -267,6 +273,10 @@ class Layout:
     def job_position(self, job: str) -> bytes:
         """The key of the BuildPosition of an `update` or `delete` of a selection."""
         return self.jobs + checked_name("a job", job).encode()
+
+    def skipped_by(self, job: str) -> bytes:
+        """The prefix of the keys that name the records which a job has passed without changing them."""
+        return self.job_position(job) + b"/"
 
     def decoded(self, raw: bytes) -> Definition:
         """The definition in stored bytes. Raises TableError."""
@@ -316,3 +326,23 @@ def checked_name(subject: str, name: str) -> str:
     if not is_name(name):
         raise UsageError(f"{name!r:.80} is not a name of {subject}: use 1 to 64 ASCII letters, digits, _, . and -")
     return name
+
+
+def described(key: bytes) -> str | None:
+    """A stored key of a table in the text of an error. None: tables write no such key."""
+    table, _, rest = key[len(TABLES) :].decode("latin-1").partition("/")
+    if not is_name(table):
+        return None
+    if key == (layout := Layout(table)).definition:
+        return f"the definition of {subject(table)}"
+    if local := layout.record_place.index_of(key):
+        return f"the value {shown(LocalPlace(layout.records, local).value(key))!r} in {subject(table, local)}"
+    if rest.startswith("r/"):
+        return f"the record {shown(rest[2:].encode('latin-1'))!r} of {subject(table)}"
+    index, _, value = rest[2:].partition("/")
+    if rest.startswith("i/") and is_name(index):
+        return f"the value {shown(value.encode('latin-1'))!r} in {subject(table, index)}"
+    return None
+
+
+KEY_DESCRIPTIONS[TABLES] = described

@@ -1,12 +1,15 @@
 """The errors of tables. A call that raises one of them has not changed any record."""
 
+import logging
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from nokv.client.errors import AlreadyExistsError, CodecError, NokvError, UsageError
 
 A = TypeVar("A")
 R = TypeVar("R")
+
+log: Final = logging.getLogger("nokv.tables")
 
 
 class TableError(NokvError):

@@ -1,7 +1,7 @@
 """The history of a table: the releases that have called `create`. It is a stored format, which clients of 0.5 share.
 They remove the fields that they do not know when they write it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from hashlib import blake2b
 from typing import Final, Literal, Self
@@ -33,11 +33,16 @@ class TypeField(Struct, frozen=True, array_like=True):
 
 
 class Step(Struct, frozen=True):
-    """What a migration declares. `changes` None: nothing."""
+    """What a migration declares. `changes` is None if the migration has no such argument."""
 
     changes: tuple[str, ...] | None
     renamed: dict[str, str]
     is_reversible: bool
+
+    @property
+    def may_change(self) -> tuple[str, ...]:
+        """The fields that the migration may change. Without `changes`, these are all fields."""
+        return ("*",) if self.changes is None else self.changes
 
 
 class StoredType(Struct, frozen=True, omit_defaults=True):
@@ -52,6 +57,23 @@ class StoredType(Struct, frozen=True, omit_defaults=True):
     """A release is restarted if it has called `create` again after another release."""
     in_use: tuple[str, ...] = ()
     """The fields that a later release has lacked at this restart."""
+
+    def has_paths_of(self, other: "StoredType") -> bool:
+        """Whether both types have the same version and fields. 0.5 has not listed the fields of some classes, such
+        as a NamedTuple, so only the objects count that `other` describes."""
+        described = {path.rpartition(".")[0] for path in other.fields}
+        own = {path for path in self.fields if path.rpartition(".")[0] in described or "." not in path}
+        return self.version == other.version and own == other.fields.keys()
+
+
+class Suspect(Struct, frozen=True, array_like=True):
+    """An entry about which a release of `version` has disagreed with the index, without calling its migrations.
+    Writers and lookups check it with the migrations before they use the index."""
+
+    version: int
+    index: str
+    primary: bytes
+    entry: bytes
 
 
 class MigrationIdentity(Struct, frozen=True):
@@ -71,7 +93,7 @@ class History(Struct, frozen=True, omit_defaults=True):
     """In the order of their first start."""
     migrations: dict[int, MigrationIdentity] = {}
     passed: list[str] = []
-    """See `Schema.fingerprint`."""
+    """The fingerprints of the releases that have passed their trials; see releases/release.py."""
     pinned: list[str] = []
     """The indexes whose fields every write stores, because the releases have different defaults."""
     searched: dict[int, list[str]] = {}
@@ -80,6 +102,46 @@ class History(Struct, frozen=True, omit_defaults=True):
     """Whether `types` begins with the type that has created the table."""
     latest: int = -1
     """The position of the release that has called `create` last, counted from the end of `types`."""
+    index_codes: dict[str, str] = {}
+    """For each index, a hash of the code that computes its values in the release that has called `create` last."""
+    suspects: list[Suspect] = []
+
+    def with_findings_of(self, other: "History") -> Self:
+        """This history, with the pinned and searched indexes and the suspects of another history too."""
+        searched = self.searched.copy()
+        for version, names in other.searched.items():
+            searched[version] = sorted({*names, *searched.get(version, ())})
+        pinned = sorted({*self.pinned, *other.pinned})
+        suspects = list(dict.fromkeys([*self.suspects, *other.suspects]))
+        return structs.replace(self, pinned=pinned, searched=searched, suspects=suspects)
+
+    def with_identities(self, identities: Mapping[int, MigrationIdentity], oldest: int) -> Self:
+        """The history with new identities of migrations. `oldest`: the version of the oldest record."""
+        migrations = self.migrations.copy()
+        for to, identity in self.migrations.items():
+            if to <= oldest:  # no record is left for these hashes
+                migrations[to] = structs.replace(identity, results={})
+        migrations.update(identities)
+        return structs.replace(self, migrations=dict(sorted(migrations.items())[-RELEASES_MAX:]))
+
+    def running(self, version: int) -> list[StoredType]:
+        """The releases that may still use an existing table of this version."""
+        releases = [one for one in self.types if one.state != "retired" and one.version >= version]
+        if not any(one.version <= version for one in self.types):
+            releases.append(StoredType(version, {}))  # a release with NoKV 0.4 stores no type
+        return releases
+
+    def before_upgrade(self, own: StoredType) -> StoredType | None:
+        """The type that the same release has stored with NoKV 0.5, which describes types in other words."""
+        alike = [one for one in self.types if own.has_paths_of(one)]
+        upgraded = [one for one in alike if one.root]
+        if not own.root or (upgraded and upgraded[0].fields != own.fields):
+            return None  # another release has succeeded the release of 0.5
+
+        def equal_fields(stored: StoredType) -> int:
+            return sum(field == own.fields[path] for path, field in stored.fields.items())
+
+        return max((one for one in alike if not one.root), key=equal_fields, default=None)
 
     def position(self, own: StoredType) -> int | None:
         """The position of a type in `types`."""
@@ -87,21 +149,26 @@ class History(Struct, frozen=True, omit_defaults=True):
         return identities.index(identity) if (identity := (own.version, own.fields, own.root)) in identities else None
 
     def after_start(self, own: StoredType) -> Self:
-        """The history after a call of `create`."""
-        types, at = self.types.copy(), self.position(own)
+        """The history after a call of `create`. A release keeps its place, also if it has upgraded NoKV."""
+        types = self.types.copy()
+        at = self.position(own)
         if at is None:
-            types.append(own)
-        elif later := types[at + 1 :]:
-            lacking = {path for one in later if one.fields for path in own.fields.keys() - one.fields.keys()}
-            types[at] = structs.replace(own, state="restarted", in_use=tuple(sorted(lacking)))
+            at = len(types)
         else:
-            types[at] = own
-        is_complete, latest = self.is_complete and len(types) < RELEASES_MAX, -1 if at is None else at - len(types)
-        return structs.replace(self, types=types[-RELEASES_MAX:], is_complete=is_complete, latest=latest)
+            del types[at]
+        if (former := self.before_upgrade(own)) is not None:
+            at = min(at, types.index(former) + 1)
+        if later := types[at:]:
+            lacking = {path for one in later if one.fields for path in own.fields.keys() - one.fields.keys()}
+            own = structs.replace(own, state="restarted", in_use=tuple(sorted(lacking)))
+        types.insert(at, own)
+        is_complete = self.is_complete and len(types) < RELEASES_MAX
+        return structs.replace(self, types=types[-RELEASES_MAX:], is_complete=is_complete, latest=at - len(types))
 
     def after_retirement(self, own: StoredType, *, of_all: bool) -> Self:
         """The history in which all other releases are retired, or the earlier ones that have not restarted."""
-        types = (started := self.after_start(own)).types.copy()
+        started = self.after_start(own)
+        types = started.types.copy()
         own_at = started.position(own) or 0
         for at, one in enumerate(types):
             if at != own_at and (of_all or one.version < own.version or (at < own_at and one.state == "started")):

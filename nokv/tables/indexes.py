@@ -5,14 +5,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar, cast, overload
 
-from msgspec import Struct
-
 from nokv.client.errors import CodecError, LimitError, UsageError
 from nokv.proto.kv import Follow
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.definition import DECODE_ERRORS, Annex, Constant, Definition, IndexDefinition, Layout, StoredField
 from nokv.tables.errors import RecordError, TableError, UniqueError, call_program, subject
+from nokv.tables.records.codec import NewRecord, Record, RecordCodec, not_kept
 from nokv.tables.records.field_types import UNKNOWN, FieldTypes
 from nokv.tables.records.fields import Fields, MissingFieldError, Rows, elements_of
 from nokv.tables.values import shown
@@ -116,22 +115,6 @@ class Index(Generic[R_contra]):
         return bool(call_program(self.condition, record))
 
 
-class Record(Struct, Generic[R], frozen=True):
-    """A record with its encoded primary key, its stored bytes, and the object that these bytes are decoded to."""
-
-    primary: bytes
-    raw: bytes
-    typed: R
-
-
-class NewRecord(Record[R], frozen=True):
-    """A record to write. Its entries are those of `typed`, because later writers compute them from the bytes."""
-
-    given: R
-    is_converted: bool = False
-    """Whether `raw` has another version or more fields than the bytes that `typed` was decoded from."""
-
-
 class Order:
     """The keys of an index, or with the name None the keys of the records, and what a program knows of their types."""
 
@@ -155,8 +138,6 @@ class Order:
         """The position and name of each type that a lookup has found in stored keys."""
         self.is_compared = False
         """Whether the stored keys were compared with the declared types."""
-        self.fallback_indexer: Indexer[Any] | None = None
-        """Computes the entries for a lookup, if the stored entries cannot be used."""
         self._types = types
 
     def types_of(self, position: int) -> FieldTypes:
@@ -165,7 +146,8 @@ class Order:
 
     def checked_types(self, position: int, column: object) -> FieldTypes:
         """The types of a column of a lookup. Raises TypeError if `column` has another type."""
-        types, given = self.types_of(position), values.type_name(column)
+        types = self.types_of(position)
+        given = values.type_name(column)
         if given is not None and given not in types.names:
             raise self.wrong_type(position, column, types.names)
         return types
@@ -196,7 +178,8 @@ class Order:
 
     def _compare_types(self, position: int, stored: Iterable[str]) -> None:
         """Raises TableError if the record type excludes all `stored` types of a column. Keys would not be found."""
-        types, stored = self.types_of(position), sorted(stored)
+        types = self.types_of(position)
+        stored = sorted(stored)
         if types.is_declared and types.names and stored and types.names.isdisjoint(stored):
             remedy = "copy the records to a new table" if self.name is None else "replace the index"
             text = (
@@ -232,18 +215,23 @@ class Indexer(Generic[R]):
         """
         return self._rows_and_entries(record)[1]
 
-    def new_entries(self, record: NewRecord[R], decode: Callable[[bytes, bytes], Record[R]]) -> list[bytes]:
+    def new_entries(self, record: NewRecord[R], codec: RecordCodec[Any, R]) -> list[bytes]:
         """Like `entries`, but raises RecordError unless lookups and later writers will find these entries.
 
         Fields that are equal in the given and the decoded record are kept by the codec, and are the same in each read.
         Without this evidence, the record is decoded a second time.
         """
         rows, entries = self._rows_and_entries(record)
-        given = self._rows(record.given) if self._reads_fields else rows
+        try:
+            given = self._rows(record.given) if self._reads_fields else rows
+        except (MissingFieldError, TypeError):
+            if not codec.was_reused(record):
+                raise
+            given = []
         is_kept = values.are_same(given, rows)
         if not (is_kept and self._reads_fields) or record.is_converted or record.given is record.typed:
-            self.check_stable(entries, decode(record.primary, record.raw))
-        if not is_kept:
+            self.check_stable(entries, codec.decoded(record.primary, record.raw))
+        if not is_kept and not codec.was_reused(record):
             before, after = (values.value_of(tuple(map(values.value_of, one))) for one in (given, rows))
             raise self._fault(record, not_kept(before, after))
         if self._flat_types.tuple_depth:
@@ -262,7 +250,8 @@ class Indexer(Generic[R]):
 
     def duplicate(self, entry: bytes, holder: bytes, primary: bytes) -> UniqueError:
         """The error for a record whose entry belongs to the record `holder`."""
-        value, keys = shown(self.place.value(entry)), (shown(holder), shown(primary))
+        value = shown(self.place.value(entry))
+        keys = (shown(holder), shown(primary))
         return UniqueError(table=self._layout.name, index=self.name, value=value, keys=keys, key=entry)
 
     def mismatch(self, entry: bytes, primary: bytes) -> TableError:
@@ -275,7 +264,9 @@ class Indexer(Generic[R]):
         return TableError(text, table=self._layout.name, index=self.name)
 
     def _rows_and_entries(self, record: Record[R]) -> tuple[Rows, list[bytes]]:
-        index, place, keys = self.index, self.place, []
+        index = self.index
+        place = self.place
+        keys = []
         try:
             rows = self._rows(record.typed if self._document is None else self._document(record.raw))
             for row in rows:
@@ -306,12 +297,14 @@ class Indexer(Generic[R]):
         return self._layout.record_error(record.primary, text, self.name)
 
 
-def not_kept(before: object, after: object) -> str:
-    """The fault of a key or an indexed value that the codec changes."""
-    return (
-        f"{before!r:.80} would be read back as {after!r:.80}, so a lookup would not find it: use a record type that "
-        "declares and stores the field, or convert the value first"
-    )
+class SearchedOrder(Order):
+    """An index whose stored entries are in an older version. Lookups compute the entries from the records instead."""
+
+    def __init__(self, order: Order, indexer: Indexer[Any], key_fields: tuple[str, ...]) -> None:
+        super().__init__(order.layout, order.name, order.index, order._types)
+        self.indexer: Final = indexer
+        self.key_fields: Final = key_fields
+        """The fields of the primary key. A lookup that names the first of them searches only one partition."""
 
 
 def checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:

@@ -1,13 +1,9 @@
-"""The results of the calls of tables and of their steps, which are the same for threads and asyncio."""
+"""The results of the calls of tables, which are the same for threads and asyncio."""
 
 from collections.abc import Callable
 from typing import Generic, Literal, NamedTuple, TypeVar
 
 from msgspec import Struct
-
-from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange
-from nokv.tables.definition import BuildPosition
 
 R = TypeVar("R")
 
@@ -26,6 +22,16 @@ class BuildProgress(Struct, frozen=True):
     index: str
     done: int
     total: int
+
+
+class TableJob(Struct, frozen=True):
+    """A named `update` or `delete` (`method`) of a selection in `index`, or with None in the primary key. It has
+    changed this number of `records`. It `is_complete` if it has handled its whole range."""
+
+    method: Literal["update", "delete"]
+    index: str | None
+    records: int
+    is_complete: bool
 
 
 OnProgress = Callable[[BuildProgress], object] | None
@@ -104,25 +110,3 @@ class TablePlan(Struct, frozen=True):
     def older_can_continue(self) -> bool:
         """Whether all releases that are not retired can run until `migrate`."""
         return not self.obstacles
-
-
-class Batch(NamedTuple):
-    """Records by their encoded primary keys, and the position after them."""
-
-    records: dict[bytes, KV]
-    position: BuildPosition
-    is_last: bool
-
-
-class Reached(NamedTuple):
-    """The result of a batch. `records` None: another program has finished the work."""
-
-    records: int | None
-    is_complete: bool
-
-
-class DropPosition(NamedTuple):
-    """The keys that a drop has not passed, which counts only while the definition is the one written at `since`."""
-
-    rest: KeyRange
-    since: int | None

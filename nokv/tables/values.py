@@ -267,7 +267,8 @@ def _decoded(tag: bytes, data: bytes, at: int) -> tuple[object, int]:
         return UUID(bytes=data[at : at + 16]), at + 16
     if tag not in (_DATE, _NAIVE_TIME, _TIME, _DURATION, _TIME_OF_DAY):
         raise CodecError(f"the tag 0x{tag.hex()} is not known")
-    count, at = _INT.decode(data[at : at + 8]), at + 8
+    count = _INT.decode(data[at : at + 8])
+    at = at + 8
     if tag == _DATE:
         return date.fromordinal(count), at
     duration = count * _MICROSECOND
@@ -280,7 +281,8 @@ def _decoded_number(data: bytes, at: int, *, is_negative: bool) -> tuple[object,
     rest = data[at:].translate(_INVERTED) if is_negative else data[at:]
     digits = rest[2:].hex().partition("0")[0].translate(_TO_DIGITS)
     scale = int.from_bytes(rest[:2]) - _EXPONENT_BIAS - len(digits) + 1
-    number, at = Decimal(f"{'-' if is_negative else ''}{digits}e{scale}"), at + 3 + len(digits) // 2
+    number = Decimal(f"{'-' if is_negative else ''}{digits}e{scale}")
+    at = at + 3 + len(digits) // 2
     if scale >= 0:
         return int(number), at
     return float(number) if Decimal(repr(float(number))) == number else number, at

@@ -26,7 +26,7 @@ from nokv.settings.descriptions import USUAL, descriptions
 from nokv.settings.values import flatten
 from nokv.status.metrics import NodeCollector
 from nokv.status.node_monitor import NodeMonitor
-from nokv.tables.compatibility import RULES
+from nokv.tables.releases.compatibility import RULES
 from ops.docs.api.pages import UndocumentedError, api_pages
 
 PAGES: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"

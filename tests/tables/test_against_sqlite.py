@@ -21,13 +21,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 import nokv
-from nokv.tables import bounds, declaration
-from nokv.tables._sync import batches, catalog, writes
+from nokv.tables import bounds
+from nokv.tables._sync import batches, catalog, samples, writes
 from nokv.tables._sync.check import check
 from nokv.tables.definition import Annex, Layout
+from nokv.tables.indexers import Indexers
 from nokv.tables.inference import Inference
-from nokv.tables.releases import Trial
-from nokv.tables.schema import Schema
+from nokv.tables.records.codec import RecordCodec
+from nokv.tables.releases import declaration
+from nokv.tables.releases.trial import Trial
 from nokv.testing import ManualClock, MemoryClient
 
 VALUES: dict[Any, list[Any]] = {
@@ -352,9 +354,9 @@ PLANTED = {
     "a failed build stays": [(catalog, "_begin_rollback", lambda *_arguments: [])],
     "the record type is not checked": [(declaration, "_check_declaration", nothing), (catalog, "entries_of", nothing)],
     "a dropped index returns": [(Annex, "after_drop", lambda annex, *_arguments: annex)],
-    "the type of the key may change": [(Schema, "compare_annex", nothing), (writes, "check_key_types", nothing)],
+    "the type of the key may change": [(Indexers, "check_types", nothing), (samples, "check_key_types", nothing)],
     "a tuple is taken for several fields": [(bounds, "_columns", lambda *given: bounds.values.columns_of(given[-1]))],
-    "unknown fields are erased": [(Schema, "_merged", lambda _schema, body, *_old: body)],
+    "unknown fields are erased": [(RecordCodec, "_merged", lambda _schema, body, *_old: body)],
 }
 
 
@@ -449,7 +451,9 @@ def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: 
         roll_out_and_back(seed, changes)
 
 
-@pytest.mark.parametrize("guard", [(Trial, "refusals"), (Schema, "changed_defaults"), (Inference, "changed_values")])
+@pytest.mark.parametrize(
+    "guard", [(Trial, "_refusals"), (Indexers, "changed_defaults"), (Inference, "_changed_values")]
+)
 def test_the_rollouts_find_a_missing_guard(guard: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*guard, lambda *_, **__: [])
     with pytest.raises((AssertionError, nokv.NokvError)):

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import nokv
-from nokv.tables import visits
+from nokv.tables import jobs
 from nokv.tables._sync import batches, writes
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 from tests.tables.support import EMAIL, PLACE, User, Users, assert_correct, expiries, ids, users_with
@@ -23,7 +23,7 @@ JOBS = b"_table/users/j/"
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "BATCH_RECORDS", 4)
     monkeypatch.setattr(writes, "PART_RECORDS", 4)
-    monkeypatch.setattr(visits, "WINDOW_BYTES_MAX", 700)
+    monkeypatch.setattr(jobs, "WINDOW_BYTES_MAX", 700)
 
 
 @pytest.fixture
@@ -154,6 +154,55 @@ def test_a_job_warns_once_if_it_continues_in_a_wider_range(users: Users, caplog,
     assert caplog.text.count("may skip records") == warnings
 
 
+def test_a_delete_with_a_wider_range_deletes_what_it_selects(users):
+    totals = [users.find("place", "Oslo", end=age).delete(job="cleanup") for age in (6, 11, 11, 21)]
+    assert totals == [5, 10, 10, 20] and ids(users.scan()) == list(range(10))
+
+
+def test_a_narrower_call_leaves_the_rest_to_the_wider_call(db, users):
+    with pytest.raises(ZeroDivisionError):
+        users.find("place", "Oslo").update(older, job="older", on_progress=crash_after(4))
+
+    assert users.find("place", "Oslo", end=6).update(older, job="older") == 9  # its records move into the wider range
+    assert users.jobs() == {"older": nokv.TableJob("update", "place", 9, is_complete=False)}
+    assert users.find("place", "Oslo").update(older, job="older") == COUNT
+
+    assert changes(users) == [1] * COUNT
+    assert users.jobs()["older"].is_complete and len(list(db.scan(prefix=JOBS))) == 1
+
+
+def test_a_forgotten_job_leaves_no_key_and_frees_its_name(db, users):
+    with pytest.raises(ZeroDivisionError):
+        users.scan().update(older, job="a", on_progress=crash_after(4))
+    users.scan(end=5).update(older, job="a")
+    for name in ("a.b", "ab"):
+        users.scan(start=COUNT).delete(job=name)
+    assert {name: job.is_complete for name, job in users.jobs().items()} == {"a": False, "a.b": True, "ab": True}
+
+    assert (users.forget_job("a"), users.forget_job("a")) == (True, False)
+
+    assert len(list(db.scan(prefix=JOBS))) == 2
+    assert users.scan().delete(job="a") == COUNT
+
+
+def test_a_job_that_is_forgotten_while_it_runs_changes_no_record_twice(users):
+    with pytest.raises(nokv.UsageError, match="removed while it ran"):
+        users.scan().update(older, job="a", on_progress=lambda _: users.forget_job("a"))
+    assert set(changes(users)) == {0, 1}
+
+
+@pytest.mark.parametrize("write", [lambda table: table.update(1, older), lambda table: table.delete(1)])
+def test_the_update_of_one_record_does_not_undo_a_write_of_its_function(db, users, write):
+    with db.begin() as tx, pytest.raises(nokv.UsageError, match="would undo"):
+        users.on(tx).update(1, lambda user: write(users.on(tx)) and replace(user, city="Rome"))
+
+
+def test_the_function_of_an_update_may_build_on_its_own_write(db, users):
+    with db.begin() as tx:
+        users.on(tx).update(1, lambda _: replace(users.on(tx).update(1, older), city="Rome"))
+    assert users.get(1) == User(1, "u1", "Rome", 129)
+
+
 def test_an_update_does_not_undo_a_write_of_its_function(db: MemoryClient, users: Users) -> None:
     with db.begin() as tx:
         table = users.on(tx)
@@ -197,7 +246,7 @@ def test_a_wrong_on_progress_is_refused_before_the_first_batch(users: Users) -> 
 
 def test_a_slow_function_gets_small_batches(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, progress = ManualClock(), []
-    monkeypatch.setattr("nokv.tables.lookups.time", Mock(monotonic=clock))
+    monkeypatch.setattr("nokv.tables._sync.selection_jobs.time", Mock(monotonic=clock))
 
     users.scan().update(lambda user: clock.advance(0.2) or older(user), on_progress=progress.append)
 
@@ -367,3 +416,28 @@ async def test_put_many_stores_the_records_that_its_source_had_at_the_call(sourc
         await table.put_many(source(buffer))
 
         assert await table.count() == 1500
+
+
+class Refilled:
+    """A source with a length that yields one object again and again."""
+
+    def __len__(self):
+        return 1200
+
+    def __iter__(self):
+        row = {}
+        for number in range(len(self)):
+            row.update(id=number, square=number * number)
+            yield row
+        row.clear()
+
+
+@pytest.mark.parametrize("source", [Refilled, lambda: iter(Refilled())], ids=["sized", "iterator"])
+async def test_put_many_stores_each_state_of_a_refilled_object(source):
+    async with AsyncMemoryClient() as db:
+        table = nokv.AsyncTable(db, "rows", nokv.Json(dict), key="id", indexes={"square": nokv.Index("square")})
+        await table.create()
+
+        await table.put_many(source())
+
+        assert await table.find("square").all() == [row.copy() for row in Refilled()]

@@ -12,9 +12,9 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from nokv.tables.compatibility import obstacles
 from nokv.tables.history import Step, StoredType, TypeField
 from nokv.tables.records.stored_types import Description
+from nokv.tables.releases.compatibility import obstacles
 
 
 def described(kind: Any, version: int = 1) -> StoredType:

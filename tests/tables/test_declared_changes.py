@@ -1,9 +1,10 @@
 """Migrations that declare their changes, and the releases that a table remembers."""
 
+import json
 import re
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 from unittest.mock import Mock
 from uuid import UUID, uuid4
 
@@ -11,7 +12,7 @@ import pytest
 from msgspec import Meta
 
 import nokv
-from nokv.tables import inference, values
+from nokv.tables import values
 from nokv.testing import MemoryClient
 from tests.tables.support import EMAIL, assert_correct
 
@@ -42,14 +43,15 @@ LOWER = nokv.Migration(changing("email", str.lower), changes=("email",))
 # ---- declared migrations ---------------------------------------------------------------------------------------------
 
 
-def test_create_calls_no_declared_migration_and_reads_no_code(db: MemoryClient, monkeypatch: Any) -> None:
+def test_create_calls_no_declared_migration_and_reads_no_record(db: MemoryClient, monkeypatch: Any) -> None:
     indexes = {"email": EMAIL, "length": nokv.Index(lambda row: len(row["email"]))}
     started(db, **indexes).put_many({"id": n, "email": str(n)} for n in range(50))
-    monkeypatch.setattr(inference, "instructions", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(db, "snapshot", Mock(side_effect=AssertionError))
 
     new = started(db, dict, nokv.Migration(upgrade := Mock(return_value=None), changes=("note",)), **indexes)
 
     assert not upgrade.called
+    monkeypatch.undo()
     assert new.find("email", "7").first()["id"] == 7 and upgrade.call_count == 1
 
 
@@ -150,6 +152,83 @@ def test_a_plan_reports_that_the_release_cannot_write(db: MemoryClient) -> None:
     started(db, length=nokv.Index(len))
     assert "this release cannot write" in declared(db).plan().obstacles[0]
     declared(db).create(require_compatible=True)
+
+
+def with_one_capital(db, step=None):
+    """The record with a capital lies outside all samples."""
+    old = started(db, dict, step, email=nokv.Index(lambda row: row["email"], unique=True))
+    old.put_many({"id": n, "email": "m@X" if n == 50 else f"a{n}"} for n in range(100))
+    return old
+
+
+LOWERED = nokv.Index(lambda row: row["email"].lower(), unique=True)
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_a_migration_without_work_hides_no_changed_index(db, is_complete):
+    step = nokv.Migration(Mock(side_effect=AssertionError) if is_complete else None, changes="note")
+    with_one_capital(db, step if is_complete else None)
+
+    for start in (nokv.Table.create, nokv.Table.migrate, nokv.Table.create):
+        with pytest.raises(nokv.TableError, match="about the record 50"):
+            start(declared(db, dict, step, email=LOWERED))
+
+
+def test_a_changed_index_beside_a_pending_migration_fails_at_its_first_use(db):
+    old = with_one_capital(db)
+    step = nokv.Migration(upgrade := Mock(return_value=None), changes="note")
+    processes = [started(db, dict, step, email=LOWERED) for _ in range(2)]
+    assert not upgrade.called
+
+    for new in processes:
+        with pytest.raises(nokv.TableError, match="record 50"):
+            new.find("email").all()
+        with pytest.raises(nokv.TableError, match="record 50"):
+            new.insert({"id": 100, "email": "m@x"})
+    assert old.find("email", "m@X").count() == 1
+
+
+def test_an_index_function_may_follow_a_declared_migration(db):
+    started(db, euros=nokv.Index(lambda row: row["price"])).put({"id": 1, "price": 3})
+    new = started(db, dict, CENTS, euros=nokv.Index(lambda row: row["price"] // 100))
+    new.put({"id": 2, "price": 300})
+    assert (new.find("euros", 3).count(), new.find("euros", 4).count()) == (2, 0)
+
+
+def test_an_empty_lookup_reports_only_the_index_that_a_wrong_declaration_breaks(db):
+    indexes = {"email": EMAIL, "size": nokv.Index("size")}
+    started(db, **indexes).put({"id": 1, "email": "Ada", "size": 1})
+    new = started(db, dict, nokv.Migration(upgrade := Mock(wraps=LOWER.upgrade), changes="note"), **indexes)
+
+    for read in (nokv.Selection.first, nokv.Selection.count, list):
+        with pytest.raises(nokv.TableError, match="record 1 under the value 'ada'"):
+            read(new.find("email", "ada"))
+    assert new.find("size", 2).first() is None
+    upgrade.reset_mock()
+    assert new.find("size", 3).first() is None and not upgrade.called
+
+
+@pytest.mark.parametrize("name", ["price", "cents"])
+@pytest.mark.parametrize("local", [True, False])
+@pytest.mark.parametrize(
+    ("equal", "bounds", "shops"),
+    [
+        (("c", 100), {}, "c"),
+        (("c",), {"end": 900}, "c"),
+        ((), {"prefix": "c"}, "c"),
+        ((), {"start": "b", "end": ("c", 200)}, "bc"),
+    ],
+)
+def test_a_search_reads_only_its_partitions(db, name, local, equal, bounds, shops):
+    index = nokv.Index("shop", "price", local=local)
+    old = nokv.Table(db, "t", nokv.Json(dict), key=("shop", "id"), indexes={"price": index})
+    old.create()
+    old.put_many({"shop": shop, "id": 1, "price": 1} for shop in "abcef")
+    step = nokv.Migration(upgrade := Mock(wraps=CENTS.upgrade), CENTS.downgrade, changes="price")
+    new = nokv.Table(db, "t", nokv.Json(dict), key=("shop", "id"), indexes={name: index}, migrations={2: step})
+
+    assert [row["shop"] for row in new.find(name, *equal, **bounds)] == list(shops)
+    assert {call.args[0]["shop"] for call in upgrade.call_args_list} == set(shops)
 
 
 # ---- stored releases -------------------------------------------------------------------------------------------------
@@ -268,6 +347,31 @@ def test_the_fields_of_a_type_that_starts_again_are_in_use_until_it_is_retired(d
         warehouse.update(1, count_more)
     warehouse.retire_other_releases()
     assert warehouse.update(1, count_more).lines[0].count == 2
+
+
+def test_a_service_that_upgrades_nokv_retires_no_later_service(db):
+    orders(db)
+    shop = orders(db, ("price", int, 0))
+    shop.put({"id": 1, "lines": [{"count": 1, "price": 250}]})
+    as_of_0_5 = [{"version": 1, "fields": one["fields"]} for one in json.loads(db.get(b"_table/t/H"))["types"][:2]]
+    db.put(b"_table/t/H", json.dumps({"types": as_of_0_5, "is_complete": True}).encode())
+
+    for _start in range(2):
+        warehouse = orders(db)
+        warehouse.migrate()
+        with pytest.raises(nokv.RecordError, match="would erase"):
+            warehouse.update(1, count_more)
+
+
+def test_the_fields_of_a_named_tuple_may_get_new_names_but_keep_their_types_and_order(db):
+    def release(**fields):
+        return declared(db, record(("route", list[NamedTuple("Point", list(fields.items()))])))
+
+    release(x=int, y=int).create()
+
+    assert release(lat=int, lon=int).plan().older_can_continue
+    assert not release(lat=int, lon=str).plan().older_can_continue
+    assert not release(y=int, x=int).plan().older_can_continue
 
 
 def test_a_table_that_drops_unknown_fields_logs_them(db: MemoryClient, caplog: Any) -> None:

@@ -1,26 +1,29 @@
-"""Works through records in batches, while other programs write. Builds, migrations and changes of selections do that.
+"""Runs long work in batches, while other programs write: builds, migrations, drops and changes of selections.
 
 - Each batch is a transaction that also stores the position. So any program can continue after a crash, and of two
   programs only one commits a batch.
 - Only one small batch is in flight, with a low priority. So other requests wait for at most that batch.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import CommitUnknownError, LimitError
+from nokv.client.errors import CommitUnknownError, LimitError, TimeoutError, UnavailableError, is_disk_full
 from nokv.client.limits import COMMIT_LIMITS
 from nokv.client.priority import low_priority
 from nokv.client.results import KV
 from nokv.tables._async.walks import Walk
 from nokv.tables.definition import BuildPosition, Layout
-from nokv.tables.results import Batch, BuildProgress, OnProgress, Reached
+from nokv.tables.results import BuildProgress, OnProgress
+from nokv.tables.schema import Schema
 
 P = ParamSpec("P")
 R = TypeVar("R")
-Step = Callable[[AsyncTxn, int], Awaitable[Reached]]
+C = TypeVar("C")
 
 BATCH_RECORDS: Final = 200
 BATCH_BYTES: Final = 256 << 10
@@ -40,48 +43,104 @@ async def run_step(
     return await db.attempts(timeout=STEP_TIMEOUT_S, isolation="snapshot").run(step, *args, **kwargs)
 
 
-async def run_batches(db: AsyncClient, layout: Layout, index: str, step: Step, on_progress: OnProgress) -> None:
-    """Run `step` with the size of its batch until the build of an index is complete, or with "" the migration."""
-    total = 0
-    if on_progress is not None:
-        position = BuildPosition.decode(await db.get(layout.build_position(index) if index else layout.migration))
-        total = position.records
-        with low_priority():
-            async for _ in Walk(db, layout.record_place, layout.records_after(position), keys_only=True):
-                total += 1
-    done, reported = 0, None
-    async for reached, is_complete in commit_batches(db, step):
-        done = max(done, total) if reached is None else reached
-        progress = BuildProgress(index, done, done if is_complete else max(done, total))
-        if on_progress is not None and progress != reported:
-            on_progress(reported := progress)
+class BatchJob(ABC, Generic[C]):
+    """Work that takes many transactions. Each batch returns a *cursor* of the type C, which the next batch gets.
+
+    A cursor only saves work and reports progress. The stored position decides what a batch does.
+    """
+
+    timeouts_max: ClassVar[int] = 0
+    """Timeouts in a row that the job outlasts."""
+    has_low_priority: ClassVar[bool] = True
+
+    async def prepare(self, db: AsyncClient, cursor: C) -> C:
+        """Before each batch: do the reads that would take too long in its transaction."""
+        return cursor
+
+    @abstractmethod
+    async def batch(self, tx: AsyncTxn, cursor: C, size: int) -> tuple[C, bool]:
+        """Handle up to `size` keys. Returns the next cursor, and whether the job has ended."""
+
+    def committed(self, cursor: C, *, is_last: bool) -> None:
+        """Report the progress after a batch."""
+
+    async def run(self, db: AsyncClient, cursor: C, size: int | None = None) -> C:
+        """Commit batches until the job has ended, and return the last cursor."""
+        size = size or BATCH_RECORDS
+        unknown_commits = timeouts = 0
+        while True:
+            try:
+                with low_priority() if self.has_low_priority else nullcontext():
+                    cursor = await self.prepare(db, cursor)
+                    cursor, is_last = await run_step(db, self._attempt, cursor, size)
+            except LimitError as error:
+                if size == 1 or error.what not in COMMIT_LIMITS:
+                    raise
+                size = max(1, size // 4)
+            except CommitUnknownError:  # the next batch sees the position of this batch, or conflicts with it
+                unknown_commits += 1
+                if unknown_commits > UNKNOWN_COMMITS_MAX:
+                    raise
+            except (TimeoutError, UnavailableError) as error:
+                timeouts += 1
+                if timeouts > self.timeouts_max or is_disk_full(error):
+                    raise
+            else:
+                unknown_commits = timeouts = 0
+                self.committed(cursor, is_last=is_last)
+                if is_last:
+                    return cursor
+
+    async def _attempt(self, tx: AsyncTxn, cursor: C, size: int) -> tuple[C, bool]:
+        # A smaller batch is less likely to have a record that changes or expires.
+        return await self.batch(tx, cursor, max(1, size >> (tx.attempt - 1)))
 
 
-async def commit_batches(db: AsyncClient, step: Step) -> AsyncIterator[Reached]:
-    """Run `step` with the size of its batch until it is complete, and return the result of each commit."""
-    size, unknown, is_complete = BATCH_RECORDS, 0, False
-    while not is_complete:
-        try:
+class RecordJob(BatchJob[int], Generic[R]):
+    """A job for all records: the build of an index, or with "" a migration. Its cursor counts the passed records."""
+
+    def __init__(self, schema: Schema[Any, R], index: str, on_progress: OnProgress) -> None:
+        self.schema: Final = schema
+        self.index: Final = index
+        self.position_key: Final = schema.layout.build_position(index) if index else schema.layout.migration
+        self.total = 0
+        self._on_progress = on_progress
+        self._reported: BuildProgress | None = None
+
+    async def finish(self, db: AsyncClient) -> None:
+        """Continue the job at its stored position until it is complete."""
+        if self._on_progress is not None:
+            layout = self.schema.layout
+            position = BuildPosition.decode(await db.get(self.position_key))
+            self.total = position.records
             with low_priority():
-                reached = await run_step(db, step, size)
-        except LimitError as error:
-            if size == 1 or error.what not in COMMIT_LIMITS:
-                raise
-            size = max(1, size // 4)
-        except CommitUnknownError:  # the next batch sees the position of this batch, or conflicts with it
-            if (unknown := unknown + 1) > UNKNOWN_COMMITS_MAX:
-                raise
-        else:
-            unknown, is_complete = 0, reached.is_complete
-            yield reached
+                async for _ in Walk(db, layout.record_place, layout.records_after(position), keys_only=True):
+                    self.total += 1
+        await self.run(db, 0)
+
+    def committed(self, cursor: int, *, is_last: bool) -> None:
+        """See BatchJob."""
+        progress = BuildProgress(self.index, cursor, cursor if is_last else max(cursor, self.total))
+        if self._on_progress is not None and progress != self._reported:
+            self._reported = progress
+            self._on_progress(progress)
+
+
+class Batch(NamedTuple):
+    """Records by their encoded primary keys, and the position after them."""
+
+    records: dict[bytes, KV]
+    position: BuildPosition
+    is_last: bool
 
 
 async def next_batch(tx: AsyncTxn, layout: Layout, stored_position: bytes | None, size: int) -> Batch:
     """Read the records after a position."""
-    position, prefix = BuildPosition.decode(stored_position), layout.records
-    size = max(1, size >> (tx.attempt - 1))  # a smaller batch is less likely to have a record that changes or expires
+    position = BuildPosition.decode(stored_position)
+    prefix = layout.records
     records: dict[bytes, KV] = {}
-    size_bytes, is_last = 0, True
+    size_bytes = 0
+    is_last = True
     async for pair in Walk(tx, layout.record_place, layout.records_after(position), limit=size):
         records[pair.key[len(prefix) :]] = pair
         size_bytes += len(pair.key) + len(pair.value)

@@ -10,28 +10,44 @@ from typing import Any, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.results import KV
-from nokv.tables._async.batches import next_batch, run_batches
+from nokv.tables._async import definitions
+from nokv.tables._async.batches import RecordJob, next_batch
 from nokv.tables._async.walks import Walk
-from nokv.tables._async.writes import prepare
 from nokv.tables.changes import entries_of, missing_entries
 from nokv.tables.comparison import Duplicates, SeenEntries
 from nokv.tables.definition import EXPIRING
 from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import Indexer
-from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
 
-async def build(db: AsyncClient, schema: Schema[Any, R], name: str, on_progress: OnProgress) -> None:
-    """Continue the build of an index until it is ready.
+class Build(RecordJob[R]):
+    """The build of an index.
 
     Raises:
         UniqueError, BAD_RECORD: a record cannot get its entry.
         TableError: the index was dropped meanwhile, or this program cannot maintain an index.
     """
-    await run_batches(db, schema.layout, name, lambda tx, size: _build_batch(tx, schema, name, size), on_progress)
+
+    async def batch(self, tx: AsyncTxn, cursor: int, size: int) -> tuple[int, bool]:
+        """See BatchJob."""
+        schema = self.schema
+        accepted, position = await definitions.read_with_position(tx, schema, self.position_key)
+        definition = accepted.definition
+        if schema.index(definition, self.index).state == "ready":  # another program has finished the build
+            return max(cursor, self.total), True
+        indexers = (await definitions.prepare(tx, schema, accepted)).indexers
+        batch = await next_batch(tx, schema.layout, position, size)
+        await _add_entries(tx, schema, next(one for one in indexers if one.name == self.index), indexers, batch.records)
+        is_ready = batch.is_last and not tx.size_bytes
+        if is_ready:
+            ready = definition.with_index(self.index, definition.indexes[self.index].in_state("ready"))
+            await tx.write_many({schema.layout.definition: ready.encode(), self.position_key: None})
+        else:
+            await tx.put(self.position_key, batch.position.encode())
+        return batch.position.records, is_ready
 
 
 async def find_duplicates(
@@ -47,24 +63,6 @@ async def find_duplicates(
             async for key, raw in Walk(snapshot, schema.layout.record_place):
                 search.collect(key, raw)
     return search.error()
-
-
-async def _build_batch(tx: AsyncTxn, schema: Schema[Any, R], name: str, size: int) -> Reached:
-    layout, position_key = schema.layout, schema.layout.build_position(name)
-    found = await tx.get_many([layout.definition, position_key], isolation="serializable")
-    definition = schema.definition(found.get(layout.definition))
-    if schema.index(definition, name).state == "ready":
-        return Reached(None, True)
-    indexers = (await prepare(tx, schema, definition)).indexers
-    batch = await next_batch(tx, layout, found.get(position_key), size)
-    await _add_entries(tx, schema, next(one for one in indexers if one.name == name), indexers, batch.records)
-    is_ready = batch.is_last and not tx.size_bytes
-    if is_ready:
-        ready = definition.with_index(name, definition.indexes[name].in_state("ready"))
-        await tx.write_many({layout.definition: ready.encode(), position_key: None})
-    else:
-        await tx.put(position_key, batch.position.encode())
-    return Reached(batch.position.records, is_ready)
 
 
 async def _add_entries(

@@ -4,6 +4,7 @@ from collections.abc import Container
 from typing import Any, Final, TypeVar
 
 from nokv.client._async.snapshot import AsyncSnapshot
+from nokv.client._async.space_calls import AsyncReadable
 from nokv.tables._async.walks import Walk
 from nokv.tables.comparison import Findings, untyped_schema
 from nokv.tables.definition import Layout
@@ -22,13 +23,16 @@ CHUNK_BYTES: Final = 4 << 20
 async def check(snapshot: AsyncSnapshot, layout: Layout, schema: Schema[Any, R] | None = None) -> CheckReport:
     """Read all records, and compare all indexes that are ready. Raises TableError if there is no such table."""
     found = await snapshot.get_many([layout.definition, layout.annex])
-    raw, annex = found.get(layout.definition), layout.decoded_annex(found.get(layout.annex))
-    definition = layout.usable(raw) if schema is None else schema.definition(raw)
+    raw = found.get(layout.definition)
+    annex = layout.decoded_annex(found.get(layout.annex))
+    definition = layout.usable(raw) if schema is None else schema.accept(raw).definition
     declared = schema or untyped_schema(layout, definition)
-    return await compare(snapshot, Findings(declared, definition, annex, has_type=bool(schema)), definition.indexes)
+    findings = Findings(declared, definition, annex, has_type=schema is not None)
+    await compare(snapshot, findings, definition.indexes)
+    return findings.report(snapshot.ts)
 
 
-async def compare(snapshot: AsyncSnapshot, findings: Findings[R], names: Container[str]) -> CheckReport:
+async def compare(snapshot: AsyncReadable, findings: Findings[R], names: Container[str]) -> None:
     """Check the records, and the indexes with these names."""
     for name in findings.places:
         if name in names and findings.add_index(name):
@@ -42,16 +46,19 @@ async def compare(snapshot: AsyncSnapshot, findings: Findings[R], names: Contain
                 findings.add_entry(name, pair)
         findings.end_pass()
         if not findings.passes:
-            return findings.report(snapshot.ts)
+            return
 
 
-async def _follow_entries(snapshot: AsyncSnapshot, findings: Findings[R], name: str) -> None:
+async def _follow_entries(snapshot: AsyncReadable, findings: Findings[R], name: str) -> None:
     """Read the record of each entry of an index."""
-    place, records = findings.places[name], findings.layout.records
-    rest, size = place.range, 4
+    place = findings.places[name]
+    records = findings.layout.records
+    rest = place.range
+    size = 4
     while not rest.is_empty:
         walk = Walk(snapshot, place, rest, limit=size)
         pairs = [pair async for pair in walk]
-        found, rest = await snapshot.get_many([records + value[1:] for _, value in pairs]), walk.rest
+        found = await snapshot.get_many([records + value[1:] for _, value in pairs])
+        rest = walk.rest
         size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
         findings.add_followed(name, pairs, found)

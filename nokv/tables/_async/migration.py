@@ -10,14 +10,15 @@ from msgspec import structs
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.tables._async.batches import next_batch, run_batches, run_step
+from nokv.tables._async import definitions
+from nokv.tables._async.batches import RecordJob, next_batch, run_step
 from nokv.tables._async.catalog import define_and_build, drop
-from nokv.tables._async.trials import retire, try_release
-from nokv.tables._async.writes import prepare, write
-from nokv.tables.declaration import raised
+from nokv.tables._async.trials import confirm, retire, try_release
+from nokv.tables._async.writes import write
 from nokv.tables.definition import BuildPosition
 from nokv.tables.errors import TableError
-from nokv.tables.results import OnProgress, Reached
+from nokv.tables.releases.declaration import raised
+from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -25,47 +26,48 @@ R = TypeVar("R")
 
 async def migrate(db: AsyncClient, schema: Schema[Any, R], on_progress: OnProgress) -> None:
     """Raise the version, build the indexes that have waited for it, convert the records, and retire older releases."""
-    is_older = schema.definition(await db.get(schema.layout.definition)).version < schema.versions.newest
+    is_older = (await definitions.read(db, schema)).definition.version < schema.versions.newest
     trial = await try_release(db, schema, set(), in_full=is_older)  # nothing can undo the next step
-    if not is_older:  # the conversion corrects the entries, and names the records that fail
-        trial.mismatches.clear()
-        trial.rehearsal.failures.clear()
-    for error in (*trial.rehearsal.failures.values(), *trial.refusals(beside_older=False)):
-        raise error
+    trial.admit_migration()
     await run_step(db, _raise_version, schema)
     definition = await define_and_build(db, trial, on_progress, ())
     for name in schema.replaced(definition):
         await drop(db, schema.layout, name)
-    await run_batches(db, schema.layout, "", lambda tx, size: _convert_batch(tx, schema, size), on_progress)
+    await _Conversion(schema, "", on_progress).finish(db)
+    if trial.is_provisional or not trial.has_compared:
+        await confirm(db, schema)
     await run_step(db, retire, schema, of_all=False)
 
 
 async def _raise_version(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
     layout = schema.layout
-    definition = schema.definition(await tx.get(layout.definition))
-    if definition.version < schema.versions.newest:
-        await prepare(tx, schema, definition)
-        after, annex = raised(schema, definition, layout.decoded_annex(await tx.get(layout.annex)))
+    accepted = await definitions.read(tx, schema)
+    if accepted.definition.version < schema.versions.newest:
+        await definitions.prepare(tx, schema, accepted)
+        after, annex = raised(schema, accepted.definition, layout.decoded_annex(await tx.get(layout.annex)))
         await tx.write_many({layout.definition: after.encode(), layout.annex: annex.encode()})
         await tx.put(layout.migration, BuildPosition().encode())  # a full disk refuses this, and so the whole step
 
 
-async def _convert_batch(tx: AsyncTxn, schema: Schema[Any, R], size: int) -> Reached:
-    layout, newest = schema.layout, schema.versions.newest
-    found = await tx.get_many([layout.definition, layout.migration], isolation="serializable")
-    definition = schema.definition(found.get(layout.definition))
-    if definition.version < newest:
-        text = f"has returned to version {definition.version}, probably by a restore: call migrate() again"
-        raise TableError(text, table=layout.name, code="version")
-    if definition.oldest == newest:
-        return Reached(None, True)
-    batch = await next_batch(tx, layout, found.get(layout.migration), size)
-    old = {primary: pair for primary, pair in batch.records.items() if schema.versions.of(pair.value)[0] < newest}
-    if batch.is_last and not old:  # only this batch may wait for a lease on the definition
-        complete = structs.replace(definition, oldest=newest)
-        await tx.write_many({layout.definition: complete.encode(), layout.migration: None})
-        return Reached(batch.position.records, True)
-    converted = {primary: schema.converted(primary, pair.value) for primary, pair in old.items()}
-    await write(tx, schema, converted, (), None, "keep_ttl")
-    await tx.put(layout.migration, batch.position.encode())
-    return Reached(batch.position.records, False)
+class _Conversion(RecordJob[R]):
+    async def batch(self, tx: AsyncTxn, cursor: int, size: int) -> tuple[int, bool]:
+        schema = self.schema
+        layout = schema.layout
+        newest = schema.versions.newest
+        accepted, position = await definitions.read_with_position(tx, schema, self.position_key)
+        definition = accepted.definition
+        if definition.version < newest:
+            text = f"has returned to version {definition.version}, probably by a restore: call migrate() again"
+            raise TableError(text, table=layout.name, code="version")
+        if definition.oldest == newest:  # another call has finished the conversion
+            return max(cursor, self.total), True
+        batch = await next_batch(tx, layout, position, size)
+        old = {primary: raw for primary, (_key, raw) in batch.records.items() if schema.versions.of(raw)[0] < newest}
+        if batch.is_last and not old:  # only this batch may wait for a lease on the definition
+            complete = structs.replace(definition, oldest=newest)
+            await tx.write_many({layout.definition: complete.encode(), self.position_key: None})
+            return batch.position.records, True
+        converted = {primary: schema.records.converted(primary, raw) for primary, raw in old.items()}
+        await write(tx, schema, converted, (), None, "keep_ttl")
+        await tx.put(self.position_key, batch.position.encode())
+        return batch.position.records, False

@@ -4,7 +4,8 @@ On a client, each write is a transaction of its own, which is repeated after a c
 part of this transaction.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
@@ -16,37 +17,41 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import PermissionDeniedError, UsageError
 from nokv.client.hooks import observed
 from nokv.client.limits import checked_ttl
-from nokv.client.lookup import Query
 from nokv.client.results import Change
 from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.client.transactions.read_set import Isolation
+from nokv.client.transactions.write_buffer import value_of
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
-from nokv.tables._async import catalog, migration
+from nokv.tables._async import catalog, definitions, migration
 from nokv.tables._async.check import check
-from nokv.tables._async.selection import AsyncSelection, Target, check_types
+from nokv.tables._async.samples import check_types
+from nokv.tables._async.selection import AsyncSelection
+from nokv.tables._async.selection_jobs import Forget, list_jobs
 from nokv.tables._async.trials import retire, try_release
-from nokv.tables._async.writes import PART_RECORDS, expiry_of, share_preparation, try_insert, write
+from nokv.tables._async.walks import Target
+from nokv.tables._async.writes import PART_RECORDS, expiry_of, try_insert, write
 from nokv.tables.bounds import Bounds, Row, listed_keys
 from nokv.tables.changes import Guess, Mode
-from nokv.tables.declaration import check_enforced
 from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError, TableError
-from nokv.tables.indexes import Index, NewRecord
+from nokv.tables.indexes import Index
 from nokv.tables.placement import RecordPlace
+from nokv.tables.records.codec import Captured, NewRecord
 from nokv.tables.records.versions import Migrations
-from nokv.tables.results import BuildProgress, CheckReport, TablePlan
+from nokv.tables.releases.declaration import check_enforced
+from nokv.tables.results import BuildProgress, CheckReport, TableJob, TablePlan
 from nokv.tables.schema import Schema, UnknownFields
-from nokv.tables.visits import changed, checked_function
+from nokv.tables.visits import changed, check_own_write, checked_function
 
 K = TypeVar("K")
 R = TypeVar("R")
 
-TRUSTED_HITS: Final = 16
-"""Reads in a row that must find their records before a table reads without its definition."""
+CONTAINERS: Final[tuple[type, ...]] = (list, tuple, set, frozenset, deque, type({}.values()))
+"""Sources that hold all their records, and so cannot refill one object."""
 
 
 @observed("_target", lambda self, call: ("table", self.name, call), on=None, find=None, scan=None, watch=None)
@@ -155,7 +160,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
             return
         schema.dropped_here.difference_update(restored)
         if require_unique is not False and unique:
-            definition = schema.definition(await self._target.get(schema.layout.definition))
+            definition = (await definitions.read(db, schema)).definition
             try:
                 check_enforced(schema, definition, unique, may_wait=require_unique is None)
             except TableError:
@@ -231,9 +236,10 @@ class AsyncTable(AsyncView, Generic[K, R]):
             NokvError: a request has failed.
         """
         schema = self._schema
-        stored = schema.layout.records + (primary := schema.key.encode(key))
+        primary = schema.key.encode(key)
+        stored = schema.layout.records + primary
         raw = (await self._read({stored: key}, for_update=for_update, isolation=isolation)).get(stored)
-        return None if raw is None else schema.typed(primary, raw)
+        return None if raw is None else schema.records.typed(primary, raw)
 
     async def get_many(
         self,
@@ -244,7 +250,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         errors: OnCodecError = "strict",
     ) -> dict[K, R]:
         """Records by their primary keys, from one snapshot. Keys without a record are missing. See `get` and `find`."""
-        on_error, prefix = codec_error_handler(errors), self._schema.layout.records
+        on_error = codec_error_handler(errors)
+        prefix = self._schema.layout.records
         wanted = {prefix + self._schema.key.encode(key): key for key in listed_keys(keys)}
         if len(set(wanted.values())) < len(wanted):
             raise UsageError(
@@ -254,7 +261,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         records = {}
         for stored, raw in (await self._read(wanted, for_update=for_update, isolation=isolation)).items():
             try:
-                records[wanted[stored]] = self._schema.typed(stored[len(prefix) :], raw)
+                records[wanted[stored]] = self._schema.records.typed(stored[len(prefix) :], raw)
             except RecordError as error:
                 on_error(error)
         return records
@@ -264,7 +271,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
 
         A transaction or a snapshot counts from its timestamp.
         """
-        target, stored = self._target, self._records().raw_key(key)
+        target = self._target
+        stored = self._records().raw_key(key)
         if isinstance(target, AsyncClient):
             left = await target.ttl(stored)
         elif (expiry := await expiry_of(target, stored)) is None:
@@ -272,7 +280,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         else:
             ts = target.start_ts if isinstance(target, AsyncTxn) else target.ts
             left = (expiry.at_ms - physical_ms(Ts(ts))) / 1000 if expiry.at_ms else expiry.ttl
-        if left == 0 or self._schema.last_stored is None:
+        if left == 0 or self._schema.cache.accepted is None:
             await self._read({stored: key})
         return left
 
@@ -302,7 +310,8 @@ class AsyncTable(AsyncView, Generic[K, R]):
         Raises:
             UsageError, TypeError, CodecError: an argument is invalid.
         """
-        name, bounds = index or checked_name("an index", index), Bounds(equal, prefix, start, end)
+        name = index or checked_name("an index", index)
+        bounds = Bounds(equal, prefix, start, end)
         return AsyncSelection(self._target, self._schema, name, bounds, reverse=reverse, errors=errors)
 
     def scan(
@@ -339,7 +348,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True],
+        batches: Literal[True, "whole"],
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[tuple[Change[K, R], ...]]: ...
     def watch(
@@ -348,7 +357,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool = False,
+        batches: bool | Literal["whole"] = False,
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[Change[K, R]] | AsyncWatch[tuple[Change[K, R], ...]]:
         """The changes of all records, or of those whose primary key is or begins with `equal`. See a space's `watch`.
@@ -407,11 +416,13 @@ class AsyncTable(AsyncView, Generic[K, R]):
         function is called again after a conflict, so it must have no other effects.
 
         Raises:
-            UsageError: the function is async, or has changed the primary key.
+            UsageError: the function is async, has changed the primary key, or has written this record in the same
+                transaction and returns a record that would undo that write.
             NokvError: as for `get` and `put`. Any error of the function.
         """
         checked_function(function)
-        schema, primary = self._schema, self._schema.key.encode(key)
+        schema = self._schema
+        primary = self._schema.key.encode(key)
         stored = schema.layout.records + primary
         results: dict[bytes, NewRecord[R]] = {}
 
@@ -419,7 +430,10 @@ class AsyncTable(AsyncView, Generic[K, R]):
             if (raw := (await self.on(tx)._read({stored: key})).get(stored)) is None:
                 return None
             if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
-                new = results[raw] = changed(schema, function, primary, schema.decoded(primary, raw).typed)
+                new = results[raw] = changed(schema, function, primary, schema.records.decoded(primary, raw).typed)
+                own = tx.writes.written(stored)
+                if own is not None and value_of(own) != raw:
+                    check_own_write(schema, raw, value_of(own), new)
             guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
             await write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)
             return new.given
@@ -436,30 +450,64 @@ class AsyncTable(AsyncView, Generic[K, R]):
         """Remove all these records or none. Returns the number of those that existed. See `put_many`."""
         return await self._write((), listed_keys(keys), None)
 
+    # ---- jobs -------------------------------------------------------------------------------------------------------
+
+    async def jobs(self) -> dict[str, TableJob]:
+        """The jobs of `update` and `delete` of selections, by their names. Raises TableError if there is no table.
+
+        A call without `job` has a random name while it runs, and after a crash.
+        """
+        await definitions.read(self._target, self._schema)
+        return await list_jobs(self._target, self._schema.layout)
+
+    async def forget_job(self, name: str) -> bool:
+        """Remove a job, so that its name begins new work. Returns whether it existed. After an error, call it again.
+
+        Raises:
+            UsageError: the name is invalid, or this is a table on a transaction or a snapshot.
+            TableError: the table does not exist.
+        """
+        db = self._client("forget_job")
+        await definitions.read(db, self._schema)
+        return await Forget(self._schema.layout, name).run(db, cursor=False)
+
     # ---- internals --------------------------------------------------------------------------------------------------
 
     async def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
         checked_ttl(ttl)
-        schema, puts = self._schema, {}
-        # Other tasks may change the source during a pause. An iterator may reuse one object, so it cannot be copied.
-        may_pause = isinstance(records, Sized) and not isinstance(self._target, AsyncSnapshot)
-        for count, record in enumerate(map(schema.encoded, tuple(records) if may_pause else records), 1):
-            puts[record.primary] = record
-            if may_pause and not count % PART_RECORDS:
-                await cast("AsyncClient | AsyncTxn", self._target)._net.sleep(0)
+        schema = self._schema
+        puts = await self._encoded(records)
         deletes = list(map(schema.key.encode, keys))
         if keys:
             await self._check_keys(keys)
         if isinstance(self._target, AsyncTxn):
             return await write(self._target, schema, puts, deletes, ttl, mode, guess="assume")
         attempts = self._attempts()
-        if puts and (schema.prepared is None or not schema.prepared.is_verified):
-            await share_preparation(cast("AsyncClient", self._target), schema)
+        if puts:
+            await definitions.share_preparation(cast("AsyncClient", self._target), schema)
         if mode == "insert" and await try_insert(attempts, schema, puts, ttl):
             return 0
         return await attempts.run_expecting(
             lambda tx: write(tx, schema, puts, deletes, ttl, mode, guess="expect" if tx.attempt == 1 else "never")
         )
+
+    async def _encoded(self, records: Iterable[R]) -> dict[bytes, NewRecord[R]]:
+        """The records of a source by their encoded primary keys. Other tasks run between the parts of a large source.
+
+        These tasks may change the source, or a list behind it. So the source is read to its end before the first pause.
+        """
+        codec = self._schema.records
+        captured: Iterable[Captured[R]]
+        if type(records) in CONTAINERS:
+            captured = map(codec.capture, tuple(records))
+        else:
+            captured = list(map(codec.capture, records))
+        puts = {}
+        for count, record in enumerate(map(codec.new_record, captured), 1):
+            puts[record.primary] = record
+            if not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
+                await self._target._net.sleep(0)
+        return puts
 
     def _attempts(self) -> AsyncAttempts:
         if not isinstance(self._target, AsyncClient):
@@ -469,31 +517,14 @@ class AsyncTable(AsyncView, Generic[K, R]):
     async def _read(
         self, keys: Mapping[bytes, K], *, for_update: bool = False, isolation: Isolation | None = None
     ) -> dict[bytes, bytes]:
-        """The records by their stored keys. `keys` has the primary key for each stored key.
-
-        A record that is found shows that the table exists, and plain gets are the cheapest reads. Only the definition
-        can explain a missing record. So after a miss, the next reads ask for the definition in the same request.
-        """
-        schema, target = self._schema, self._target
-        if isinstance(target, AsyncTxn):  # it always reads the definition, which a write will need
+        """The records by their stored keys. `keys` has the primary key for each stored key."""
+        target = self._target
+        if for_update or isolation is not None:
+            if not isinstance(target, AsyncTxn):
+                raise UsageError("for_update or isolation needs a transaction: use table.on(tx)")
             if for_update:
                 await target.lock(*keys)
-        elif for_update or isolation is not None:
-            raise UsageError("for_update or isolation needs a transaction: use table.on(tx)")
-        elif schema.hits >= TRUSTED_HITS and len(keys) == 1:
-            (stored,) = keys
-            if (raw := await target.get(stored)) is not None:
-                return {stored: raw}
-        elif schema.hits >= TRUSTED_HITS and len(found := await target.get_many(list(keys))) == len(keys):
-            return found
-        query = Query([*keys, schema.layout.definition], stable=schema.layout.definition)
-        if isinstance(target, AsyncTxn):
-            result = await target.lookup(query, isolation=isolation)
-        else:
-            result = await target.lookup(query)
-        schema.definition(result.values[query.stable])
-        found = result.present(keys)
-        schema.hits = schema.hits + 1 if len(found) == len(keys) else 0
+        found = await definitions.read_records(target, self._schema, keys, isolation)
         if len(found) < len(keys):
             await self._check_keys(key for stored, key in keys.items() if stored not in found)
         return found
@@ -503,7 +534,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         await check_types(self._target, self._schema.key_order, rows, is_empty=True)
 
     def _records(self) -> AsyncSpaceCalls[K, R]:
-        return _Records(self._target, self._schema.layout.records, self._schema.key, self._schema)
+        return _Records(self._target, self._schema.layout.records, self._schema.key, self._schema.records)
 
     def _client(self, wanted: str) -> AsyncClient:
         if not isinstance(self._target, AsyncClient):
@@ -515,7 +546,8 @@ class _Records(AsyncSpaceCalls[K, R]):
     """The records as a space, whose watches leave out the entries of local indexes."""
 
     def _change_decoder(self, errors: OnCodecError, bounds: KeyBounds | None) -> Decode:
-        decode, place = super()._change_decoder(errors, bounds), RecordPlace(self.prefix)
+        decode = super()._change_decoder(errors, bounds)
+        place = RecordPlace(self.prefix)
         return lambda change: None if change.kind != "progress" and place.index_of(change.key) else decode(change)
 
 

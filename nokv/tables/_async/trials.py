@@ -1,49 +1,104 @@
-"""Runs the trial of a release on one snapshot, and stores the release in the history. releases.py has the rules."""
+"""Runs the trial of a release on one snapshot, and stores the release in the history. `releases` has the rules."""
 
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
 from nokv.tables._async.builder import find_duplicates
 from nokv.tables._async.check import PAGE, compare
 from nokv.tables._async.walks import Walk
 from nokv.tables.comparison import Findings
-from nokv.tables.declaration import stored_or_new
 from nokv.tables.definition import Definition
-from nokv.tables.errors import subject
-from nokv.tables.releases import Trial
-from nokv.tables.schema import Schema, log
+from nokv.tables.errors import log, subject
+from nokv.tables.history import Suspect
+from nokv.tables.inference import Inference
+from nokv.tables.releases.declaration import stored_or_new
+from nokv.tables.releases.rehearsal import Rehearsal
+from nokv.tables.releases.release import Release
+from nokv.tables.releases.trial import Trial
+from nokv.tables.results import Difference
+from nokv.tables.schema import Schema
 
 R = TypeVar("R")
+
+
+SUSPECTS_PER_INDEX: Final = 16
+"""Entries that a start notes for each index. Further entries add little evidence."""
 
 
 async def try_release(
     db: AsyncClient, schema: Schema[Any, R], restored: set[str], *, in_full: bool, is_strict: bool = False
 ) -> Trial[R]:
-    """Reads the records if the trial needs them. `in_full`: in any case, and also search for duplicates.
-    `is_strict`: in full if the release is new."""
-    layout = schema.layout
-    keys = [layout.definition, layout.annex, layout.history]
-    trial = Trial(schema, *stored_or_new(schema, await db.get_many(keys)), restored)
-    in_full = in_full or (is_strict and trial.is_new)
-    if trial.definition.created_ts and (in_full or trial.is_needed):
-        async with db.snapshot() as snapshot:
-            trial = Trial(schema, *stored_or_new(schema, await snapshot.get_many(keys)), restored)
-            async for key, raw in Walk(snapshot, layout.record_place, page=PAGE):
-                trial.rehearsal.add(key[len(layout.records) :], raw)
-            if names := trial.indexes_to_compare():
-                await compare(snapshot, check := Findings(schema, trial.definition, trial.annex), names)
-                trial.add_differences(check.wrong_entries)
-        for indexer, seen in trial.rehearsal.seen.items() if in_full else ():
+    """Collect the findings about a release. It reads the records only if `Release` needs them.
+
+    Args:
+        restored: the dropped indexes that the release adds again.
+        in_full: try all records in any case, and also search for duplicates.
+        is_strict: like `in_full` if the release is new.
+    """
+    release = await _read_release(db, schema, restored)
+    in_full = in_full or (is_strict and release.is_new)
+    rehearses = bool(release.definition.created_ts) and (in_full or release.needs_rehearsal)
+    if not rehearses and not release.to_compare:
+        return await _collect(db, release, rehearses=False)
+    async with db.snapshot() as snapshot:
+        trial = await _collect(snapshot, await _read_release(snapshot, schema, restored), rehearses=rehearses)
+    if in_full:
+        for indexer, seen in trial.rehearsal.seen.items():
             if error := await find_duplicates(db, schema, indexer, seen):
                 trial.duplicates.append(error)
     return trial
 
 
+async def _read_release(view: AsyncReadable, schema: Schema[Any, R], restored: set[str]) -> Release[R]:
+    layout = schema.layout
+    found = await view.get_many([layout.definition, layout.annex, layout.history])
+    return Release(schema, *stored_or_new(schema, found), restored)
+
+
+async def _collect(view: AsyncReadable, release: Release[R], *, rehearses: bool) -> Trial[R]:
+    schema = release.schema
+    inference = Inference(schema.versions, release.definition, release.history)
+    rehearsal = Rehearsal(release, inference.add)
+    names = release.to_compare
+    if rehearses:
+        async for key, raw in Walk(view, schema.layout.record_place, page=PAGE):
+            rehearsal.add(key[len(schema.layout.records) :], raw)
+        names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in rehearsal.tried)
+    converts = rehearses or release.may_convert
+    mismatches = await _find_mismatches(view, release, names) if names and converts else {}
+    suspects = await _find_suspects(view, release, names) if names and not converts else []
+    inferred = inference.result(rehearsal.paths, release.indexed_fields() if release.is_new or rehearsal.older else ())
+    return Trial(release, rehearsal, inferred, mismatches, suspects, [], has_compared=converts or not release.unproved)
+
+
+async def _find_mismatches(view: AsyncReadable, release: Release[R], names: set[str]) -> dict[str, Difference]:
+    findings = Findings(release.schema, release.definition, release.annex)
+    await compare(view, findings, names)
+    return {name: wrong[0][0] for name, wrong in findings.wrong_entries.items()}
+
+
+async def _find_suspects(view: AsyncReadable, release: Release[R], names: set[str]) -> list[Suspect]:
+    """Compare indexes with the records as they are stored. A difference proves nothing: a migration may remove it."""
+    schema = release.schema
+    findings = Findings(schema.without_conversions(), release.definition, release.annex)
+    await compare(view, findings, names)
+    if not findings.report(0).ok:
+        text = "%s has changed indexes (%s) that only its migrations can verify: call plan()"
+        log.warning(text, subject(schema.layout.name), ", ".join(sorted(names)))
+    return [
+        Suspect(schema.versions.newest, name, fact.primary, fact.entry)
+        for name, wrong in findings.wrong_entries.items()
+        for _difference, fact in wrong[:SUSPECTS_PER_INDEX]
+    ]
+
+
 async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> None:
     """Store a release that has passed. A program without the right to write starts all the same."""
-    layout = trial.schema.layout
+    schema = trial.release.schema
+    layout = schema.layout
 
     async def store(tx: AsyncTxn) -> None:
         found = await tx.get_many([layout.definition, layout.history], isolation="serializable")
@@ -54,20 +109,29 @@ async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> No
             if after != before:
                 await tx.put(layout.definition, after.encode())
 
-    trial.schema.keep_history(wanted := trial.recorded(trial.history, definition, 0)[0])
-    if wanted != trial.history:
+    wanted, _definition = trial.recorded(trial.release.history, definition, 0)
+    schema.cache.keep_findings(wanted)
+    if wanted != trial.release.history:
         try:
             await db.run(store)
         except NokvError as error:
             log.info("%s has not stored the record type of this program: %s", subject(layout.name), error)
-        trial.schema.prepared = None
+        schema.cache.forget_derived()
+
+
+async def confirm(db: AsyncClient, schema: Schema[Any, R]) -> None:
+    """Compare the indexes that an earlier trial could not judge. Raises TableError for a wrong index."""
+    trial = await try_release(db, schema, set(), in_full=False)
+    if errors := trial.wrong_indexes():
+        raise errors[0]
+    await record(db, trial, trial.release.definition)
 
 
 async def retire(tx: AsyncTxn, schema: Schema[Any, R], *, of_all: bool) -> None:
     """See `History.after_retirement`. Raises TableError."""
     layout = schema.layout
     found = await tx.get_many([layout.definition, layout.history], isolation="serializable")
-    schema.definition(found.get(layout.definition))
+    schema.accept(found.get(layout.definition))
     before = layout.decoded_history(found.get(layout.history))
-    if (after := before.after_retirement(schema.stored_type, of_all=of_all)) != before:
+    if (after := before.after_retirement(schema.records.stored_type, of_all=of_all)) != before:
         await tx.put(layout.history, after.encode())

@@ -5,15 +5,20 @@ of keys that the last page could not have skipped. So small partitions share req
 """
 
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final
 
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.transactions.read_set import Isolation
 from nokv.tables.placement import Place
+
+Target = AsyncClient | AsyncTxn | AsyncSnapshot
 
 PAGE_MIN: Final = 32
 """Keys in a page after a gap. They cost less than a further request."""
@@ -43,18 +48,23 @@ class Walk:
 
     async def __aiter__(self) -> AsyncIterator[KV]:
         self.rest = self.place.range if self.keys is None else self.keys
-        left, pages, size = self.limit, self.pages, min(self.limit or self.page, self.page)
+        left = self.limit
+        pages = self.pages
+        size = min(self.limit or self.page, self.page)
         options: dict[str, Any] = {"reverse": self.reverse, "keys_only": self.keys_only}
         if isinstance(self.view, AsyncTxn):
             options["isolation"] = self.isolation
         while not self.rest.is_empty and left != 0 and pages != 0:
-            gap, count, skippable = None, 0, 0
+            gap = None
+            count = 0
+            skippable = 0
             async for pair in self.view.scan(self.rest.start, self.rest.end, limit=size, page=size, **options):
                 count += 1
                 if gap is not None and gap.start <= pair.key < gap.end:
                     skippable += 1
                     continue
-                gap, skippable = self.place.gap(pair.key), 0
+                gap = self.place.gap(pair.key)
+                skippable = 0
                 if gap is None:
                     yield pair
                     left = left and left - 1
@@ -71,3 +81,15 @@ def sample(view: AsyncReadable, place: Place, limit: int, *, reverse: bool = Fal
     return Walk(
         view, place, limit=limit, pages=SAMPLE_PAGES, reverse=reverse, keys_only=keys_only, isolation="snapshot"
     )
+
+
+def one_snapshot(target: Target) -> AbstractAsyncContextManager[Target]:
+    """A new snapshot of a client, or the given transaction or snapshot."""
+    return target.snapshot() if isinstance(target, AsyncClient) else nullcontext(target)
+
+
+async def peek(view: Target, keys: list[bytes]) -> dict[bytes, bytes]:
+    """The values of keys. The commit of a transaction does not depend on them."""
+    if isinstance(view, AsyncTxn):
+        return await view.get_many(keys, isolation="snapshot")
+    return await view.get_many(keys)

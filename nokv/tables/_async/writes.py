@@ -9,34 +9,30 @@ A write depends on the definition, the old records and their entries.
   keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence, Set
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence, Set
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.deadline import block_deadline
-from nokv.client.errors import NokvError
 from nokv.client.lookup import Query
 from nokv.client.routing.key_range import successor
 from nokv.client.transactions.txn_content import Assumption
 from nokv.proto.kv import Condition
 from nokv.tables import changes, values
-from nokv.tables._async.walks import sample
+from nokv.tables._async import definitions
+from nokv.tables.cache import Prepared
 from nokv.tables.changes import NEVER, Entries, Expiry, Guess, Mode, Plan, Values, kept_expiry
-from nokv.tables.definition import EXPIRING, PERMANENT, Definition
+from nokv.tables.definition import EXPIRING, PERMANENT, Layout
 from nokv.tables.errors import RecordError, UniqueError
-from nokv.tables.indexes import Indexer, NewRecord
+from nokv.tables.indexes import Indexer
+from nokv.tables.records.codec import NewRecord
 from nokv.tables.records.unknown_fields import ErasingError
-from nokv.tables.schema import Prepared, Schema
+from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
-SAMPLE_ENTRIES: Final = 16
-"""Entries of each doubtful index that a program computes again before its first write."""
 SEARCH_PAGE: Final = 4000
 """Entries in one request of the search for the entry of an unreadable record."""
 CONDITIONS_MAX: Final = 256
@@ -49,12 +45,16 @@ async def try_insert(
     attempts: AsyncAttempts, schema: Schema[Any, R], puts: Mapping[bytes, NewRecord[R]], ttl: float | None
 ) -> bool:
     """Insert one record without a read. Returns False if nothing was written, so that `write` has to decide."""
-    definition, plan = changes.draft(schema, puts)
-    if plan is None or len(free := plan.expected()) > CONDITIONS_MAX:
+    accepted = schema.cache.accepted
+    plan = changes.draft(schema, accepted, puts)
+    if accepted is None or plan is None:
+        return False
+    free = plan.expected()
+    if len(free) > CONDITIONS_MAX:
         return False
     writes, _locks = plan.changes(free, () if ttl is None else puts)
-    conditions, stable = list(map(Condition, (*plan.records, *free))), Condition(schema.layout.definition, definition)
-    return await attempts.try_blindly(writes, ttl, conditions, [stable])
+    conditions = list(map(Condition, (*plan.records, *free)))
+    return await attempts.try_blindly(writes, ttl, conditions, [definitions.unchanged(schema, accepted)])
 
 
 async def write(
@@ -79,61 +79,96 @@ async def write(
     if len(puts) + len(deletes) > PART_RECORDS:
 
         async def write_part(part: Sequence[bytes], postponed: Entries[R] | None) -> int:
-            records, others = {one: puts[one] for one in part if one in puts}, [one for one in part if one not in puts]
+            records = {one: puts[one] for one in part if one in puts}
+            others = [one for one in part if one not in puts]
             return await write(tx, schema, records, others, ttl, mode, postponed=postponed)
 
-        await prepare(tx, schema, schema.definition(await tx.get(layout.definition, isolation="snapshot")), puts)
+        _found, accepted = await definitions.lookup(tx, schema, (), "snapshot")
+        await definitions.prepare(tx, schema, accepted, puts)
         return await write_in_parts(tx, schema, [*puts, *dict.fromkeys(deletes)], write_part)
+
+    # Read the old records. An insert knows its entries beforehand, so it reads them in the same round trip.
     keys = {layout.records + primary: primary for primary in (*puts, *deletes)}
-    plan = changes.draft(schema, puts)[1] if mode == "insert" else None
+    plan = changes.draft(schema, schema.cache.accepted, puts) if mode == "insert" else None
     if tx.assumptions and mode == "insert":
-        await tx.confirm(layout.definition)
-    query = Query([*keys, *(plan.expected() if plan else ()), layout.definition], stable=layout.definition)
-    found = await tx.lookup(query, isolation="serializable")
-    prepared = await prepare(tx, schema, schema.definition(found.values[layout.definition]), puts)
+        await tx.confirm(layout.prefix)
+    wanted = keys if plan is None else [*keys, *plan.expected()]
+    found, accepted = await definitions.lookup(tx, schema, wanted, "serializable")
+    prepared = accepted.verified or await definitions.prepare(tx, schema, accepted, puts)
     old = {primary: raw for key, primary in keys.items() if (raw := found.values[key]) is not None}
     if mode == "insert" and old:
-        shown = values.shown(taken := next(iter(old)))
+        taken = next(iter(old))
+        shown = values.shown(taken)
         raise UniqueError(table=layout.name, value=shown, keys=(shown, shown), key=layout.records + taken)
     kept = old.keys() & puts.keys() if mode == "keep_ttl" else set()
     expiries = {} if ttl is None else dict.fromkeys(puts.keys() - kept, Expiry(ttl))
     for primary in kept:
-        at_ms = found.expiries.get(key := layout.records + primary, 0)
+        key = layout.records + primary
+        at_ms = found.expiries.get(key, 0)
         expiry = await expiry_of(tx, key) if at_ms is None else kept_expiry(tx, key, at_ms)
         if expiry and expiry != NEVER:
             expiries[primary] = expiry
-    stored, positions, is_assumed = found.values, [], False
-    if plan is None or plan.prepared is not prepared:
-        try:
-            plan = changes.planned(schema, prepared, puts, old)
-        except RecordError as error:
-            if not isinstance(error.__cause__, ErasingError):
-                raise
-            history = layout.decoded_history(await tx.get(layout.history, isolation="snapshot"))
-            plan = changes.planned(schema, prepared._replace(history=history), puts, old)
-        may_guess = guess != "never" and changes.is_predictable(plan)
-        stored = plan.expected(found.expiries) if may_guess else {}
-        if is_expected := may_guess and guess == "expect" and len(stored) <= CONDITIONS_MAX:
-            tx.expect(stored, isolation="snapshot")
-        elif stored and guess == "assume" and prepared.may_assume and None not in stored.values():
-            is_assumed = tx.may_assume(dict([*plan.old, *plan.new]).keys())
-        if not is_expected and not is_assumed:
-            if tx.assumptions:
-                await tx.confirm(layout.definition)
-            stored = await _read_entries(tx, plan)
-            positions = [layout.build_position(indexer.name) for indexer in plan.unknown if indexer.is_building]
+
+    # Plan the changes.
+    if plan is not None and plan.prepared is prepared:
+        stored = found.values
+        guess = "never"
+    else:
+        plan = await _plan(tx, schema, prepared, puts, old)
+        stored, guess = await _entry_values(tx, layout, plan, found.expiries, guess)
     try:
         writes, locks = plan.changes(stored, expiries, postponed)
     except UniqueError as error:
         await tx.get(error.key)  # a caller that continues depends on this entry
         raise
-    if positions or locks:
-        await tx.lock(*positions, *locks)
+
+    # Change the transaction.
+    for indexer in plan.unknown:
+        if indexer.is_building:
+            locks.append(layout.build_position(indexer.name))
+    if locks:
+        await tx.lock(*locks)
     await _write_with(tx, writes, keys, expiries)
-    if is_assumed:
+    if guess == "assume":
         repair = partial(_repair, tx, plan, keys, expiries)
         tx.assumptions.append(Assumption(stored, writes.keys() - keys.keys(), repair))
     return len(old)
+
+
+async def _plan(
+    tx: AsyncTxn,
+    schema: Schema[Any, R],
+    prepared: Prepared[R],
+    puts: Mapping[bytes, NewRecord[R]],
+    old: Mapping[bytes, bytes],
+) -> Plan[R]:
+    """The plan of a write. If it would erase unknown fields, the current history decides."""
+    try:
+        return changes.planned(schema, prepared, puts, old)
+    except RecordError as error:
+        if not isinstance(error.__cause__, ErasingError):
+            raise
+    history = await definitions.read_history(tx, schema)
+    return changes.planned(schema, prepared._replace(history=history), puts, old)
+
+
+async def _entry_values(
+    tx: AsyncTxn, layout: Layout, plan: Plan[R], expiring: Container[bytes], guess: Guess
+) -> tuple[Values, Guess]:
+    """The values of the entries of a plan, and the guess that was possible. With "never", they were read."""
+    if guess != "never" and changes.is_predictable(plan):
+        probable = plan.expected(expiring)
+        if guess == "expect" and len(probable) <= CONDITIONS_MAX:
+            tx.expect(probable, isolation="snapshot")
+            return probable, guess
+        takes_unique_value = None in probable.values()
+        if guess == "assume" and probable and plan.prepared.may_assume and not takes_unique_value:
+            entries = dict([*plan.old, *plan.new]).keys()
+            if tx.may_assume(entries):
+                return probable, guess
+    if tx.assumptions:
+        await tx.confirm(layout.prefix)
+    return await _read_entries(tx, plan), "never"
 
 
 async def write_in_parts(
@@ -203,63 +238,6 @@ async def _correct(tx: AsyncTxn, plan: Plan[R], indexer: Indexer[R], primaries: 
     plan.correct(indexer, {primary: entries.get(primary, ()) for primary in primaries})
 
 
-async def prepare(
-    tx: AsyncTxn, schema: Schema[Any, R], definition: Definition, written: Collection[bytes] | None = None
-) -> Prepared[R]:
-    """The indexers for a write that puts the records `written`.
-
-    A program may write without `create`, or run while an index is replaced. So once for each definition, it compares a
-    sample of each doubtful index. A write that only deletes needs no sample, and the written records are not part of
-    it. So a damaged record can always be deleted or corrected.
-
-    Raises:
-        TableError: this program cannot maintain an index.
-    """
-    prepared = schema.prepared
-    if prepared is None or prepared.definition is not definition:
-        found = await tx.get_many([schema.layout.annex, schema.layout.history], isolation="snapshot")
-        prepared = schema.prepared = schema.prepare(definition, found)
-    if not prepared.is_verified and (written is None or written):
-        await check_key_types(tx, schema)
-        for indexer in prepared.doubtful:
-            await _compare_sample(tx, schema, indexer, written or ())
-        prepared = schema.prepared = prepared._replace(is_verified=True)
-        schema.unprepared_writes = 0
-    return prepared
-
-
-async def share_preparation(db: AsyncClient, schema: Schema[Any, R]) -> None:
-    """Let the writes that begin beside the first one wait for one `prepare`. Each write reports its own errors."""
-
-    async def work(_due: float) -> None:
-        with suppress(NokvError):
-            async with db.begin(isolation="snapshot") as tx:
-                await prepare(tx, schema, schema.definition(await tx.get(schema.layout.definition)))
-
-    schema.unprepared_writes += 1
-    if schema.unprepared_writes > 1:
-        due = min(db._net.now() + db.config.txn_timeout / 2, block_deadline())
-        await db._net.run_shared(f"table {schema.layout.name}", work, due=due)
-
-
-async def check_key_types(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
-    """Raises TableError if this program would write a stored record back under a key of another type."""
-    async for key, raw in sample(tx, schema.layout.record_place, 1):
-        changes.check_key_type(schema, key[len(schema.layout.records) :], raw)
-
-
-async def _compare_sample(tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]) -> None:
-    prefix = schema.layout.records
-    pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
-    stored = {value[1:]: entry async for entry, value in pairs if value[1:] not in ignored}
-    for key, raw in (await tx.get_many([prefix + primary for primary in stored], isolation="snapshot")).items():
-        if (other := changes.other_entry(schema, indexer, primary := key[len(prefix) :], raw, stored[primary])) is None:
-            continue
-        is_stale = indexer.index.has_one_entry and (await tx.get(other, b"", isolation="snapshot"))[1:] == primary
-        if not is_stale:  # a restore of 0.4 may have left a second entry
-            raise indexer.mismatch(other, primary)
-
-
 async def expiry_of(view: AsyncReadable, key: bytes) -> Expiry | None:
     """The expiry of the record with this stored key. None: there is no record."""
     async for pair in view.scan(key, successor(key), limit=1, keys_only=True):
@@ -272,6 +250,8 @@ async def _write_with(
 ) -> None:
     """Write all keys or none. `records` has the primary keys of the records among them, and `expiries` uses these."""
     await tx.write_many(writes)
-    for key, value in writes.items() if expiries else ():
+    if not expiries:
+        return
+    for key, value in writes.items():
         if value is not None and (expiry := expiries.get(records.get(key, value[1:]))):
             await (tx.put_until(key, value, expiry.at_ms) if expiry.at_ms else tx.put(key, value, ttl=expiry.ttl))

@@ -7,28 +7,44 @@ from typing import Any, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
-from nokv.tables._sync.batches import next_batch, run_batches
+from nokv.tables._sync import definitions
+from nokv.tables._sync.batches import RecordJob, next_batch
 from nokv.tables._sync.walks import Walk
-from nokv.tables._sync.writes import prepare
 from nokv.tables.changes import entries_of, missing_entries
 from nokv.tables.comparison import Duplicates, SeenEntries
 from nokv.tables.definition import EXPIRING
 from nokv.tables.errors import UniqueError
 from nokv.tables.indexes import Indexer
-from nokv.tables.results import OnProgress, Reached
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
 
-def build(db: Client, schema: Schema[Any, R], name: str, on_progress: OnProgress) -> None:
-    """Continue the build of an index until it is ready.
+class Build(RecordJob[R]):
+    """The build of an index.
 
     Raises:
         UniqueError, BAD_RECORD: a record cannot get its entry.
         TableError: the index was dropped meanwhile, or this program cannot maintain an index.
     """
-    run_batches(db, schema.layout, name, lambda tx, size: _build_batch(tx, schema, name, size), on_progress)
+
+    def batch(self, tx: Txn, cursor: int, size: int) -> tuple[int, bool]:
+        """See BatchJob."""
+        schema = self.schema
+        accepted, position = definitions.read_with_position(tx, schema, self.position_key)
+        definition = accepted.definition
+        if schema.index(definition, self.index).state == "ready":  # another program has finished the build
+            return max(cursor, self.total), True
+        indexers = (definitions.prepare(tx, schema, accepted)).indexers
+        batch = next_batch(tx, schema.layout, position, size)
+        _add_entries(tx, schema, next(one for one in indexers if one.name == self.index), indexers, batch.records)
+        is_ready = batch.is_last and not tx.size_bytes
+        if is_ready:
+            ready = definition.with_index(self.index, definition.indexes[self.index].in_state("ready"))
+            tx.write_many({schema.layout.definition: ready.encode(), self.position_key: None})
+        else:
+            tx.put(self.position_key, batch.position.encode())
+        return batch.position.records, is_ready
 
 
 def find_duplicates(
@@ -44,24 +60,6 @@ def find_duplicates(
             for key, raw in Walk(snapshot, schema.layout.record_place):
                 search.collect(key, raw)
     return search.error()
-
-
-def _build_batch(tx: Txn, schema: Schema[Any, R], name: str, size: int) -> Reached:
-    layout, position_key = schema.layout, schema.layout.build_position(name)
-    found = tx.get_many([layout.definition, position_key], isolation="serializable")
-    definition = schema.definition(found.get(layout.definition))
-    if schema.index(definition, name).state == "ready":
-        return Reached(None, True)
-    indexers = (prepare(tx, schema, definition)).indexers
-    batch = next_batch(tx, layout, found.get(position_key), size)
-    _add_entries(tx, schema, next(one for one in indexers if one.name == name), indexers, batch.records)
-    is_ready = batch.is_last and not tx.size_bytes
-    if is_ready:
-        ready = definition.with_index(name, definition.indexes[name].in_state("ready"))
-        tx.write_many({layout.definition: ready.encode(), position_key: None})
-    else:
-        tx.put(position_key, batch.position.encode())
-    return Reached(batch.position.records, is_ready)
 
 
 def _add_entries(

@@ -4,7 +4,8 @@
 
 from collections.abc import Container
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import structs
 
@@ -14,20 +15,22 @@ from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError
 from nokv.client.lookup import NO_RANGE
-from nokv.client.routing.key_range import prefix_end, successor
-from nokv.tables._sync.batches import BATCH_RECORDS, next_batch, run_step
-from nokv.tables._sync.builder import build, find_duplicates
-from nokv.tables._sync.trials import record, try_release
+from nokv.client.routing.key_range import KeyRange, prefix_end, successor
+from nokv.tables._sync.batches import BATCH_RECORDS, BatchJob, next_batch, run_step
+from nokv.tables._sync.builder import Build, find_duplicates
+from nokv.tables._sync.definitions import prepare
+from nokv.tables._sync.samples import check_key_types
+from nokv.tables._sync.trials import confirm, record, try_release
 from nokv.tables._sync.walks import Walk
-from nokv.tables._sync.writes import check_key_types, prepare
 from nokv.tables.changes import entries_of
-from nokv.tables.declaration import is_dropping, missing_indexes, stored_or_new, unfinished_drops, with_indexes
 from nokv.tables.definition import TABLES, Annex, BuildPosition, Definition, Layout, is_name
 from nokv.tables.errors import TableError, UniqueError
+from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import BAD_RECORD
 from nokv.tables.placement import LocalPlace, Place
-from nokv.tables.releases import Trial
-from nokv.tables.results import DropPosition, OnProgress
+from nokv.tables.releases.declaration import is_dropping, missing_indexes, stored_or_new, unfinished_drops, with_indexes
+from nokv.tables.releases.trial import Trial
+from nokv.tables.results import OnProgress
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -61,6 +64,8 @@ def create(
     trial = try_release(db, schema, restored, in_full=False, is_strict=is_strict)
     trial.admit(is_strict=is_strict)
     define_and_build(db, trial, on_progress, restored)
+    if trial.is_provisional:
+        confirm(db, schema)
 
 
 def define_and_build(
@@ -68,7 +73,8 @@ def define_and_build(
 ) -> Definition:
     """Store the table and the declared indexes that it lacks, and build these indexes. Of the dropped indexes, only
     those in `restored` are added."""
-    schema, cleared = trial.schema, set[str | None]()
+    schema = trial.release.schema
+    cleared = set[str | None]()
     while True:
         definition, annex = run_step(db, _define, schema, restored, cleared)
         if drops := unfinished_drops(schema, definition):
@@ -109,10 +115,10 @@ def _define(
         check_key_types(tx, schema)
     definition, annex = with_indexes(schema, before, annex, added, "ready" if raw is None else "building")
     if reads and (added or before.version < schema.versions.newest):
-        prepare(tx, schema, before)  # a program that could not build an index must not add it
+        prepare(tx, schema, schema.accept(raw))  # a program that could not build an index must not add it
     if raw is not None and added:
         first = next_batch(tx, layout, None, BATCH_RECORDS)
-        for indexer in schema.indexers(definition, annex):
+        for indexer in Indexers(schema, definition, annex).maintained():
             if indexer.name in added:
                 entries_of(schema, indexer, first.records)
         for name in added:
@@ -138,7 +144,7 @@ def _build_all(
     names = [name for name, index in declared.items() if schema.is_same(index, building[name], definition)]
     try:
         for name in names:
-            build(db, schema, name, on_progress)
+            Build(schema, name, on_progress).finish(db)
     except (UniqueError, *BAD_RECORD) as error:
         if isinstance(error, TableError) and error.code != "definition":
             raise
@@ -147,7 +153,7 @@ def _build_all(
         complete = None
         if isinstance(error, UniqueError) and error.index is not None:
             with suppress(NokvError):
-                complete = find_duplicates(db, schema, schema.indexer(definition, annex, error.index))
+                complete = find_duplicates(db, schema, Indexers(schema, definition, annex).of(error.index))
         (complete or error).add_note(f"These new indexes were not created: {', '.join(names)}.")
         if complete is None:
             raise
@@ -182,28 +188,44 @@ def _begin_drop(tx: Txn, layout: Layout, index: str | None) -> bool:
 
 
 def _finish_drop(db: Client, layout: Layout, index: str | None) -> None:
-    position: DropPosition | None = DropPosition(NO_RANGE, None)
-    while position is not None:
-        position = run_step(db, _drop_step, layout, index, position, min(DROP_KEYS, db.limits.txn_keys_max))
+    _Drop(layout, index).run(db, _DropCursor(NO_RANGE, None), min(DROP_KEYS, db.limits.txn_keys_max))
 
 
-def _drop_step(
-    tx: Txn, layout: Layout, index: str | None, position: DropPosition, size: int
-) -> DropPosition | None:
-    """Delete some keys. Returns where the next step begins, or None if the drop is complete."""
-    raw = tx.get(layout.definition, isolation="serializable")
-    if raw is None or not is_dropping(definition := layout.decoded(raw), index):
-        return None
-    place = Place(layout.definition) if index is None else layout.place(index, definition.indexes[index])
-    whole, since = place.range.within(successor(layout.definition), b""), tx.written_at(layout.definition)
-    # After a write of the definition, the name may have been created or restored, and dropped again.
-    rest = position.rest if position.since == since else whole
-    walk = Walk(tx, place, rest, limit=size, pages=DROP_PAGES, keys_only=True)
-    keys = [key for key, _ in walk]
-    tx.delete_many(keys)
-    if keys or not walk.rest.is_empty:
-        return DropPosition(walk.rest, since)
-    if rest != whole and not isinstance(place, LocalPlace):
-        return DropPosition(whole, since)  # a last pass, which is cheap here, finds keys that a restore has added
-    tx.write_many({layout.definition: None if index is None else definition.with_index(index, None).encode()})
-    return None
+class _DropCursor(NamedTuple):
+    """The keys that a drop has not passed, and the timestamp at which the definition was written."""
+
+    rest: KeyRange
+    since: int | None
+
+
+@dataclass
+class _Drop(BatchJob[_DropCursor]):
+    """Deletes the keys of an index, or with None of the table. It stores no position, so it works on a full disk."""
+
+    layout: Layout
+    index: str | None
+    has_low_priority = False
+
+    def batch(self, tx: Txn, cursor: _DropCursor, size: int) -> tuple[_DropCursor, bool]:
+        layout = self.layout
+        index = self.index
+        raw = tx.get(layout.definition, isolation="serializable")
+        definition = None if raw is None else layout.decoded(raw)
+        if definition is None or not is_dropping(definition, index):
+            return cursor, True
+        place = Place(layout.prefix) if index is None else layout.place(index, definition.indexes[index])
+        whole = place.range.within(successor(layout.definition), b"")
+        since = tx.written_at(layout.definition)
+        # After a write of the definition, the name may have been created or restored, and dropped again.
+        rest = cursor.rest if cursor.since == since else whole
+        walk = Walk(tx, place, rest, limit=size, pages=DROP_PAGES, keys_only=True)
+        keys = [key for key, _ in walk]
+        tx.delete_many(keys)
+        if keys or not walk.rest.is_empty:
+            return _DropCursor(walk.rest, since), False
+        if rest != whole and not isinstance(place, LocalPlace):
+            return _DropCursor(
+                whole, since
+            ), False  # a last pass, which is cheap here, finds keys that a restore has added
+        tx.write_many({layout.definition: None if index is None else definition.with_index(index, None).encode()})
+        return cursor, True

@@ -6,6 +6,7 @@ from collections.abc import Container
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.snapshot import Snapshot
+from nokv.client._sync.space_calls import Readable
 from nokv.tables._sync.walks import Walk
 from nokv.tables.comparison import Findings, untyped_schema
 from nokv.tables.definition import Layout
@@ -24,13 +25,16 @@ CHUNK_BYTES: Final = 4 << 20
 def check(snapshot: Snapshot, layout: Layout, schema: Schema[Any, R] | None = None) -> CheckReport:
     """Read all records, and compare all indexes that are ready. Raises TableError if there is no such table."""
     found = snapshot.get_many([layout.definition, layout.annex])
-    raw, annex = found.get(layout.definition), layout.decoded_annex(found.get(layout.annex))
-    definition = layout.usable(raw) if schema is None else schema.definition(raw)
+    raw = found.get(layout.definition)
+    annex = layout.decoded_annex(found.get(layout.annex))
+    definition = layout.usable(raw) if schema is None else schema.accept(raw).definition
     declared = schema or untyped_schema(layout, definition)
-    return compare(snapshot, Findings(declared, definition, annex, has_type=bool(schema)), definition.indexes)
+    findings = Findings(declared, definition, annex, has_type=schema is not None)
+    compare(snapshot, findings, definition.indexes)
+    return findings.report(snapshot.ts)
 
 
-def compare(snapshot: Snapshot, findings: Findings[R], names: Container[str]) -> CheckReport:
+def compare(snapshot: Readable, findings: Findings[R], names: Container[str]) -> None:
     """Check the records, and the indexes with these names."""
     for name in findings.places:
         if name in names and findings.add_index(name):
@@ -44,16 +48,19 @@ def compare(snapshot: Snapshot, findings: Findings[R], names: Container[str]) ->
                 findings.add_entry(name, pair)
         findings.end_pass()
         if not findings.passes:
-            return findings.report(snapshot.ts)
+            return
 
 
-def _follow_entries(snapshot: Snapshot, findings: Findings[R], name: str) -> None:
+def _follow_entries(snapshot: Readable, findings: Findings[R], name: str) -> None:
     """Read the record of each entry of an index."""
-    place, records = findings.places[name], findings.layout.records
-    rest, size = place.range, 4
+    place = findings.places[name]
+    records = findings.layout.records
+    rest = place.range
+    size = 4
     while not rest.is_empty:
         walk = Walk(snapshot, place, rest, limit=size)
         pairs = [pair for pair in walk]
-        found, rest = snapshot.get_many([records + value[1:] for _, value in pairs]), walk.rest
+        found = snapshot.get_many([records + value[1:] for _, value in pairs])
+        rest = walk.rest
         size = max(1, min(2 * size, CHUNK_RECORDS, size * CHUNK_BYTES // (1 + sum(map(len, found.values())))))
         findings.add_followed(name, pairs, found)

@@ -2,45 +2,29 @@
 # fmt: off
 # ruff: noqa
 
-from collections.abc import Iterator, Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import partial
-from typing import Any, Final, TypeVar, cast
-from uuid import uuid4
+from collections.abc import Iterator, Iterator
+from contextlib import nullcontext
+from typing import Any, Final, Generic, NoReturn, TypeVar, cast
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.connections.blocking_net import across_loops
-from nokv.client.errors import NokvError, TimeoutError, UnavailableError, UsageError, is_disk_full
+from nokv.client.errors import UsageError
 from nokv.client.hooks import observed
-from nokv.client.lookup import NO_RANGE, Query
-from nokv.client.priority import draining, low_priority
-from nokv.client.results import KV
-from nokv.client.routing.key_range import successor
+from nokv.client.priority import draining
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
-from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, commit_batches
-from nokv.tables._sync.walks import Walk, sample
-from nokv.tables._sync.writes import prepare, write, write_in_parts
-from nokv.tables.bounds import Bounds, Row, selected, type_probes
-from nokv.tables.changes import Entries
-from nokv.tables.definition import BuildPosition
-from nokv.tables.errors import subject
-from nokv.tables.indexes import UNSEEN, Order
-from nokv.tables.lookups import Search, SelectionBase
-from nokv.tables.results import BuildProgress, OnProgress, Page, Reached
+from nokv.tables._sync import definitions
+from nokv.tables._sync.entries import EntryReader
+from nokv.tables._sync.selection_jobs import change_selection
+from nokv.tables._sync.walks import Target, one_snapshot
+from nokv.tables.bounds import Bounds
+from nokv.tables.errors import RecordError, subject
+from nokv.tables.indexes import UNSEEN
+from nokv.tables.lookups import Hit, key_in_token, page_token
+from nokv.tables.results import OnProgress, Page
 from nokv.tables.schema import Schema
-from nokv.tables.visits import (
-    END,
-    PAGE_SERIES,
-    Iteration,
-    PageSeries,
-    SelectionChange,
-    Update,
-    checked_callback,
-    checked_function,
-)
+from nokv.tables.visits import Iteration, PageSeries, Update, checked_function
 
 R = TypeVar("R")
 
@@ -48,11 +32,9 @@ FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """Records that an iteration fetches at once. It begins with few, because many loops end early."""
 
-Target = Client | Txn | Snapshot
-
 
 @observed("_target", lambda self, call: ("table", self._schema.layout.name, call, self._index), _read="iterate")
-class Selection(SelectionBase[Target, R]):
+class Selection(Generic[R]):
     """The result of `find` and `scan`. It reads when it is iterated with `for`, or when a method is called.
 
     Raises:
@@ -77,33 +59,39 @@ class Selection(SelectionBase[Target, R]):
         self._target = cast("Target", target)
         self._schema = schema
         self._index = index
-        self._bounds = bounds
         self._reverse = reverse
-        self._on_error = codec_error_handler(errors)
-        self._selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
+        self._entries = EntryReader(schema, index, bounds, codec_error_handler(errors))
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("a selection has not read anything yet, so it has no truth value: use first() or count()")
 
     @across_loops
     def __iter__(self) -> Iterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
-        after, size = None, FIRST_CHUNK
+        after = None
+        size = FIRST_CHUNK
         loop: Iteration | None = None
         if isinstance(self._target, Client):  # a short selection needs no snapshot that lasts
-            pairs, stored = self._read(self._target, after, size)
-            if len(pairs) < size:
-                for record in self._records(pairs, stored):
+            hits = self._read(self._target, after, size)
+            if len(hits) < size:
+                for record in self._records(hits):
                     yield record
                 return
         with one_snapshot(self._target) as view:
             while True:
                 with loop.tx.reading_with(loop.earlier) if loop else nullcontext():
-                    pairs, stored = self._read(view, after, size)
-                if loop is None and pairs and isinstance(view, Txn):
-                    loop = Iteration(view, self._schema, self._selected)
-                for record in self._records(pairs, stored, loop):
+                    hits = self._read(view, after, size)
+                if loop is None and hits and isinstance(view, Txn):
+                    loop = Iteration(view, self._schema, self._entries.selected)
+                for record in self._records(hits, loop):
                     yield record
-                if len(pairs) < size:
+                if len(hits) < size:
                     return
-                after, size = pairs[-1].key, min(2 * size, CHUNK_MAX)
+                after = hits[-1][0]
+                size = min(2 * size, CHUNK_MAX)
 
     def all(self) -> list[R]:
         """The records as a list."""
@@ -113,16 +101,16 @@ class Selection(SelectionBase[Target, R]):
         """The first record, or None."""
         after = None
         while True:
-            pairs, stored = self._read(self._target, after, 1)
-            for record in self._records(pairs, stored):
+            hits = self._entries.read(self._target, after, 1, reverse=self._reverse)
+            for record in self._records(hits):
                 return record
-            if not pairs:
+            if not hits:
                 return None
-            after = pairs[0].key
+            after = hits[0][0]
 
     def count(self) -> int:
         """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
-        return self._visit_keys(None)
+        return self._entries.visit(self._target, None)
 
     def page(self, size: int, *, after: str | None = None) -> Page[R]:
         """The first `size` records, or those after the page whose `next_token` is `after`.
@@ -133,16 +121,20 @@ class Selection(SelectionBase[Target, R]):
         """
         if not isinstance(size, int) or size < 1:
             raise UsageError(f"the size of a page must be an int above 0, not {size!r:.80}")
-        if after is not None and self._selected.order.index is UNSEEN:
-            self._follow(self._target, self._target.get(self._schema.layout.definition))
-        target, key = self._target, None if after is None else self._key_of(after)
-        (pairs, stored), loop = self._read(target, key, size + 1), None
+        target = self._target
+        entries = self._entries
+        key = None
+        if after is not None:
+            if entries.selected.order.index is UNSEEN:  # a token depends on the form of the index
+                entries.follow(target, definitions.read(target, self._schema))
+            key = key_in_token(entries.selected, after, reverse=self._reverse)
+        hits = entries.read(target, key, size + 1, reverse=self._reverse)
+        last = hits[size - 1][0] if len(hits) > size else None
+        series = None
         if isinstance(target, Txn):
-            series = PAGE_SERIES.setdefault(target, {}).setdefault(repr((self, self._bounds, self._reverse)), {})
-            loop = series.get(key) or PageSeries(target, self._schema.layout.records)
-            series.update({pair.key: loop for pair in pairs[size - 1 : -1]})
-        token = self._token(pairs[size - 1].key) if len(pairs) > size else None
-        return Page(list(self._records(pairs[:size], stored, loop)), token)
+            series = PageSeries.of_page(target, entries.selected, key, last, reverse=self._reverse)
+        token = None if last is None else page_token(entries.selected, last, reverse=self._reverse)
+        return Page(list(self._records(hits[:size], series)), token)
 
     def update(self, function: Update[R], *, job: str | None = None, on_progress: OnProgress = None) -> int:
         """Change each record once, in the order of the primary key, and return their number. See the table's `update`.
@@ -151,184 +143,33 @@ class Selection(SelectionBase[Target, R]):
         record that is no longer selected when its batch runs.
 
         Args:
-            job: a name under which a client stores its position. A call with the same name continues there.
+            job: a name under which a client stores its position. A call with the same name continues there, and
+                returns the number of all records that the job has changed.
             on_progress: called after each batch. A transaction is one batch.
 
         Raises:
             UsageError: as for the table's `update`; this is a snapshot, or a transaction with a `job`; or the job was
                 begun by the other method, or with another index, value or `prefix`, or with a separate range.
         """
-        return self._change(checked_function(function), job, on_progress)
+        return change_selection(self._target, self._entries, checked_function(function), job, on_progress)
 
     def delete(self, *, job: str | None = None, on_progress: OnProgress = None) -> int:
-        """Remove the records, and return their number. See `update`."""
+        """Remove the records, and return their number. See `update`. A `job` with a wider range begins again."""
         with draining():  # a full disk would refuse the position
-            return self._change(None, job, on_progress)
+            return change_selection(self._target, self._entries, None, job, on_progress)
 
-    def _change(self, function: Update[R] | None, job: str | None, on_progress: OnProgress) -> int:
-        db, report = self._target, checked_callback(on_progress)
-        if isinstance(db, Txn) and job is None:
-            self._visit_keys((whole := SelectionChange(function, None)).add)
-            done = write_in_parts(db, self._schema, whole.primaries, partial(self._write_part, db, whole))
-            report(BuildProgress(self._index or "", done, done))
-            return done
-        if not isinstance(db, Client):
-            raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
-        key = self._schema.layout.job_position(uuid4().hex if job is None else job)
-        done, failures, warn_as = 0, 0, job
-        try:
-            while True:
+    def _read(self, view: Target, after: bytes | None, limit: int) -> list[Hit]:
+        """Observers see each chunk of an iteration as a call of this method."""
+        return self._entries.read(view, after, limit, reverse=self._reverse)
+
+    def _records(self, hits: list[Hit], loop: Iteration | PageSeries | None = None) -> Iterator[R]:
+        if loop is not None:  # all at once, because the caller's writes must not change records that were fetched
+            hits = [(entry, primary, loop.current(entry, primary, raw)) for entry, primary, raw in hits]
+        for _entry, primary, raw in hits:
+            if raw is not None:
                 try:
-                    if (position := self._job_position(db.get(key), function, warn_as)).last == END:
-                        return position.records
-                    warn_as = None  # only the position that the call has found at its start can surprise
-                    with low_priority():
-                        self._visit_keys((change := SelectionChange(function, position)).add)
-                    for reached in commit_batches(db, partial(self._write_batch, change, key)):
-                        done, failures = reached.records or 0, 0
-                        report(change.progress(self._index, reached))
-                except (TimeoutError, UnavailableError) as error:
-                    failures += 1
-                    if failures > FAILED_READS_MAX or is_disk_full(error):
-                        raise
-        except BaseException as error:
-            remedy = "The same job continues after them." if job else "Without a job, a new call changes them again."
-            if done:
-                error.add_note(f"Earlier batches have changed {done} records. {remedy}")
-            raise
-        finally:
-            if job is None:
-                with suppress(NokvError):
-                    db.delete(key)
-
-    def _write_batch(self, change: SelectionChange[R], key: bytes, tx: Txn, size: int) -> Reached:
-        position = self._job_position(tx.get(key), change.function, warn_as=None)
-        primaries, last = change.batch_after(position.last, size >> (tx.attempt - 1), BATCH_BYTES)
-        done = position.records + self._write_part(tx, change, primaries, None)
-        tx.put(key, BuildPosition(last, done, position.selection).encode())
-        return Reached(done, last >= change.last)
-
-    def _write_part(
-        self, tx: Txn, change: SelectionChange[R], part: Sequence[bytes], later: Entries[R] | None
-    ) -> int:
-        schema, key = self._schema, self._schema.layout.definition
-        wanted = [schema.layout.records + primary for primary in part]
-        found = tx.lookup(Query([*wanted, key], stable=key), isolation="snapshot")  # `write` protects its records
-        self._follow(tx, found.values[key])
-        prepare(tx, schema, schema.definition(found.values[key]), ())
-        puts, deletes = self._changes(change, found.present(wanted), tx.writes.written)
-        return write(tx, schema, puts, deletes, None, "keep_ttl", postponed=later)
-
-    def _visit_keys(self, visit: Callable[[bytes], object] | None) -> int:
-        """Count the entries in one snapshot, and pass their encoded primary keys to `visit`."""
-        found, layout, is_index = 0, self._schema.layout, self._index is not None
-        if is_index and isinstance(self._target, Txn):
-            self._target.confirm(layout.definition)
-        with one_snapshot(self._target) as view:
-            self._follow(view, view.get(layout.definition))
-            place, keys_only = self._selected.order.place, not (visit and is_index)
-            if (indexer := self._selected.order.fallback_indexer) is not None:
-                search = Search(self._schema, indexer, self._selected.ranges, 0, self._on_error, visit=visit)
-                found = (self._search(view, search)).count
-            for one in () if indexer else self._selected.ranges:
-                for key, value in Walk(view, place, one, keys_only=keys_only, page=2000 if visit else 10_000):
-                    found += 1
-                    if visit is not None:
-                        visit(value[1:] if is_index else key[len(layout.records) :])
-            check_types(view, self._selected.order, self._selected.rows, is_empty=not found)
-        return found
-
-    def _read(
-        self, target: Target, after: bytes | None, limit: int
-    ) -> tuple[list[KV], dict[bytes, bytes | None]]:
-        """The next entries (the next records if there is no index), and the values of the keys that they name.
-
-        The same round trip reads the definition, which must allow the lookup.
-        """
-        used, key = self._selected, self._schema.layout.definition
-        if self._index is not None and isinstance(target, Txn) and target.assumptions:
-            target.confirm(key)
-        ranges = used.ranges[::-1] if self._reverse else used.ranges
-        if after is not None:
-            rest = (b"", after) if self._reverse else (successor(after), b"")
-            ranges = [part for one in ranges if not (part := one.within(*rest)).is_empty]
-        walks = used.has_gaps and (used.order.index.local or self._schema.has_local_entries)
-        if (walks or len(ranges) > 1) and isinstance(target, Client):
-            with target.snapshot() as snapshot:
-                return self._read(snapshot, after, limit)
-        pairs: list[KV] = []
-        stored: dict[bytes, bytes | None] = {}
-        for one in ranges or [NO_RANGE]:
-            if (left := limit - len(pairs)) and walks:
-                pairs += [pair for pair in Walk(target, used.order.place, one, limit=left, reverse=self._reverse)]
-            elif left:
-                found = target.lookup(Query((key,), one, left, self._reverse, used.order.follow, key))
-                pairs += found.pairs
-                stored |= found.values
-        if walks:
-            named = () if used.order.follow is None else used.order.follow.keys_of(pairs)
-            stored = (target.lookup(Query([*dict.fromkeys(named), key], stable=key))).values
-        self._follow(target, stored[key])
-        if used.has_gaps and not walks and any(used.order.place.gap(pair.key) for pair in pairs):
-            self._schema.has_local_entries = True
-            return self._read(target, after, limit)
-        if self._selected is not used and (self._selected.base, self._selected.ranges) != (used.base, used.ranges):
-            return self._read(target, after, limit)
-        if (indexer := self._selected.order.fallback_indexer) is not None:
-            search = Search(self._schema, indexer, ranges, limit, self._on_error, self._reverse)
-            pairs, stored = (self._search(target, search)).first()
-        check_types(target, self._selected.order, self._selected.rows, is_empty=not pairs)
-        return pairs, stored
-
-    def _search(self, target: Target, search: Search[R]) -> Search[R]:
-        with one_snapshot(target) as view:
-            for key, raw in Walk(view, self._schema.layout.record_place):
-                search.add(key, raw)
-        return search
-
-    def _follow(self, view: Target, stored_definition: bytes | None) -> None:
-        """Select the keys by the stored index. Raises an error unless the definition allows the lookup."""
-        schema, found = self._schema, None
-        while (order := schema.ready_order(stored_definition, self._index, found)) is None:
-            found = view.get_many([schema.layout.annex, schema.layout.history])
-        fields, used = order.index.fields, len(self._bounds.equal) + self._selected.rows[0].is_bound
-        if fields and used > len(fields):
-            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
-            raise UsageError(f"{subject(schema.layout.name, self._index)} {text}")
-        if order is not self._selected.order:
-            self._selected = selected(order, self._bounds)
-
-
-def check_types(view: Target, order: Order, rows: Iterable[Row], *, is_empty: bool) -> None:
-    """Compare the types of a lookup with the stored keys, and if it `is_empty`, once also those of the record type.
-
-    Raises:
-        TypeError: a value or bound has a type that its field does not have. bounds.py has the rules.
-        TableError: the type of a field has changed since the keys were stored.
-    """
-    for probe in type_probes(order, rows):
-        for keys in probe.ranges:
-            walk = Walk(view, probe.place, keys, limit=1, keys_only=True, isolation="snapshot")
-            if found := [key for key, _ in walk]:
-                probe.decide(found[0])
-                break
-    if is_empty and not order.is_compared:
-        if order.has_declared_types:
-            _compare_stored_types(view, order)
-        order.is_compared = True
-
-
-def _compare_stored_types(view: Target, order: Order) -> None:
-    # None comes first, and says nothing about the type.
-    walk = sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True)
-    if sampled := [key for key, _ in walk]:
-        order.compare_key(sampled[0])
-    elif not walk.rest.is_empty and order.name is not None:  # a local index with few entries
-        layout, keys = order.layout, [order.layout.definition, order.layout.annex]
-        found = (view.get_many(keys, isolation="snapshot") if isinstance(view, Txn) else view.get_many(keys))
-        order.compare_annex(layout.usable(found.get(layout.definition)), layout.decoded_annex(found.get(layout.annex)))
-
-
-def one_snapshot(target: Target) -> AbstractContextManager[Target]:
-    """A new snapshot of a client, or the given transaction or snapshot."""
-    return target.snapshot() if isinstance(target, Client) else nullcontext(target)
+                    record = self._schema.records.typed(primary, raw)
+                except RecordError as error:
+                    self._entries.on_error(error)
+                else:
+                    yield record

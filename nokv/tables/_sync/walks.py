@@ -3,15 +3,20 @@
 # ruff: noqa
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final
 
+from nokv.client._sync.client import Client
+from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.results import KV
 from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.transactions.read_set import Isolation
 from nokv.tables.placement import Place
+
+Target = Client | Txn | Snapshot
 
 PAGE_MIN: Final = 32
 """Keys in a page after a gap. They cost less than a further request."""
@@ -41,18 +46,23 @@ class Walk:
 
     def __iter__(self) -> Iterator[KV]:
         self.rest = self.place.range if self.keys is None else self.keys
-        left, pages, size = self.limit, self.pages, min(self.limit or self.page, self.page)
+        left = self.limit
+        pages = self.pages
+        size = min(self.limit or self.page, self.page)
         options: dict[str, Any] = {"reverse": self.reverse, "keys_only": self.keys_only}
         if isinstance(self.view, Txn):
             options["isolation"] = self.isolation
         while not self.rest.is_empty and left != 0 and pages != 0:
-            gap, count, skippable = None, 0, 0
+            gap = None
+            count = 0
+            skippable = 0
             for pair in self.view.scan(self.rest.start, self.rest.end, limit=size, page=size, **options):
                 count += 1
                 if gap is not None and gap.start <= pair.key < gap.end:
                     skippable += 1
                     continue
-                gap, skippable = self.place.gap(pair.key), 0
+                gap = self.place.gap(pair.key)
+                skippable = 0
                 if gap is None:
                     yield pair
                     left = left and left - 1
@@ -69,3 +79,15 @@ def sample(view: Readable, place: Place, limit: int, *, reverse: bool = False, k
     return Walk(
         view, place, limit=limit, pages=SAMPLE_PAGES, reverse=reverse, keys_only=keys_only, isolation="snapshot"
     )
+
+
+def one_snapshot(target: Target) -> AbstractContextManager[Target]:
+    """A new snapshot of a client, or the given transaction or snapshot."""
+    return target.snapshot() if isinstance(target, Client) else nullcontext(target)
+
+
+def peek(view: Target, keys: list[bytes]) -> dict[bytes, bytes]:
+    """The values of keys. The commit of a transaction does not depend on them."""
+    if isinstance(view, Txn):
+        return view.get_many(keys, isolation="snapshot")
+    return view.get_many(keys)

@@ -1,7 +1,8 @@
 """Derives from the code of a program what the program does not declare. It exists so that programs of 0.5 keep their
 results, and it gets no further features. Other modules import only this one.
 
-- A migration with `changes` never reaches this package.
+- `Inference` runs before the trial of a release, which sees only its result `Inferred`.
+- A migration with `changes` is never inspected.
 - A migration counts as edited only if both its code and its results differ. Results to which it adds a time are not
   compared, because they may come from the clock.
 
@@ -10,19 +11,20 @@ made_up   calls of migrations with made-up records
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
 from nokv.client.errors import CodecError
 from nokv.tables.definition import Definition
-from nokv.tables.history import RELEASES_MAX, History, MigrationIdentity, digest
+from nokv.tables.history import History, MigrationIdentity, Step, StoredType, digest
 from nokv.tables.inference import made_up
 from nokv.tables.inference.code import instructions, validators
 from nokv.tables.inference.code import may_change as may_change
 from nokv.tables.records.unknown_fields import canonical
-from nokv.tables.records.versions import Versions
+from nokv.tables.records.versions import Versions, renamed
+from nokv.tables.values import type_name
 
 RESULTS_MAX: Final = 256
 EXAMPLES_MAX: Final = 4
@@ -32,12 +34,63 @@ _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d([T ][\d:.]+)?|datetime\([\d, ]+|\b[1
 """A date or a Unix time in the text of a document."""
 
 
+class IndexedField(NamedTuple):
+    """A field of a stored index, with its stored paths in the table's version and in the program."""
+
+    index_name: str
+    stored_path: str
+    own_path: str
+    types: tuple[str, ...]
+
+
+class Inferred(NamedTuple):
+    """The migrations of a release as if all had `changes`, and the findings about them."""
+
+    paths: Mapping[int, Set[str]]
+    """For each migration that has converted a record, the fields that it has changed."""
+    changed_indexes: dict[str, str]
+    """The indexes in which an older program may write a value that a migration changes, each with an example."""
+    renamed_values: dict[str, str]
+    """Those of them in which the migration exchanges two constants."""
+    edited: set[int]
+    reconfigured: set[int]
+    """The versions whose migrations give other results than before: with other code, or with other variables."""
+    identities: dict[int, MigrationIdentity]
+    """The new identities for the history."""
+
+    def steps_between(self, older: StoredType, own: StoredType) -> list[Step]:
+        """The migrations from an older release, with the `changes` that the records have shown."""
+        steps = {to: step for to, step in own.steps.items() if to > older.version}
+        if all(step.changes is not None for step in steps.values()) or not steps.keys() <= self.paths.keys():
+            return list(steps.values())
+        older_paths = set(older.fields)
+        for step in steps.values():
+            older_paths = {renamed(path, step.renamed) for path in older_paths}
+        # The records show only a part of the changes, so a field that only one type has counts as changed.
+        single = older_paths ^ own.fields.keys()
+        return [structs.replace(step, changes=(*self.paths[to], *single)) for to, step in steps.items()]
+
+
+def needs_records(versions: Versions, oldest: int) -> bool:
+    """Whether a migration above the version `oldest` has no `changes`, so that only the records show its effect."""
+    return any(one.changes is None for to, one in versions.migrations.items() if to > oldest)
+
+
+def migrations_digest(versions: Versions) -> str:
+    """A hash of the migrations without `changes`."""
+    return digest(_codes(versions))
+
+
 def code_digest(versions: Versions, classes: Sequence[type], functions: object) -> str:
-    """A hash of a program's migrations, and unless it has declarations, of its validators and index functions."""
-    if versions.has_declarations:
-        return digest(_codes(versions))
-    parts = [instructions(validators(kind), kind) for kind in classes]
-    return digest(_codes(versions), parts, instructions(functions, next(iter(classes), object)))
+    """A hash of these migrations, of the validators of the record's classes, and of index functions."""
+    return digest(_codes(versions), _validator_codes(classes), instructions(functions, next(iter(classes), object)))
+
+
+def index_digest(classes: Sequence[type], functions: Sequence[object]) -> str:
+    """A hash of the functions of an index, or if it has none, of the validators that may change its fields."""
+    if any(functions):
+        return digest(instructions(functions, next(iter(classes), object)))
+    return digest([code for code in _validator_codes(classes) if code])
 
 
 def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:
@@ -49,22 +102,25 @@ def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:
 
 
 class Inference:
-    """What one trial finds out about the migrations without `changes`."""
+    """Observes the migrations without `changes` while they convert the stored records."""
 
     def __init__(self, versions: Versions, definition: Definition, history: History) -> None:
-        self._versions, self._version, self._history = versions, definition.version, history
+        self._versions = versions
+        self._version = definition.version
+        self._history = history
         logic = _codes(versions, with_variables=False)
         self._own = {to: MigrationIdentity(code, logic=logic[to]) for to, code in _codes(versions).items()}
         self._former = {to: one for to, one in history.migrations.items() if one.code != self._own.get(to, one).code}
         self._highest_key = dict.fromkeys(self._own, "g")
         self._body: bytes | None = None
         """A record of the table's version."""
-        self.edited: Final[set[int]] = set()
-        self.reconfigured: Final[set[int]] = set()
-        """The versions whose migrations give other results than before: with other code, or with other variables."""
+        self._edited: Final[set[int]] = set()
+        self._reconfigured: Final[set[int]] = set()
         for to, former in self._former.items():
             is_done = to <= definition.oldest  # such a migration may fail, do nothing, or see other variables
-            for body, result in () if is_done and former.logic == logic[to] else former.examples:
+            if is_done and former.logic == logic[to]:
+                continue
+            for body, result in former.examples:
                 if self._result(to, body) not in (result, None, is_done and self._hash(body)):
                     self._note_other_result(to)
 
@@ -73,7 +129,8 @@ class Inference:
         self._body = body if to == self._version + 1 else self._body
         if (own := self._own.get(to)) is None:
             return
-        form, former = self._versions.format, self._former[to].results if to in self._former else {}
+        form = self._versions.format
+        former = self._former[to].results if to in self._former else {}
         if (key := digest(body)) > self._highest_key[to] and key not in former:
             return
         before, after = (len(_TIME.findall(ascii(form.decode(one)))) for one in (body, converted))
@@ -91,25 +148,32 @@ class Inference:
             if outcome and (example, outcome) not in own.examples and outcome == self._result(to, example):
                 own.examples.append((example, outcome))
 
-    def changed_values(self, field: str, now: str) -> Iterator[tuple[object, object, bool]]:
-        """See `made_up.changed_values`. REQUIRES: all records were added."""
+    def result(self, paths: Mapping[int, Set[str]], indexed: Iterable[IndexedField]) -> Inferred:
+        """The result after the last record. `paths`: the fields that each migration has changed in the records."""
+        changed = {}
+        exchanged = {}
+        if not self._versions.are_declared(self._version):
+            for field in indexed:
+                for old, new, is_renamed in self._changed_values(field):
+                    if not field.types or type_name(old) in field.types:
+                        changed[field.index_name] = f"would have {old!r:.40} where the migration gives {new!r:.40}"
+                        if is_renamed:
+                            exchanged[field.index_name] = changed[field.index_name]
+        identities = {
+            to: structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
+            for to, own in self._own.items()
+            if own.results or to in self._edited
+        }
+        return Inferred(paths, changed, exchanged, self._edited, self._reconfigured, identities)
+
+    def _changed_values(self, field: IndexedField) -> Iterator[tuple[object, object, bool]]:
         fields = self._history.types[-1].fields if self._history.types else {}
         sample = {path: {"str": "1", "int": 1, "float": 1.0}.get(one.types[-1]) for path, one in fields.items()}
         body = self._body or self._versions.format.encode(sample)
-        return made_up.changed_values(self._versions, self._version, body, field, now)
-
-    def recorded(self, stored: Mapping[int, MigrationIdentity], oldest: int) -> dict[int, MigrationIdentity]:
-        """The identities of the history after this release. `oldest`: the version of the oldest record."""
-        migrations = dict(stored)
-        for to, own in self._own.items():
-            if own.results or to in self.edited:
-                migrations[to] = structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
-            elif to <= oldest and to in migrations:  # no record is left for these hashes
-                migrations[to] = structs.replace(migrations[to], results={})
-        return dict(sorted(migrations.items())[-RELEASES_MAX:])
+        return made_up.changed_values(self._versions, self._version, body, field.stored_path, field.own_path)
 
     def _note_other_result(self, to: int) -> None:
-        (self.reconfigured if self._former[to].logic == self._own[to].logic else self.edited).add(to)
+        (self._reconfigured if self._former[to].logic == self._own[to].logic else self._edited).add(to)
 
     def _result(self, to: int, body: bytes) -> str | None:
         converted = made_up.converted(self._versions, to, body)
@@ -117,6 +181,10 @@ class Inference:
 
     def _hash(self, body: bytes) -> str:
         return digest(canonical(self._versions.format.decode(body)))
+
+
+def _validator_codes(classes: Sequence[type]) -> list[object]:
+    return [instructions(validators(kind), kind) for kind in classes]
 
 
 def _codes(versions: Versions, *, with_variables: bool = True) -> dict[int, str]:

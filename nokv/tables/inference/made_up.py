@@ -37,7 +37,8 @@ def changed_values(
 ) -> Iterator[tuple[object, object, bool]]:
     """Tries `_PROBES` and the constants of the migrations in a field of a record, which is called `now` afterwards.
     Returns each changed value, its result, and whether they are two constants that a downgrade exchanges again."""
-    form, steps = versions.format, [one for to, one in versions.migrations.items() if to > version]
+    form = versions.format
+    steps = [one for to, one in versions.migrations.items() if to > version]
     if not all(map(_is_pure, steps)):
         return
     texts = sorted({text for kind, text in instructions([one.upgrade for one in steps]) if kind == "constant"})
@@ -78,7 +79,8 @@ def _is_pure(step: Migration, modules: set[str] = PURE_MODULES) -> bool:
 @contextmanager
 def _limited() -> Iterator[None]:
     """Raises _TooLong in a function that the block calls, after _LINES_MAX lines."""
-    lines, outer = iter(range(_LINES_MAX)), sys.gettrace()
+    lines = iter(range(_LINES_MAX))
+    outer = sys.gettrace()
 
     def count(*_event: object) -> Any:
         if next(lines, None) is None:
@@ -97,8 +99,10 @@ def _place(document: Any, field: str) -> tuple[Any, str | int]:
     owner, key = cast("tuple[Any, Any]", ([document], 0))
     for name in field.split("."):
         owner[key] = {} if owner[key] is None else owner[key]
-        owner, key = owner[key], name
+        owner = owner[key]
+        key = name
         if isinstance(dict.setdefault(owner, key, None), list):
             owner[key] = owner[key] or [None]
-            owner, key = owner[key], 0
+            owner = owner[key]
+            key = 0
     return owner, key

@@ -81,7 +81,8 @@ def steps_of(field: str, each: str | bool = False) -> list[str]:
 def field_types(record_type: object, codec: CodecName, field: str, each: str | bool = False) -> FieldTypes:
     """The types of a field."""
     hints = [leaf.hint for leaf in _leaves(record_type, field, each)]
-    parts, depths = [_types(hint, _UNTYPED[codec]) for hint in hints], [_tuple_depth(hint) for hint in hints]
+    parts = [_types(hint, _UNTYPED[codec]) for hint in hints]
+    depths = [_tuple_depth(hint) for hint in hints]
     names = frozenset(name for part in parts for name in part.names)
     is_declared = all(part.is_declared for part in parts)
     return FieldTypes(names, is_declared, max(depths, default=0), min(depths, default=0) > 0)
@@ -101,12 +102,14 @@ def unsupported_type(record_type: object, field: str, each: str | bool) -> str |
 
 def stored_field(record_type: object, codec: CodecName, field: str, each: str | bool = False) -> StoredField:
     """What other programs need to know about a field."""
-    declared, leaves = field_types(record_type, codec, field, each), _leaves(record_type, field, each)
+    declared = field_types(record_type, codec, field, each)
+    leaves = _leaves(record_type, field, each)
     names = tuple(sorted(declared.names)) if declared.is_declared else ()
     ways = {_read_as(leaf.hint) for leaf in leaves}
     if codec not in FORMATS or len(ways) != 1 or any(leaf[1:] != leaves[0][1:] for leaf in leaves):
         return StoredField(names)
-    defaults, path = leaves[0].defaults, ".".join(leaves[0].path)
+    defaults = leaves[0].defaults
+    path = ".".join(leaves[0].path)
     if defaults is None or path.count(".") != field.count("."):
         return StoredField(names)
     if path != field:
@@ -122,7 +125,8 @@ def _leaves(record_type: object, field: str, each: str | bool) -> list[_Leaf]:
 
 def _follow(hint: Any, steps: list[str], level: int, defaults: Mapping[int, object] | None) -> Iterator[_Leaf]:
     """The members of the type at the end of a path, except None. `hint` is the type before the step `level`."""
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     kind = origin or hint
     if origin is Annotated:
         yield from _follow(arguments[0], steps, level, None if _has_code(arguments[1:]) else defaults)
@@ -241,7 +245,8 @@ def _read_as(hint: Any) -> str:
 
 
 def _tuple_depth(hint: Any) -> int:
-    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    kind = get_origin(hint) or hint
+    arguments = get_args(hint)
     if not isinstance(kind, type) or not issubclass(kind, tuple):
         return 0
     return 1 + (_tuple_depth(arguments[0]) if arguments else 0)

@@ -100,5 +100,6 @@ def rows_reader(index: IndexDefinition, stored: Mapping[str, StoredField]) -> Ca
 
 def where_reader(where: Mapping[str, object], stored: Mapping[str, StoredField]) -> Callable[[Any], bool]:
     """Tells whether a record has the values of a partial index. `stored`: as for `rows_reader`."""
-    fields, wanted = Fields(where, stored), values.encode(where.values())
+    fields = Fields(where, stored)
+    wanted = values.encode(where.values())
     return lambda record: values.encode(fields.read(record)) == wanted

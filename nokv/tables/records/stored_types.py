@@ -62,7 +62,8 @@ class Description:
     def _texts(self, node: Any, prefix: str, outer: tuple[object, ...]) -> tuple[str, ...]:
         """The members of a type as text, without the names of the program's classes. Adds the fields of its objects."""
         members = list(self._of_pydantic(node) if isinstance(node, dict) else _of_msgspec(node))
-        objects, texts = [one for one in members if one.kind], set()
+        objects = [one for one in members if one.kind]
+        texts = set()
         for member in members:
             if member.kind and member.kind not in outer and sum(isinstance(one, type) for one in outer) < _LEVELS_MAX:
                 label = f"(member={member.limits.get('tag', objects.index(member))})" * (len(objects) > 1)
@@ -88,7 +89,8 @@ class Description:
             )
             types = {text + label for text in self._texts(node, f"{prefix}{name}.", outer)}
             if (twin := self.fields.get(prefix + name)) is not None:  # of another member of a union
-                types, default = types.union(twin.types), default if default == twin.default else default and None
+                types = types.union(twin.types)
+                default = default if default == twin.default else default and None
             self.fields[prefix + name] = TypeField(
                 tuple(sorted(types)),
                 default,
@@ -100,12 +102,15 @@ class Description:
 
     def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[_Member]:
         self._references |= {one["ref"]: one for one in (node, *node.get("definitions", ())) if "ref" in one}
-        name, inner = node["type"], node.get("schema") or node.get("json_schema") or node.get("lax_schema")
+        name = node["type"]
+        inner = node.get("schema") or node.get("json_schema") or node.get("lax_schema")
         if "cls" in node and (fields := node.get("schema", node).get("fields")) is not None:
             named = fields.items() if isinstance(fields, dict) else [(one["name"], one) for one in fields]
-            is_array, config = name == "named-tuple", node.get("config", {})
+            is_array = name == "named-tuple"
+            config = node.get("config", {})
             is_closed = is_array or config.get("extra_fields_behavior") == "forbid"
-            found, limits = [_pydantic_field(*one) for one in named], _plain(name, config).limits
+            found = [_pydantic_field(*one) for one in named]
+            limits = _plain(name, config).limits
             yield _Member("object", limits, (), node["cls"], found, is_array, is_closed=is_closed)
         elif name in ("enum", "literal"):
             yield from (_Member(repr(getattr(one, "value", one))) for one in node.get("members") or node["expected"])
@@ -124,7 +129,9 @@ class Description:
 
 
 def _pydantic_field(name: str, field: Mapping[str, Any]) -> _Field:
-    read, written, node = field.get("validation_alias"), field.get("serialization_alias"), field["schema"]
+    read = field.get("validation_alias")
+    written = field.get("serialization_alias")
+    node = field["schema"]
     may_be_missing = field.get("required") is False or field.get("serialization_exclude")
     default = UNSET if may_be_missing else node.get("default", NODEFAULT)
     return _Field(written if written and read == written else name, node, default, node.get("default_factory"))
@@ -140,7 +147,8 @@ def _of_msgspec(node: Any) -> Iterator[_Member]:
         yield from (_Member(repr(one)) for one in constants)
     elif hasattr(node, "fields"):
         config = getattr(node.cls, "__struct_config__", Struct.__struct_config__)
-        is_tuple, tag = isinstance(node, inspect.NamedTupleType), {} if config.tag is None else {"tag": config.tag}
+        is_tuple = isinstance(node, inspect.NamedTupleType)
+        tag = {} if config.tag is None else {"tag": config.tag}
         options = config.array_like or is_tuple, config.omit_defaults, config.forbid_unknown_fields or is_tuple
         yield _Member("object", tag, (), node.cls, list(map(_msgspec_field, node.fields)), *options)
     elif isinstance(node, inspect.CustomType):

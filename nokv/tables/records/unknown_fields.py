@@ -66,7 +66,8 @@ def with_unknown_fields(stored: Any, known: Any, new: Any, typed: tuple[object, 
     """
     merged = _merged(stored, known, new, typed, "", may_erase)
     if stored != known:
-        before, after = Counter(_objects(stored, known, "", may_erase)), Counter(_objects(merged, new, "", may_erase))
+        before = Counter(_objects(stored, known, "", may_erase))
+        after = Counter(_objects(merged, new, "", may_erase))
         arrived = {seen: path for seen, _, path in after - before}
         stayed = {(extra, path) for _, extra, path in after if "[" not in path}
         for seen, extra, path in before - after:
@@ -127,7 +128,9 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, ma
     whole = [_merged(old, seen, seen, (None, None), path, may_erase) for old, seen in zip(stored, known, strict=True)]
     if whole == known:
         return new
-    left, result, has_others = known.copy(), [], False
+    left = known.copy()
+    result = []
+    has_others = False
     for element in new:
         if element in left:
             at = left.index(element)
@@ -136,7 +139,8 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, ma
         else:
             result.append(element)
             has_others = True
-    lost, kept = _essential(whole, path, may_erase), _essential(result, path, may_erase)
+    lost = _essential(whole, path, may_erase)
+    kept = _essential(result, path, may_erase)
     if has_others and lost != _essential(left, path, may_erase):
         raise _refusal(f"a changed element of the list {path[1:]!r}")
     for seen, one in zip(left, lost, strict=True):
@@ -148,5 +152,6 @@ def _elements(stored: list[Any], known: list[Any], new: list[Any], path: str, ma
 def _refusal(subject: str) -> ErasingError:
     text = "has fields that the record type of this program lacks, and the write would erase them"
     return ErasingError(
-        f"{subject} {text}: update the program, or call retire_other_releases() if no release uses them"
+        f"{subject} {text}: update the program, or call retire_other_releases() if no release uses them, for example "
+        "if an old process has restarted during a rollout"
     )

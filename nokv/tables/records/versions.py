@@ -150,7 +150,8 @@ class Versions:
     def renames(self, to: int, body: bytes) -> Iterator[tuple[str, bool, bool]]:
         """Each field that one upgrade renames, whether a record has it, and whether it overwrites another value."""
         for old, new in self.steps[to].renamed.items():
-            owners, name = list(_owners(self.format.decode(body), path := old.split("."))), new.rpartition(".")[2]
+            owners = list(_owners(self.format.decode(body), path := old.split(".")))
+            name = new.rpartition(".")[2]
             yield old, bool(owners), any(one.get(name) not in (None, one[path[-1]]) for one in owners)
 
     def is_reversible(self, version: int) -> bool:
@@ -164,7 +165,9 @@ class Versions:
         while version > table_version and self.steps[version].is_reversible:
             older = self._converted(body, self.migrations[version].downgrade, f"the downgrade from version {version}")
             if (again := self.step(version, older)) != body:
-                given, read, header = self.format.decode(body), self.format.decode(again), header_of(version)
+                given = self.format.decode(body)
+                read = self.format.decode(again)
+                header = header_of(version)
                 typed = decode(header + again)  # 1.0 is equal to 1, but it is no int
                 if given != read and (
                     is_exact
@@ -173,7 +176,8 @@ class Versions:
                 ):
                     text = "would lose data: correct the migration, or write such records only after migrate()"
                     raise CodecError(f"the downgrade from version {version} {text}")
-            version, body = version - 1, older
+            version = version - 1
+            body = older
         return body if version == 1 else header_of(version) + body
 
     def only_rename(self, version: int) -> bool:

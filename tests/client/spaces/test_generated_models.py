@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import nokv
-from nokv.tables.schema import PrimaryKey
+from nokv.tables.records.codec import PrimaryKey
 from tests.client.spaces.zones import repeated_time
 
 Draw = Callable[[st.SearchStrategy[Any]], Any]

@@ -1,20 +1,19 @@
 """Does with each stored record what a release will do, without writing: read it, convert it, verify the `changes` of
-the migrations, and compute its entries. releases.py judges the findings."""
+the migrations, and compute its entries. trial.py judges the findings."""
 
-from collections.abc import Collection, Sequence
-from typing import Any, Final, Generic, TypeVar
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
 
 from nokv.client.errors import CodecError, NokvError
 from nokv.client.spaces.round_trip import difference, place
 from nokv.tables.comparison import DIFFERENCES_MAX, SeenEntries
-from nokv.tables.compatibility import Severity
-from nokv.tables.definition import Definition
 from nokv.tables.errors import RecordError, call_program
-from nokv.tables.indexes import BAD_RECORD, Indexer, Record
-from nokv.tables.inference import Inference
+from nokv.tables.indexes import BAD_RECORD
+from nokv.tables.records.codec import Record
 from nokv.tables.records.unknown_fields import may_lose_fields
 from nokv.tables.records.versions import changed_paths, header_of, is_declared, overlaps
-from nokv.tables.schema import Schema
+from nokv.tables.releases.compatibility import Severity
+from nokv.tables.releases.release import Release
 from nokv.tables.values import are_same, shown
 
 R = TypeVar("R")
@@ -24,35 +23,24 @@ PATHS_MAX: Final = 1000
 
 
 class Rehearsal(Generic[R]):
-    """The findings of one pass over the records.
+    """The findings of one pass over the records. `on_step` gets a version, and a record before and after its
+    migration."""
 
-    Args:
-        definitions: the table now, and after `migrate`.
-        indexers: those of the table after `migrate`.
-        doubtful: the indexes for which the record type may compute other entries than the stored ones.
-        searched: see `Schema.searched`.
-    """
-
-    def __init__(
-        self,
-        schema: Schema[Any, R],
-        definitions: tuple[Definition, Definition],
-        indexers: Sequence[Indexer[R]],
-        doubtful: Collection[str],
-        searched: Collection[str],
-        inference: Inference,
-    ) -> None:
+    def __init__(self, release: Release[R], on_step: Callable[[int, bytes, bytes], None]) -> None:
         # Constant
-        self._schema, self._versions, self._inference = schema, schema.versions, inference
-        self._definition, self._final = definitions
-        self._indexers = indexers
+        self._schema = schema = release.schema
+        self._versions = schema.versions
+        self._on_step = on_step
+        self._definition = release.definition
+        self._final = release.final
+        self._indexers = indexers = release.final_indexers
         version = self._definition.version
         self._is_reversible = version < schema.versions.newest and schema.versions.is_reversible(version)
-        self._has_computed = any(one.is_computed for one in schema.stored_type.fields.values())
+        self._has_computed = any(one.is_computed for one in schema.records.stored_type.fields.values())
 
         # Volatile
-        unproved = [one for one in indexers if one.is_building or one.name in searched]
-        self._may_vary = [one for one in indexers if one.is_building or one.name in doubtful]
+        unproved = [one for one in indexers if one.is_building or one.name in release.searched]
+        self._may_vary = [one for one in indexers if one.is_building or one.name in release.doubtful_by_type]
         self.tried: Final = dict.fromkeys([*unproved, *self._may_vary])
         """The indexers that may fail for a record, or give it other entries."""
         self.seen: Final = {one: SeenEntries() for one in unproved if one.index.unique}
@@ -73,24 +61,17 @@ class Rehearsal(Generic[R]):
 
     def add(self, primary: bytes, raw: bytes) -> None:
         """Try a stored record."""
-        schema, (version, body) = self._schema, self._versions.of(raw)
+        schema = self._schema
+        version, body = self._versions.of(raw)
         self.records += 1
         self.older += version < self._versions.newest
         self.highest = max(self.highest, version)
         try:
             is_older = self._versions.oldest <= version < self._versions.newest
-            record = self._converted(primary, version, body) if is_older else schema.decoded(primary, raw)
-            again = schema.decoded(primary, raw) if self._may_vary or self._has_computed else record
-            if (
-                self._has_computed
-                and "default" not in self.obstacles
-                and (found := difference(record.typed, again.typed))
-            ):
-                text = f"{place(found.path)} of the record {shown(primary)!r:.80} differs in each read"
-                self.obstacles["default"] = (
-                    f"{text}: write the records again, which stores their defaults",
-                    Severity.RISK,
-                )
+            record = self._converted(primary, version, body) if is_older else schema.records.decoded(primary, raw)
+            again = schema.records.decoded(primary, raw) if self._may_vary or self._has_computed else record
+            if self._has_computed and "default" not in self.obstacles:
+                self._compare_reads(record, again)
             for indexer in self.tried:
                 entries = indexer.entries(record)
                 if indexer in self._may_vary:
@@ -102,9 +83,16 @@ class Rehearsal(Generic[R]):
             if len(self.failures) < DIFFERENCES_MAX:
                 self.failures[shown(primary)] = error
 
+    def _compare_reads(self, record: Record[R], again: Record[R]) -> None:
+        if found := difference(record.typed, again.typed):
+            fault = f"{place(found.path)} of the record {shown(record.primary)!r:.80} differs in each read"
+            self.obstacles["default"] = f"{fault}: write the records again, which stores their defaults", Severity.RISK
+
     def _converted(self, primary: bytes, version: int, stored: bytes) -> Record[R]:
         """Convert an older record, and try to write it. Raises BAD_RECORD."""
-        schema, versions, body = self._schema, self._versions, stored
+        schema = self._schema
+        versions = self._versions
+        body = stored
         try:
             for to in range(version + 1, versions.newest + 1):
                 body, document = self._upgraded(primary, to, body)
@@ -115,7 +103,7 @@ class Rehearsal(Generic[R]):
         except CodecError as error:
             raise schema.layout.record_error(primary, str(error)) from error
         if self.unknown != set():
-            unknown = schema.unknown_fields(record.raw)
+            unknown = schema.records.unknown_fields(record.raw)
             self.unknown = unknown if self.unknown is None else self.unknown & unknown
         if not is_plain:
             self._try_writes(record)
@@ -123,28 +111,31 @@ class Rehearsal(Generic[R]):
 
     def _upgraded(self, primary: bytes, to: int, body: bytes) -> tuple[bytes, object]:
         """The bytes and the document after one migration. Raises CodecError, also if its `changes` are wrong."""
-        versions, step, paths = self._versions, self._versions.steps[to], self.paths.setdefault(to, set())
-        document = versions.format.decode(converted := versions.step(to, body))
-        for field, is_stored, overwrites in versions.renames(to, body) if step.renamed else ():
+        versions = self._versions
+        step = self._versions.steps[to]
+        paths = self.paths.setdefault(to, set())
+        converted = versions.step(to, body)
+        document = versions.format.decode(converted)
+        for field, is_stored, overwrites in versions.renames(to, body):
             self.renamed[field] = is_stored or self.renamed.get(field, False)
             if overwrites:
                 text = f"the Rename of {field!r} overwrites another value in the record {shown(primary)!r:.80}"
                 self.obstacles.setdefault(f"Rename of {field}", (text, Severity.STOPS))
-        for path in () if step.renamed else changed_paths(versions.format.decode(body), document):
-            if path not in paths:
-                self._note_change(to, path)
-        self._inference.add(to, body, converted)
+        if not step.renamed:
+            for path in changed_paths(versions.format.decode(body), document):
+                if path not in paths:
+                    self._note_change(to, path)
+        self._on_step(to, body, converted)
         return converted, document
 
     def _note_change(self, to: int, path: str) -> None:
-        if (changes := self._versions.steps[to].changes) is not None and not is_declared(path, changes):
+        if not is_declared(path, self._versions.steps[to].may_change):
             raise CodecError(f"the migration to version {to} changes {path or '*'!r}, which is not in its changes")
         self.paths[to].add(path if len(self.paths[to]) < PATHS_MAX else "*")
         now = [self._versions.name_now(to, path) or "*"]
-        for indexer in self._indexers if changes is None else ():
-            if indexer not in self.tried and any(
-                overlaps(one, now) for one in self._schema.stored_paths(indexer.index)
-            ):
+        for indexer in self._indexers:
+            paths = self._schema.stored_paths(indexer.index)
+            if indexer not in self.tried and any(overlaps(one, now) for one in paths):
                 self.tried[indexer] = None
                 self._may_vary.append(indexer)
 
@@ -152,19 +143,23 @@ class Rehearsal(Generic[R]):
         """Whether `_try_writes` would find nothing. A shortcut: see ops/bench/table_changes.py."""
         schema = self._schema
         try:
-            self._versions.stored(body := schema.codec.encode(record.typed), self._definition.version, schema.decode)
-            has_key = schema.key.encode(schema.key_of(record.typed)) == record.primary
+            body = schema.codec.encode(record.typed)
+            self._versions.stored(body, self._definition.version, schema.records.decode)
+            has_key = schema.key.encode(schema.records.key_of(record.typed)) == record.primary
         except (*BAD_RECORD, TypeError):
             return False
         return has_key and not may_lose_fields(document, self._versions.format.decode(body))
 
     def _try_writes(self, record: Record[R]) -> None:
         """Try what `migrate` does with a record, and what a write does before that. Raises BAD_RECORD."""
-        schema, primary = self._schema, record.primary
-        if not are_same([(key := schema.key_of(record.typed),)], [(shown(primary),)]):
+        schema = self._schema
+        primary = record.primary
+        key = schema.records.key_of(record.typed)
+        if not are_same([(key,)], [(shown(primary),)]):
             self.moved = [schema.layout.record_error(primary, f"the migration changes its key to {key!r:.80}")]
-        schema.to_store(converted := schema.converted(primary, record.raw), record.raw, self._final)
+        converted = schema.records.converted(primary, record.raw)
+        schema.records.to_store(converted, record.raw, self._final)
         try:
-            schema.to_store(converted, record.raw, self._definition)
+            schema.records.to_store(converted, record.raw, self._definition)
         except RecordError as error:
             self.obstacles.setdefault("downgrade", (f"writes fail until migrate(): {error}", Severity.STOPS))

@@ -1,10 +1,10 @@
 """Decides whether two releases can use a table side by side. docs/reference/table-changes.md shows all RULES.
 
 `obstacles` compares what the releases declare. It reads no record and runs no code of a program, so it cannot see what
-a validator or a migration does. releases.py tries these on the stored records.
+a validator or a migration does. rehearsal.py tries these on the stored records.
 
 Each release reads what the other one writes. So the rules for fields hold in both directions, and at every level.
-The primary key and the codec cannot change at all: `Schema.definition` refuses that.
+The primary key and the codec cannot change at all: `Schema.accept` refuses that.
 """
 
 import re
@@ -209,6 +209,7 @@ def obstacles(
     before = older.fields
     for step in steps:
         before = {renamed(path, step.renamed): field for path, field in before.items()}
+    before = _with_tuple_names(before, newer.fields)
     indexes = [one._replace(opaque_fields=tuple(f for f in one.opaque_fields if f not in before)) for one in indexes]
     conflicts = [
         ConflictingStep(to) for to, one in older.steps.items() if _are_unrelated(one, newer.steps.get(to, one))
@@ -222,15 +223,29 @@ def obstacles(
     return found
 
 
+def _with_tuple_names(before: dict[str, TypeField], now: dict[str, TypeField]) -> dict[str, TypeField]:
+    """Give the renamed fields of NamedTuples their new names. Only their positions are stored."""
+    for new, field in sorted(now.items()):  # an outer field comes before its inner fields
+        if new in before or field.position is None or not field.is_closed:
+            continue
+        for old in sorted(before.keys() - now.keys()):
+            if old.rpartition(".")[0] == new.rpartition(".")[0] and before[old].position == field.position:
+                before = {renamed(path, {old: new}): one for path, one in before.items()}
+                break
+    return before
+
+
 def _fields(
     older: StoredType, before: dict[str, TypeField], newer: StoredType, steps: Sequence[Step]
 ) -> Iterator[KeptField | SingleField]:
     """The fields that no migration converts. `before` has those of `older` under their new names."""
-    now, converted, is_exact = newer.fields, list[str](), older.root and newer.root
-    if not before or not now or any(step.changes is None for step in steps):
+    now = newer.fields
+    converted = list[str]()
+    is_exact = older.root and newer.root
+    if not before or not now:
         return  # a type such as dict declares nothing
     for step in steps:
-        converted = [*(renamed(path, step.renamed) for path in converted), *(step.changes or ())]
+        converted = [*(renamed(path, step.renamed) for path in converted), *step.may_change]
     if is_exact and "*" not in converted:
         yield KeptField("", TypeField(older.root, None), TypeField(newer.root, None))
     for path in sorted(path for path in before.keys() | now.keys() if not is_declared(path, converted)):

@@ -9,23 +9,26 @@ from msgspec import structs
 from nokv.client.errors import UsageError
 from nokv.tables import values
 from nokv.tables.definition import Annex, Definition, IndexDefinition, IndexState
-from nokv.tables.errors import TableError, subject
+from nokv.tables.errors import TableError, log, subject
 from nokv.tables.history import History
+from nokv.tables.indexers import Indexers
 from nokv.tables.records.field_types import field_types, lacks, unsupported_type
-from nokv.tables.schema import Schema, log
+from nokv.tables.schema import Schema
 
 R = TypeVar("R")
 
 
 def stored_or_new(schema: Schema[Any, R], found: Mapping[bytes, bytes]) -> tuple[Definition, Annex, History]:
     """The table in stored keys, or a new table whose `created_ts` is 0. Raises TableError or UsageError."""
-    layout, newest = schema.layout, schema.versions.newest
+    layout = schema.layout
+    newest = schema.versions.newest
     if (raw := found.get(layout.definition)) is None or layout.decoded(raw).state == "dropping":
         _check_declaration(schema, None, schema.key.index)
         annex = Annex({field: schema.stored_field(field) for field in schema.key.fields})
         return Definition(schema.key.fields, schema.codec_name, {}, "ready", 0, newest, newest), annex, History()
-    definition = schema.definition(raw)
-    schema.compare_annex(definition, annex := layout.decoded_annex(found.get(layout.annex)).for_fields_of(definition))
+    definition = schema.accept(raw).definition
+    annex = layout.decoded_annex(found.get(layout.annex)).for_fields_of(definition)
+    Indexers(schema, definition, annex).check_types()
     return definition, annex, layout.decoded_history(found.get(layout.history))
 
 
@@ -102,7 +105,8 @@ def missing_indexes(
 
 def _check_declaration(schema: Schema[Any, R], name: str | None, index: IndexDefinition) -> None:
     """Raises UsageError if the record type shows that no record can have an entry."""
-    owner, record_type = subject(schema.layout.name, name), schema.record_type
+    owner = subject(schema.layout.name, name)
+    record_type = schema.record_type
     for field, each in index.used_fields.items():
         if lacks(record_type, field, each):
             hint = f", or {each!r} is not a list" if isinstance(each, str) else ""

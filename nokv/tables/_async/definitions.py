@@ -1,0 +1,210 @@
+"""When a call reads the stored definition, and what it does with a new definition. cache.py keeps the results.
+
+    call                         reads the definition                        function
+    get, get_many                with the records; but not on a client or    read_records
+                                 snapshot whose last TRUSTED_HITS reads
+                                 and this read find all their records
+    ttl                          at first, and for a missing record          read_records
+    find, scan                   with each page or chunk                     lookup_range, order_of
+    count                        once, in its snapshot                       read, order_of
+    a write                      with the old records, and serializable      lookup, prepare
+    insert on a client           not if a write has verified it: the         unchanged
+                                 cached bytes are a condition of the commit
+    a batch of a job             in its transaction                          lookup, read_with_position
+    watch                        never
+
+`create`, `plan`, `migrate`, `check` and the drops work on the definition itself, so each of their steps reads it.
+
+The definition is the *stable* key of these queries. A worker may answer for it from a lease, but a change of the key
+waits for all leases. So every read returns the definition of its snapshot.
+
+The annex and the history are read once for each definition: by the first write, and while a migration is pending, by
+the first lookup in each index. A write that would erase unknown fields reads the history again.
+"""
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.deadline import block_deadline
+from nokv.client.errors import NokvError
+from nokv.client.lookup import Found, Query
+from nokv.client.routing.key_range import KeyRange
+from nokv.client.transactions.read_set import Isolation
+from nokv.proto.kv import Condition, Follow
+from nokv.tables._async import samples
+from nokv.tables._async.walks import Target, one_snapshot, peek
+from nokv.tables.cache import Accepted, Prepared
+from nokv.tables.errors import TableError
+from nokv.tables.history import History
+from nokv.tables.indexers import Indexers, replacement_order
+from nokv.tables.indexes import Order, SearchedOrder
+from nokv.tables.schema import Schema
+
+R = TypeVar("R")
+
+TRUSTED_HITS: Final = 16
+"""Reads in a row that must find their records before a table reads without its definition."""
+
+
+# ---- reading the definition ------------------------------------------------------------------------------------------
+
+
+async def read(view: Target, schema: Schema[Any, R]) -> Accepted[R]:
+    """Read only the definition. Raises TableError as `Schema.accept` does, like all functions here."""
+    return schema.accept(await view.get(schema.layout.definition))
+
+
+async def lookup(
+    view: Target, schema: Schema[Any, R], keys: Iterable[bytes], isolation: Isolation | None = None
+) -> tuple[Found, Accepted[R]]:
+    """Read keys and the definition in one round trip. `isolation` applies only to a transaction."""
+    key = schema.layout.definition
+    if isinstance(view, AsyncTxn):
+        found = await view.lookup(Query([*keys, key], stable=key), isolation=isolation)
+    else:
+        found = await view.lookup(Query([*keys, key], stable=key))
+    return found, schema.accept(found.values[key])
+
+
+async def lookup_range(
+    view: Target, schema: Schema[Any, R], keys: KeyRange, limit: int, follow: Follow | None, *, reverse: bool
+) -> tuple[Found, Accepted[R]]:
+    """Read the first pairs of a range, the records that they name, and the definition in one round trip."""
+    key = schema.layout.definition
+    found = await view.lookup(Query((key,), keys, limit, reverse, follow, key))
+    return found, schema.accept(found.values[key])
+
+
+async def read_with_position(tx: AsyncTxn, schema: Schema[Any, R], key: bytes) -> tuple[Accepted[R], bytes | None]:
+    """Read the definition and the position of a build or migration. It takes no lease, which would delay its end."""
+    found = await tx.get_many([schema.layout.definition, key], isolation="serializable")
+    return schema.accept(found.get(schema.layout.definition)), found.get(key)
+
+
+async def read_records(
+    view: Target, schema: Schema[Any, R], keys: Collection[bytes], isolation: Isolation | None
+) -> dict[bytes, bytes]:
+    """Read records by their stored keys.
+
+    A record that is found shows that the table exists, and plain gets are the cheapest reads. Only the definition
+    can explain a missing record. A transaction always reads the definition, because a write will need it.
+    """
+    cache = schema.cache
+    if cache.hits >= TRUSTED_HITS and not isinstance(view, AsyncTxn):
+        if len(keys) == 1:
+            (key,) = keys
+            if (raw := await view.get(key)) is not None:
+                return {key: raw}
+        else:
+            records = await view.get_many(list(keys))
+            if len(records) == len(keys):
+                return records
+    found, _accepted = await lookup(view, schema, keys, isolation)
+    records = found.present(keys)
+    cache.hits = cache.hits + 1 if len(records) == len(keys) else 0
+    return records
+
+
+def unchanged(schema: Schema[Any, R], accepted: Accepted[R]) -> Condition:
+    """The condition for a commit that has not read the definition."""
+    return Condition(schema.layout.definition, accepted.raw)
+
+
+async def read_history(tx: AsyncTxn, schema: Schema[Any, R]) -> History:
+    """Read the current history, which also changes while the definition stays."""
+    return schema.layout.decoded_history(await tx.get(schema.layout.history, isolation="snapshot"))
+
+
+async def _read_annex(view: Target, schema: Schema[Any, R], accepted: Accepted[R]) -> tuple[Indexers[R], History]:
+    layout = schema.layout
+    found = await peek(view, [layout.annex, layout.history])
+    indexers = Indexers(schema, accepted.definition, layout.decoded_annex(found.get(layout.annex)))
+    return indexers, layout.decoded_history(found.get(layout.history)).with_findings_of(schema.cache.own_history)
+
+
+# ---- the first lookup under a definition -----------------------------------------------------------------------------
+
+
+async def order_of(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> Order:
+    """The order of an index for a lookup, or with None that of the primary key. Raises IndexNotReadyError too."""
+    if name not in accepted.orders:
+        accepted.orders[name] = schema.key_order if name is None else await _index_order(view, schema, accepted, name)
+    return accepted.orders[name]
+
+
+async def _index_order(view: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str) -> Order:
+    definition = accepted.definition
+    if replacement := replacement_order(schema, definition, name):
+        return replacement
+    order = schema.order(name, schema.ready_index(definition, name))
+    if schema.versions.only_rename(definition.oldest) and not schema.cache.own_history.suspects:
+        return order
+    indexers, history = await _read_annex(view, schema, accepted)
+    if name in schema.searched(definition, history):
+        return SearchedOrder(order, indexers.of(name), schema.key.fields)
+    try:
+        indexer = indexers.of(name)
+    except TableError:  # a lookup needs no function, so this program can only trust the entries
+        return order
+    await samples.check_suspects(view, schema, indexer, history.suspects)
+    accepted.unsampled[name] = indexer
+    return order
+
+
+async def check_empty_lookup(target: Target, schema: Schema[Any, R], accepted: Accepted[R], name: str | None) -> None:
+    """After a lookup without a result: check once that no pending migration changes the values of the index."""
+    if (indexer := accepted.unsampled.get(name)) is not None:
+        async with one_snapshot(target) as view:
+            if (await read(view, schema)).raw == accepted.raw:
+                await samples.check_records(view, schema, indexer)
+        accepted.unsampled.pop(name, None)
+
+
+# ---- the first write under a definition ------------------------------------------------------------------------------
+
+
+async def prepare(
+    tx: AsyncTxn, schema: Schema[Any, R], accepted: Accepted[R], written: Collection[bytes] | None = None
+) -> Prepared[R]:
+    """The indexers for a write that puts the records with the primary keys `written`, or with None any records.
+
+    A program may write without `create`, or run while an index is replaced. So it first compares a sample of each
+    doubtful index. A write that only deletes needs no sample, and the written records are not part of it. So a damaged
+    record can always be deleted or corrected.
+    """
+    if accepted.verified is not None:
+        return accepted.verified
+    if accepted.prepared is None:
+        indexers, history = await _read_annex(tx, schema, accepted)
+        accepted.prepared = indexers.for_writer(history)
+    prepared = accepted.prepared
+    if written is None or written:
+        ignored = written or ()
+        suspects = [suspect for suspect in prepared.suspects if suspect.primary not in ignored]
+        await samples.check_key_types(tx, schema)
+        for indexer in prepared.doubtful:
+            await samples.check_entries(tx, schema, indexer, ignored)
+            await samples.check_suspects(tx, schema, indexer, suspects)
+        accepted.verified = prepared
+        schema.cache.unprepared_writes = 0
+    return prepared
+
+
+async def share_preparation(db: AsyncClient, schema: Schema[Any, R]) -> None:
+    """Let the writes that begin beside the first write wait for one `prepare`. Each write reports its own errors."""
+    cache = schema.cache
+    if cache.accepted is not None and cache.accepted.verified is not None:
+        return
+
+    async def work(_due: float) -> None:
+        with suppress(NokvError):
+            async with db.begin(isolation="snapshot") as tx:
+                await prepare(tx, schema, await read(tx, schema))
+
+    cache.unprepared_writes += 1
+    if cache.unprepared_writes > 1:
+        due = min(db._net.now() + db.config.txn_timeout / 2, block_deadline())
+        await db._net.run_shared(f"table {schema.layout.name}", work, due=due)

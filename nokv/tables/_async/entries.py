@@ -1,0 +1,185 @@
+"""Reads the entries that a lookup selects, and their records. In the primary key, the records are their own entries.
+
+Each read gets the definition, the entries and the records at one timestamp. So it finds either a complete index or an
+error, and every record has the value under which it was found. The entries of a SearchedOrder are computed from the
+records; the callers of this module see no difference.
+"""
+
+from bisect import insort
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final, Generic, TypeVar
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.errors import UsageError
+from nokv.client.lookup import NO_RANGE
+from nokv.client.results import KV
+from nokv.client.routing.key_range import KeyRange, successor
+from nokv.tables._async import definitions
+from nokv.tables._async.samples import check_types
+from nokv.tables._async.walks import Target, Walk, one_snapshot
+from nokv.tables.bounds import Bounds, selected
+from nokv.tables.cache import Accepted
+from nokv.tables.errors import RecordError, subject
+from nokv.tables.indexes import SearchedOrder
+from nokv.tables.lookups import Hit, computed_entries
+from nokv.tables.schema import Schema
+
+R = TypeVar("R")
+
+COUNT_PAGE: Final = 10_000
+VISIT_PAGE: Final = 2000
+"""Entries in one request, if they are only counted, and if the caller works on each of them."""
+
+
+class EntryReader(Generic[R]):
+    """The entries of an index, or with None of the primary key, within some bounds.
+
+    Raises:
+        UsageError, TypeError, CodecError: a bound is invalid.
+    """
+
+    def __init__(
+        self, schema: Schema[Any, R], index: str | None, bounds: Bounds, on_error: Callable[[RecordError], object]
+    ) -> None:
+        self.schema: Final = schema
+        self.index: Final = index
+        self.bounds: Final = bounds
+        self.on_error: Final = on_error
+        self.selected = selected(schema.key_order if index is None else schema.probable_order(index), bounds)
+        """The selected keys under the last definition."""
+
+    async def follow(self, view: Target, accepted: Accepted[R]) -> None:
+        """Select the keys by a definition that was just read. Raises an error unless it allows the lookup."""
+        order = accepted.orders.get(self.index) or await definitions.order_of(view, self.schema, accepted, self.index)
+        fields = order.index.fields
+        used = len(self.bounds.equal) + self.selected.rows[0].is_bound
+        if fields and used > len(fields):
+            text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
+            raise UsageError(f"{subject(self.schema.layout.name, self.index)} {text}")
+        if order is not self.selected.order:
+            self.selected = selected(order, self.bounds)
+
+    async def read(self, view: Target, after: bytes | None, limit: int, *, reverse: bool) -> list[Hit]:
+        """The entries that follow the key `after`, with their records."""
+        schema = self.schema
+        used = self.selected
+        if self.index is not None and isinstance(view, AsyncTxn) and view.assumptions:
+            await view.confirm(schema.layout.prefix)
+        ranges = used.after(after, reverse=reverse)
+        skips_gaps = used.has_gaps and (used.order.index.local or schema.cache.has_local_entries)
+        if (skips_gaps or len(ranges) > 1) and isinstance(view, AsyncClient):
+            async with view.snapshot() as snapshot:
+                return await self.read(snapshot, after, limit, reverse=reverse)
+        fetch = self._fetch_around_gaps if skips_gaps else self._fetch
+        pairs, records, accepted = await fetch(view, ranges, limit, reverse=reverse)
+
+        # The request has preceded the definition, so it may have read the wrong keys.
+        await self.follow(view, accepted)
+        if used.has_gaps and not skips_gaps and any(used.order.place.gap(pair.key) for pair in pairs):
+            schema.cache.has_local_entries = True
+            return await self.read(view, after, limit, reverse=reverse)
+        if self.selected is not used and (self.selected.base, self.selected.ranges) != (used.base, used.ranges):
+            return await self.read(view, after, limit, reverse=reverse)
+
+        prefix = schema.layout.records
+        if self.selected.searched:
+            hits = await self._first_computed(view, ranges, limit, reverse=reverse)
+        elif self.index is None:
+            hits = [(key, key[len(prefix) :], raw) for key, raw in pairs]
+        else:
+            hits = [(key, value[1:], records[prefix + value[1:]]) for key, value in pairs]
+        await check_types(view, self.selected.order, self.selected.rows, is_empty=not hits)
+        if not hits and after is None:
+            await definitions.check_empty_lookup(view, schema, accepted, self.index)
+        return hits
+
+    async def visit(self, target: Target, visitor: Callable[[bytes], bool] | None, above: bytes = b"") -> int:
+        """Count the entries in one snapshot, and pass their encoded primary keys to a `visitor`.
+
+        The visitor returns whether it wants higher primary keys too. Where the entries come in the order of these keys,
+        the visit then ends early, and it begins `above` a primary key.
+        """
+        if self.index is not None and isinstance(target, AsyncTxn):
+            await target.confirm(self.schema.layout.prefix)
+        count = 0
+        async with one_snapshot(target) as view:
+            accepted = await definitions.read(view, self.schema)
+            await self.follow(view, accepted)
+            is_ordered = self.index is None or self.selected.searched is not None
+            async for primary in self._primaries(view, above, only_counts=visitor is None):
+                count += 1
+                if visitor is not None and not visitor(primary) and is_ordered:
+                    break
+            await check_types(view, self.selected.order, self.selected.rows, is_empty=not count)
+            if not count and not above:
+                await definitions.check_empty_lookup(view, self.schema, accepted, self.index)
+        return count
+
+    async def _primaries(self, view: Target, above: bytes, *, only_counts: bool) -> AsyncIterator[bytes]:
+        prefix = self.schema.layout.records
+        place = self.selected.order.place
+        page = COUNT_PAGE if only_counts else VISIT_PAGE
+        if self.selected.searched:
+            async for _entry, primary, _raw in self._computed(view, self.selected.ranges, above):
+                yield primary
+        elif self.index is None:
+            for keys in self.selected.after(prefix + above, reverse=False):
+                async for key, _ in Walk(view, place, keys, keys_only=True, page=page):
+                    yield key[len(prefix) :]
+        else:
+            for keys in self.selected.ranges:
+                async for _, value in Walk(view, place, keys, keys_only=only_counts, page=page):
+                    yield value[1:]
+
+    async def _fetch(
+        self, view: Target, ranges: list[KeyRange], limit: int, *, reverse: bool
+    ) -> tuple[list[KV], dict[bytes, bytes | None], Accepted[R]]:
+        """Stored entries, their records and the definition, with one round trip for each range."""
+        pairs: list[KV] = []
+        records: dict[bytes, bytes | None] = {}
+        follow = self.selected.order.follow
+        for keys in ranges or [NO_RANGE]:
+            left = limit - len(pairs)
+            found, accepted = await definitions.lookup_range(view, self.schema, keys, left, follow, reverse=reverse)
+            pairs += found.pairs
+            records |= found.values
+            if len(found.pairs) == left:
+                break
+        return pairs, records, accepted
+
+    async def _fetch_around_gaps(
+        self, view: Target, ranges: list[KeyRange], limit: int, *, reverse: bool
+    ) -> tuple[list[KV], dict[bytes, bytes | None], Accepted[R]]:
+        """Like `_fetch`, for ranges that span partitions."""
+        order = self.selected.order
+        pairs: list[KV] = []
+        for keys in ranges:
+            pairs += [pair async for pair in Walk(view, order.place, keys, limit=limit - len(pairs), reverse=reverse)]
+        named = () if order.follow is None else order.follow.keys_of(pairs)
+        found, accepted = await definitions.lookup(view, self.schema, dict.fromkeys(named))
+        return pairs, found.values, accepted
+
+    async def _first_computed(self, target: Target, ranges: list[KeyRange], limit: int, *, reverse: bool) -> list[Hit]:
+        hits: list[Hit] = []
+        async with one_snapshot(target) as view:
+            async for hit in self._computed(view, ranges, b""):
+                insort(hits, hit)
+                if len(hits) > limit:
+                    del hits[0 if reverse else -1]
+        return hits[::-1] if reverse else hits
+
+    async def _computed(self, view: Target, ranges: list[KeyRange], above: bytes) -> AsyncIterator[Hit]:
+        """The entries that a searched index would have in some ranges, in the order of their primary keys."""
+        order = self.selected.order
+        assert isinstance(order, SearchedOrder) and self.selected.searched
+        place = self.schema.layout.record_place
+        async for key, raw in Walk(view, place, self.selected.searched.within(successor(place.key(above)), b"")):
+            primary = place.value(key)
+            try:
+                entries = computed_entries(self.schema, order.indexer, ranges, primary, raw)
+            except RecordError as error:
+                self.on_error(error)
+                continue
+            for entry in entries:
+                yield entry, primary, raw

@@ -1,0 +1,129 @@
+"""Compares a few stored keys with what the program computes.
+
+A program may run without `create`, and `create` trusts the `changes` of a migration. These checks notice the usual
+mistakes at a small cost. An error proves a fault, but only `plan`, `migrate` and `check` prove that there is none.
+"""
+
+from collections.abc import Container, Iterable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.errors import PermissionDeniedError
+from nokv.tables import changes
+from nokv.tables._async.walks import Target, Walk, peek, sample
+from nokv.tables.bounds import Row, type_probes
+from nokv.tables.history import Suspect
+from nokv.tables.indexes import BAD_RECORD, Indexer, Order
+from nokv.tables.schema import Schema
+
+R = TypeVar("R")
+
+SAMPLE_ENTRIES: Final = 16
+"""Entries of each doubtful index that a program computes again before its first write."""
+SAMPLE_RECORDS: Final = 32
+"""Records from each end of the table whose entries the first empty lookup checks while a migration is pending."""
+
+
+async def check_entries(tx: AsyncTxn, schema: Schema[Any, R], indexer: Indexer[R], ignored: Container[bytes]) -> None:
+    """Raises TableError unless the program computes the first entries of an index. `ignored` has primary keys."""
+    prefix = schema.layout.records
+    pairs = sample(tx, indexer.place, SAMPLE_ENTRIES)
+    entries = {prefix + value[1:]: entry async for entry, value in pairs if value[1:] not in ignored}
+    for key, raw in (await peek(tx, list(entries))).items():
+        await _check_entry(tx, schema, indexer, key[len(prefix) :], raw, entries[key], is_stored=True)
+
+
+async def check_suspects(
+    view: Target, schema: Schema[Any, R], indexer: Indexer[R], suspects: Iterable[Suspect]
+) -> None:
+    """Raises TableError if the program disagrees with an index about one of its suspects."""
+    for suspect in suspects:
+        if suspect.index == indexer.name and not indexer.is_building:
+            key = schema.layout.records + suspect.primary
+            with suppress(PermissionDeniedError):  # the user may read only some partitions
+                found = await peek(view, [key, suspect.entry])
+                is_stored = found.get(suspect.entry, b"")[1:] == suspect.primary
+                if key in found:
+                    await _check_entry(
+                        view, schema, indexer, suspect.primary, found[key], suspect.entry, is_stored=is_stored
+                    )
+
+
+async def check_records(view: Target, schema: Schema[Any, R], indexer: Indexer[R]) -> None:
+    """Raises TableError unless a ready index has the entries of the first and the last records."""
+    expected = []
+    with suppress(PermissionDeniedError):  # the user may read only some partitions
+        for reverse in (False, True):  # an interrupted `migrate` has converted the first records
+            async for key, raw in sample(view, schema.layout.record_place, SAMPLE_RECORDS, reverse=reverse):
+                if isinstance(view, AsyncTxn) and view.writes.written(key):  # a loop may not see its new entries
+                    continue
+                primary = key[len(schema.layout.records) :]
+                with suppress(*BAD_RECORD):
+                    expected += [(entry, primary) for entry in indexer.entries(schema.records.decoded(primary, raw))]
+        stored = await peek(view, list(dict(expected)))
+        for entry, primary in expected:
+            if stored.get(entry, b"")[1:] != primary:
+                error = indexer.mismatch(entry, primary)
+                error.add_note("If a migration changes this value, add the field to its `changes`; plan() names it.")
+                raise error
+
+
+async def _check_entry(
+    view: Target,
+    schema: Schema[Any, R],
+    indexer: Indexer[R],
+    primary: bytes,
+    raw: bytes,
+    entry: bytes,
+    *,
+    is_stored: bool,
+) -> None:
+    """Raises TableError unless the program computes an entry of a record exactly if the index has it."""
+    try:
+        computed = indexer.entries(schema.records.decoded(primary, raw))
+    except BAD_RECORD:  # such a record must not stop the calls for other records
+        return
+    if is_stored == (entry in computed):
+        return
+    own = computed[0] if is_stored and computed else entry
+    if indexer.index.has_one_entry and (await peek(view, [own])).get(own, b"")[1:] == primary:
+        return  # a restore of 0.4 may have left a second entry
+    raise indexer.mismatch(own, primary)
+
+
+async def check_key_types(tx: AsyncTxn, schema: Schema[Any, R]) -> None:
+    """Raises TableError if this program would write a stored record back under a key of another type."""
+    async for key, raw in sample(tx, schema.layout.record_place, 1):
+        changes.check_key_type(schema, key[len(schema.layout.records) :], raw)
+
+
+async def check_types(view: Target, order: Order, rows: Iterable[Row], *, is_empty: bool) -> None:
+    """Compare the types of a lookup with the stored keys, and if it `is_empty`, once also those of the record type.
+
+    Raises:
+        TypeError: a value or bound has a type that its field does not have. bounds.py has the rules.
+        TableError: the type of a field has changed since the keys were stored.
+    """
+    for probe in type_probes(order, rows):
+        for keys in probe.ranges:
+            walk = Walk(view, probe.place, keys, limit=1, keys_only=True, isolation="snapshot")
+            if found := [key async for key, _ in walk]:
+                probe.decide(found[0])
+                break
+    if is_empty and not order.is_compared:
+        if order.has_declared_types:
+            await _compare_stored_types(view, order)
+        order.is_compared = True
+
+
+async def _compare_stored_types(view: Target, order: Order) -> None:
+    # None comes first, and says nothing about the type.
+    walk = sample(view, order.place, 1, reverse=0 not in order.index.descending, keys_only=True)
+    if sampled := [key async for key, _ in walk]:
+        order.compare_key(sampled[0])
+    elif not walk.rest.is_empty and order.name is not None:  # a local index with few entries
+        layout = order.layout
+        keys = [order.layout.definition, order.layout.annex]
+        found = await peek(view, keys)
+        order.compare_annex(layout.usable(found.get(layout.definition)), layout.decoded_annex(found.get(layout.annex)))

@@ -1,0 +1,75 @@
+"""What a `Table` object remembers of the stored definition, so that a call need not decode and check it again.
+
+Nothing here expires. `_async/definitions.py` says when a call reads the definition. If its bytes are new, the table
+replaces its `Accepted`, and with it everything that was derived from the old bytes.
+"""
+
+from dataclasses import dataclass, field
+from typing import Generic, NamedTuple, TypeVar
+
+from nokv.tables.definition import Definition
+from nokv.tables.history import History, Suspect
+from nokv.tables.indexes import Indexer, Order
+from nokv.tables.records.codec import NO_HISTORY, Pinned
+
+R = TypeVar("R")
+
+
+class Prepared(NamedTuple, Generic[R]):
+    """What a writer derives from a definition, its annex and its history."""
+
+    definition: Definition
+    indexers: list[Indexer[R]]
+    doubtful: list[Indexer[R]]
+    """The indexers whose entries the first write compares with a sample, and with the `suspects`."""
+    suspects: list[Suspect]
+    shared: list[tuple[Indexer[R], Indexer[R]]]
+    """The indexers of this version and of the table's version that must give the same entries."""
+    pinned: Pinned
+    is_building: bool
+    may_assume: bool
+    """Whether only damage can make a write fail that takes no new unique value."""
+    history: History = NO_HISTORY
+    """Decides which unknown values a write may erase. It is read only by a write that needs to erase a value."""
+
+
+@dataclass
+class Accepted(Generic[R]):
+    """A stored definition that fits the program, and all results that hold only under this definition."""
+
+    raw: bytes
+    definition: Definition
+    orders: dict[str | None, Order] = field(default_factory=dict)
+    """The indexes that lookups have found to be ready. None stands for the primary key."""
+    unsampled: dict[str | None, Indexer[R]] = field(default_factory=dict)
+    """The indexes that the next lookup without a result compares with a sample of the records."""
+    prepared: Prepared[R] | None = None
+    verified: Prepared[R] | None = None
+    """The same as `prepared`, once a write has compared its samples."""
+
+
+@dataclass
+class DefinitionCache(Generic[R]):
+    """The state that all views of a `Table` object share, in any thread."""
+
+    has_local_entries: bool
+    """Whether a scan of the records should expect entries between them. Its result does not depend on this."""
+    accepted: Accepted[R] | None = None
+    hits: int = 0
+    """Reads by primary key that have found their records, since the last read that has not."""
+    unprepared_writes: int = 0
+    """Writes of a client that have begun before `accepted` was verified."""
+    own_history: History = NO_HISTORY
+    """The findings of this program's trial. It may lack the right to store them, and a restore removes them."""
+
+    def keep_findings(self, history: History) -> None:
+        """Remember the findings of a trial, and forget what was derived without them."""
+        findings = NO_HISTORY.with_findings_of(history)
+        if findings != self.own_history:
+            self.own_history = findings
+            self.forget_derived()
+
+    def forget_derived(self) -> None:
+        """Make the next lookup and the next write read the annex and the history again."""
+        if self.accepted is not None:
+            self.accepted = Accepted(self.accepted.raw, self.accepted.definition)

@@ -1,0 +1,198 @@
+"""Decides how a program computes the entries of the stored indexes, and whether these may differ from the stored
+entries.
+
+A program maintains an index on fields without declaring it, even if its record type lacks a field that the annex
+describes. It cannot write if it lacks the function of a stored index.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from nokv.tables.cache import Prepared
+from nokv.tables.definition import DECODE_ERRORS, Annex, Definition, IndexDefinition, StoredField
+from nokv.tables.errors import TableError
+from nokv.tables.history import History
+from nokv.tables.indexes import BAD_RECORD, Indexer, Order, SearchedOrder
+from nokv.tables.records.codec import Record
+from nokv.tables.records.field_types import AS_STORED, field_types, lacks
+from nokv.tables.records.fields import Rows, rows_reader, stored_steps, where_reader
+from nokv.tables.schema import Schema
+
+R = TypeVar("R")
+
+
+class _IndexedField(NamedTuple):
+    """A field of an index, as this program and as the annex describe it."""
+
+    index_name: str
+    steps: list[str]
+    own: StoredField
+    stored: StoredField
+
+
+class Indexers(Generic[R]):
+    """Makes the indexers of one program for one definition and its annex."""
+
+    def __init__(self, schema: Schema[Any, R], definition: Definition, annex: Annex) -> None:
+        self._schema = schema
+        self._definition = definition
+        self._annex = annex
+
+    def of(self, name: str) -> Indexer[R]:
+        """The indexer of an index. Raises TableError as `Schema.index` does, or if it cannot compute the values."""
+        schema = self._schema
+        stored = self._definition.indexes.get(name)
+        index = schema.index(self._definition, name, may_differ=stored is not None and not stored.needs_function)
+        if index.needs_function and name not in schema.indexes:
+            text = "is on a function that this program does not declare: add the index to the program, or drop it"
+            raise TableError(text, table=schema.layout.name, index=name)
+        if name in schema.replaced(self._definition) and (older := self._older(name)):
+            return older
+        described = self._document_fields(name, index)
+        document = schema.records.document if described else None
+        return Indexer(schema.order(name, index), _rows(schema, name, index, described), document)
+
+    def maintained(self) -> list[Indexer[R]]:
+        """The indexers of all indexes that a writer must maintain. Raises TableError."""
+        self.check_types()
+        return [self.of(name) for name in self._definition.maintained]
+
+    def for_writer(self, history: History) -> Prepared[R]:
+        """Everything that a writer needs. Raises TableError."""
+        indexers = self.maintained()
+        names = self.doubtful(history)
+        doubtful = [indexer for indexer in indexers if indexer.name in names]
+        may_fail = any(indexer.index.needs_function or indexer.index.unique for indexer in doubtful)
+        return Prepared(
+            self._definition,
+            indexers,
+            doubtful,
+            history.suspects,
+            shared=[(indexer, older) for indexer in indexers if (older := self._older(indexer.name))],
+            pinned=[(one.steps, one.own.defaults) for one in self._fields() if one.index_name in history.pinned],
+            is_building=any(indexer.is_building for indexer in indexers),
+            may_assume=self._definition.oldest == self._schema.versions.newest and not may_fail,
+        )
+
+    def check_types(self) -> None:
+        """Raises TableError if the primary key or an index was created for other types."""
+        schema = self._schema
+        in_older_version = {name for name in schema.replaced(self._definition) if self._older(name)}
+        schema.key_order.compare_annex(self._definition, self._annex)
+        for name in self._definition.maintained:
+            if name not in in_older_version:
+                index = schema.index(self._definition, name, may_differ=True)
+                schema.order(name, index).compare_annex(self._definition, self._annex)
+
+    def doubtful(self, history: History) -> set[str]:
+        """The indexes for which the annex does not show that this program computes the stored entries."""
+        if self._schema.versions.are_declared(self._definition.oldest):
+            names = self.doubtful_by_type()
+        else:
+            names = set(self._definition.indexes)
+        return names - self._schema.searched(self._definition, history)
+
+    def doubtful_by_type(self) -> set[str]:
+        """The indexes that are doubtful even for a record in which the migrations change no indexed field."""
+        functions = {name for name, index in self._definition.indexes.items() if index.needs_function}
+        fields = {one.index_name for one in self._fields() if one.own != one.stored or not one.own.read_as}
+        return (functions & self._schema.indexes.keys()) | fields
+
+    def changed_defaults(self) -> Iterator[str]:
+        """The indexes that were built with another default of a field."""
+        for field in self._fields():
+            if any(field.own.defaults.get(level, value) != value for level, value in field.stored.defaults.items()):
+                yield field.index_name
+
+    def _fields(self) -> Iterator[_IndexedField]:
+        schema = self._schema
+        for name, index in self._definition.maintained.items():
+            own_fields = schema.index(self._definition, name, may_differ=True).used_fields
+            for stored_name, (field, each) in zip(index.used_fields, own_fields.items(), strict=False):
+                stored = self._annex.field(stored_name).readable()
+                own = schema.stored_field(field, each)
+                is_untyped = lacks(schema.record_type, field, each) or (own.read_as and not own.types)
+                own = stored if is_untyped else own.readable()
+                yield _IndexedField(name, stored_steps(field, each, own), own, stored)
+
+    def _older(self, name: str) -> Indexer[R] | None:
+        """The indexer that programs of the table's version use, if it differs and this program can reproduce it."""
+        schema = self._schema
+        versions = schema.versions
+        version = self._definition.version
+        index = self._definition.indexes[name]
+        if index.needs_function or versions.only_rename(version) or not versions.is_reversible(version):
+            return None
+        if schema.keeps_values(schema.in_own_names(index, self._definition), version):
+            return None
+        fields = {field: self._annex.field(field).readable() for field in index.used_fields}
+        if not all(field.read_as for field in fields.values()):
+            return None
+
+        def document(raw: bytes) -> object:
+            if versions.of(raw)[0] != version:
+                raw = versions.stored(versions.upgraded(raw), version)
+            return versions.format.decode(versions.of(raw)[1])
+
+        return Indexer(Order(schema.layout, name, index, ()), _rows(schema, name, index, fields), document)
+
+    def _document_fields(self, name: str, index: IndexDefinition) -> dict[str, StoredField]:
+        """The fields to read from the stored document. Empty: the record type gives all values of the index."""
+        schema = self._schema
+        stored = list(map(self._annex.field, self._definition.indexes[name].used_fields))
+        if self._definition.version == schema.versions.newest:  # a migration may change an alias
+            stored = [field.readable() for field in stored]
+        fields = {field: one for field, one in zip(index.used_fields, stored, strict=True) if one.read_as}
+        can_read = len(fields) == len(index.used_fields) and not index.needs_function
+        for field, each in index.used_fields.items():
+            if lacks(schema.record_type, field, each):
+                if can_read and ".__" not in f".{field}":
+                    return fields
+                text = f"needs the field {field!r}, which the record type of this program does not have"
+                raise TableError(text, table=schema.layout.name, index=name)
+        if not can_read:
+            return {}
+        for field, one in fields.items():
+            has_default = any(default is not None for default in one.defaults.values())
+            needs_conversion = one.path or one.read_as != AS_STORED or has_default
+            types = field_types(schema.record_type, schema.codec_name, field, index.used_fields[field])
+            if needs_conversion and not types.is_declared:
+                return fields
+        return {}
+
+
+def replacement_order(schema: Schema[Any, R], definition: Definition, name: str) -> SearchedOrder | None:
+    """The order for the old or the new name of a replaced index, until the new index is ready."""
+    for old, new in schema.replaced(definition).items():
+        index = schema.indexes[new].definition
+        if name == old or (name == new and definition.indexes.get(new) != index):
+            order = schema.order(name, index)
+            searched = SearchedOrder(order, Indexer(order, _rows(schema, new, index, {}), None), schema.key.fields)
+            searched.is_compared = True  # the stored keys have the types of the older version
+            return searched
+    return None
+
+
+def probable_entries(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes, raw: bytes) -> list[bytes] | None:
+    """The entries of a record without its type, before and after the migrations. None: they are not known."""
+    if indexer.index.needs_function:
+        return None
+    versions = schema.versions
+    found = None
+    for body_of in (lambda stored: versions.of(stored)[1], versions.upgraded):
+        with suppress(*BAD_RECORD, *DECODE_ERRORS):
+            untyped = Record(primary, raw, versions.format.decode(body_of(raw)))
+            found = [*(found or ()), *indexer.entries(untyped)]
+    return found
+
+
+def _rows(
+    schema: Schema[Any, R], name: str, index: IndexDefinition, described: Mapping[str, StoredField]
+) -> Callable[[Any], Rows]:
+    """The function that reads the values of an index from a record, or from a document with the `described` fields."""
+    read: Callable[[Any], Rows] = rows_reader(index, described) if index.fields else schema.indexes[name].rows
+    if not index.where:
+        return read
+    matches = schema.indexes[name].matches if index.where is True else where_reader(index.constants, described)
+    return lambda source: read(source) if matches(source) else []

@@ -1,0 +1,151 @@
+"""The position of an `update` or `delete` of a selection, and the primary keys that it handles next.
+
+A job works in the order of the primary keys, because no write moves a record in this order. So one key is its position,
+and it needs no old snapshot to continue. The calls of one job may have different ranges, as these often follow the
+clock:
+
+- The range of a job includes the ranges of all its calls.
+- A narrower call passes through the whole range of the job. It notes the records that it does not select as *skipped*,
+  and a later call that selects them changes them. The job is complete when no skipped record is left.
+- A wider `delete` begins again at the first key. A wider `update` cannot: a record in the added range may have moved
+  there after its change. So it continues at the position, with a warning.
+"""
+
+from hashlib import blake2b
+from typing import Final, cast
+
+from msgspec import structs
+from sortedcontainers import SortedList
+
+from nokv.client.errors import UsageError
+from nokv.client.routing.key_range import KeyRange
+from nokv.tables import values
+from nokv.tables.bounds import Bounds
+from nokv.tables.definition import BuildPosition, JobSelection
+from nokv.tables.results import TableJob
+
+END: Final = b"\xff"
+"""The position after all encoded primary keys."""
+WINDOW_BYTES_MAX: Final = 24 << 20
+"""Memory for the primary keys of a job: about 400,000 integers. More keys take further windows."""
+KEY_OVERHEAD_BYTES: Final = 56
+
+
+class JobCall:
+    """The arguments of one call of a job. `label` names the job in messages."""
+
+    def __init__(self, label: str, index: str | None, bounds: Bounds, *, deletes: bool) -> None:
+        self.label: Final = label
+        call = values.encode((deletes, index, bounds.prefix, *bounds.equal))
+        self.selection: Final = JobSelection(call, _encoded(bounds.start), _encoded(bounds.end))
+        self._bounds = bounds
+        self._deletes = deletes
+
+    def position(self, raw: bytes | None) -> BuildPosition:
+        """Where this call continues the job with a stored position. Raises UsageError if it is another job."""
+        own = self.selection
+        if raw is None:
+            return BuildPosition(selection=own)
+        stored = BuildPosition.decode(raw)
+        job = stored.selection
+        if job == own:
+            return stored
+        if not job or job.call != own.call or KeyRange(own.start, own.end).within(job.start, job.end).is_empty:
+            text = "was begun with another method or selection: use a new name, or call forget_job()"
+            raise UsageError(f"{self.label} {text}")
+        end = max(job.end, own.end) if job.end and own.end else b""
+        widened = structs.replace(stored, selection=JobSelection(own.call, min(job.start, own.start), end))
+        if self._deletes and widened != stored:
+            return structs.replace(widened, last=b"")
+        return stored if stored.last == END else widened
+
+    def covers(self, position: BuildPosition) -> bool:
+        """Whether this call selects the whole range of the job."""
+        assert position.selection
+        whole = KeyRange(position.selection.start, position.selection.end)
+        return whole.within(self.selection.start, self.selection.end) == whole
+
+    def whole_bounds(self, position: BuildPosition) -> Bounds:
+        """The bounds of a lookup for the whole range of the job."""
+        assert position.selection
+        start = values.decode(position.selection.start)
+        end = values.decode(position.selection.end)
+        return structs.replace(self._bounds, start=start or None, end=end or None)
+
+    def warning(self, raw: bytes, *, has_skipped: bool) -> str | None:
+        """What may surprise a caller that finds this stored position."""
+        position = self.position(raw)
+        job = BuildPosition.decode(raw).selection
+        assert job
+        own = KeyRange(self.selection.start, self.selection.end)
+        if position.last == END and not has_skipped:
+            return "was already complete: for new work, use a new name or call forget_job()"
+        if not self._deletes and own.within(job.start, job.end) != own:
+            return "may skip records outside the range with which it has begun"
+        return None
+
+
+class Window:
+    """The lowest distinct primary keys above a position, out of keys that arrive in any order."""
+
+    def __init__(self, begin: BuildPosition) -> None:
+        self.last = END
+        """The position after these keys."""
+        self.total = begin.records
+        """An estimate of the records that the job will have changed at its end."""
+        self.skipped: Final[set[bytes]] = set()
+        """The keys that belong to the job, but not to the selection of this call."""
+        self._begin = begin
+        self._keys: SortedList[bytes] = SortedList()
+        self._bytes = 0
+
+    def add(self, primary: bytes) -> bool:
+        """Add a key that the call selects. Returns whether a higher key may still fit."""
+        if primary > self._begin.last and primary not in self._keys:
+            self.total += 1
+            self._keep(primary)
+        return self.last == END
+
+    def add_skipped(self, primary: bytes) -> bool:
+        """Like `add`, for any key in the range of the job. REQUIRES: all selected keys were added."""
+        if self._begin.last < primary < self.last and primary not in self._keys:
+            self.skipped.add(primary)
+            self._keep(primary)
+        return primary < self.last
+
+    def has(self, position: BuildPosition) -> bool:
+        """Whether it has the next keys of a position, which another program may have moved."""
+        return position.selection == self._begin.selection and self._begin.last <= position.last < self.last
+
+    def batch_after(self, position: bytes, size: int) -> tuple[list[bytes], bytes]:
+        """The next keys, and the position after them."""
+        start = self._keys.bisect_right(position)
+        batch = self._keys[start : start + size]
+        return batch, batch[-1] if start + size < len(self._keys) else self.last
+
+    def _keep(self, primary: bytes) -> None:
+        if primary < self.last:
+            self._keys.add(primary)
+            self._bytes += len(primary) + KEY_OVERHEAD_BYTES
+        while self._bytes > WINDOW_BYTES_MAX:
+            highest = self._keys.pop()
+            self.skipped.discard(highest)
+            self._bytes -= len(highest) + KEY_OVERHEAD_BYTES
+            self.last = self._keys[-1]
+
+
+def skipped_key(prefix: bytes, primary: bytes) -> bytes:
+    """The key that notes a skipped record. It has a hash, because a primary key may be as long as a key can be."""
+    return prefix + blake2b(primary, digest_size=16).digest()
+
+
+def job_state(position: BuildPosition, *, has_skipped: bool) -> TableJob:
+    """A stored job, for a program."""
+    assert position.selection
+    deletes, index, *_values = values.decode(position.selection.call)
+    is_complete = position.last == END and not has_skipped
+    return TableJob("delete" if deletes else "update", cast("str | None", index), position.records, is_complete)
+
+
+def _encoded(bound: object) -> bytes:
+    return b"" if bound is None else values.encode(values.columns_of(bound))

@@ -1,0 +1,152 @@
+"""A release of a program beside one state of its table. It decides what `create` must read before the release may
+start.
+
+`create` reads records at the first start of a release, in these cases:
+
+    a pending migration has no `changes`        it tries the release on all records
+    an index is doubtful, and no declared       it compares that index with all records
+      migration has records left to convert
+    the code or a default of a doubtful index   it compares that index with the unconverted records, because it never
+      has changed beside such a migration       calls a declared migration. The differences become suspects
+
+The history remembers the fingerprints of the releases that have passed. An index is compared again if a release with
+other code for this index has started since then.
+"""
+
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Any, Final, Generic, TypeVar
+
+from nokv.tables import inference
+from nokv.tables.definition import Annex, Definition
+from nokv.tables.errors import TableError
+from nokv.tables.history import History, digest
+from nokv.tables.indexers import Indexers
+from nokv.tables.indexes import Indexer
+from nokv.tables.inference import IndexedField
+from nokv.tables.releases import compatibility
+from nokv.tables.releases.declaration import missing_indexes, raised, with_indexes
+from nokv.tables.schema import Schema
+
+R = TypeVar("R")
+
+
+class Release(Generic[R]):
+    """Raises TableError or UsageError if the declaration does not fit. `restored`: dropped indexes to add again."""
+
+    def __init__(
+        self, schema: Schema[Any, R], definition: Definition, annex: Annex, history: History, restored: set[str]
+    ) -> None:
+        self.schema: Final = schema
+        self.definition: Final = definition
+        self.annex: Final = annex
+        self.history: Final = history
+        self.is_newer: Final = definition.version < schema.versions.newest
+        self.added: Final = missing_indexes(schema, definition, annex, restored)
+        """The indexes that `create` builds."""
+
+        indexers = Indexers(schema, definition, annex)
+        self.doubtful: Final = indexers.doubtful(history)
+        self.doubtful_by_type: Final = indexers.doubtful_by_type()
+        self.changed_defaults: Final = set(indexers.changed_defaults())
+        self.searched: Final = schema.searched(definition, history)
+
+        after = raised(schema, definition, annex)
+        missing = missing_indexes(schema, *after, restored)
+        final, final_annex = with_indexes(schema, *after, missing, "building")
+        self.waiting: Final = tuple(name for name in missing if name not in self.added)
+        """The indexes that `migrate` builds."""
+        self.final: Final = final
+        """The definition after `migrate`."""
+        self.final_indexers: Final[list[Indexer[R]]] = []
+        self.write_errors: Final[list[TableError]] = []
+        """Why the release cannot write. A program that only reads needs no index functions."""
+        for name in final.maintained:
+            try:
+                self.final_indexers.append(Indexers(schema, final, final_annex).of(name))
+            except TableError as error:
+                self.write_errors.append(error)
+
+    @cached_property
+    def is_new(self) -> bool:
+        """Whether the release starts for the first time, or adds an index. An upgrade of NoKV makes no new release."""
+        if self.added:
+            return True
+        own = self.schema.records.stored_type
+        former = self.history.before_upgrade(own)
+        if former and self.history.position(own) is None and not compatibility.obstacles(former, own, ()):
+            return False
+        return not self._has_started
+
+    @property
+    def needs_rehearsal(self) -> bool:
+        """Whether `create` tries the release on all records. A program that declares `changes` leaves this to
+        `plan`."""
+        has_doubts = bool(self.doubtful) and not self.schema.versions.has_declarations
+        return (self._needs_inference or has_doubts) and not self._has_started
+
+    @property
+    def may_convert(self) -> bool:
+        """Whether `create` may convert the older records."""
+        return self._needs_inference or self.schema.versions.only_rename(self.definition.oldest)
+
+    @property
+    def to_compare(self) -> set[str]:
+        """The indexes that `create` compares with the records if it needs no rehearsal."""
+        return self.unproved if self.may_convert else self.changed_indexes
+
+    @cached_property
+    def unproved(self) -> set[str]:
+        """The declared indexes that may have other entries than this release computes."""
+        names = self.doubtful & self.schema.indexes.keys()
+        if names and self.code_fingerprint(self.definition) in self.history.passed:
+            return self.changed_indexes
+        return names
+
+    @cached_property
+    def changed_indexes(self) -> set[str]:
+        """The doubtful indexes that this release is known to compute in another way than the previous release."""
+        names = set() if self._has_started else self.changed_defaults.copy()
+        for name in self.doubtful & self.schema.index_codes.keys():
+            stored = self.definition.indexes[name]
+            if name in self.history.index_codes:
+                has_changed = self.history.index_codes[name] != self.schema.index_codes[name]
+            else:  # an index on plain fields has had no code; clients of 0.6 store no code for the other indexes
+                are_plain = all(self.annex.field(field).readable().read_as for field in stored.used_fields)
+                has_changed = are_plain and not stored.needs_function and not self._has_started
+            if has_changed:
+                names.add(name)
+        return names & self.doubtful & self.schema.indexes.keys()
+
+    def fingerprint(self, definition: Definition) -> str:
+        """The identity of the release in the history. If it declares `changes`, its code is not a part of it."""
+        if self.schema.versions.has_declarations:
+            return self._fingerprint(self.schema.migrations_digest, definition)
+        return self.code_fingerprint(definition)
+
+    def code_fingerprint(self, definition: Definition) -> str:
+        """A hash of everything that the comparison of the indexes depends on, except the records."""
+        return self._fingerprint(self.schema.code_digest, definition)
+
+    def indexed_fields(self) -> Iterator[IndexedField]:
+        """The fields of the indexes that stay after `migrate`."""
+        schema = self.schema
+        for name, index in self.definition.maintained.items():
+            if name not in schema.replaced(self.definition):
+                paths = schema.stored_paths(schema.index(self.definition, name, may_differ=True))
+                for field, own_path in zip(index.used_fields, paths, strict=False):
+                    stored = self.annex.field(field)
+                    yield IndexedField(name, stored.path or field, own_path, stored.types)
+
+    @property
+    def _has_started(self) -> bool:
+        return self.fingerprint(self.definition) in self.history.passed
+
+    @property
+    def _needs_inference(self) -> bool:
+        return inference.needs_records(self.schema.versions, self.definition.oldest)
+
+    def _fingerprint(self, code: str, definition: Definition) -> str:
+        schema = self.schema
+        program = digest(schema.records.stored_type, code)
+        return digest(program, definition.created_ts, sorted(schema.indexes), sorted(schema.replaced(definition)))

@@ -1,0 +1,227 @@
+"""Judges what was found out about a release, and adds the release to the history of its table.
+
+A *refusal* shows that the release would give wrong results. An *obstacle* shows that another release cannot run beside
+it.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, Generic, TypeVar
+
+from msgspec import structs
+
+from nokv.client.errors import NokvError
+from nokv.tables.definition import Definition
+from nokv.tables.errors import RecordError, TableError, log, subject
+from nokv.tables.history import RELEASES_MAX, History, StoredType, Suspect
+from nokv.tables.inference import Inferred
+from nokv.tables.releases import compatibility
+from nokv.tables.releases.compatibility import IndexChange, Severity
+from nokv.tables.releases.rehearsal import Rehearsal
+from nokv.tables.releases.release import Release
+from nokv.tables.results import Difference, TablePlan
+
+R = TypeVar("R")
+
+EARLIER: Final = "beside an earlier release; call retire_other_releases() if it runs no longer"
+SUSPECTS_MAX: Final = 64
+"""Suspects that a table remembers. Each process reads their records once."""
+
+
+@dataclass(frozen=True)
+class Trial(Generic[R]):
+    """The findings about a release."""
+
+    release: Release[R]
+    rehearsal: Rehearsal[R]
+    inferred: Inferred
+    mismatches: dict[str, Difference]
+    """The first wrong entry of each index."""
+    suspects: list[Suspect]
+    duplicates: list[NokvError]
+    has_compared: bool
+    """Whether all unproved indexes were compared with the converted records."""
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether the indexes must be compared again when the unfinished builds and the conversion have ended."""
+        indexes = self.release.definition.indexes
+        is_building = any(indexes[name].state == "building" for name in self.release.changed_indexes)
+        return is_building or bool(self.wrong_indexes())
+
+    def admit(self, *, is_strict: bool) -> None:
+        """Judge a call of `create`. Failed records and obstacles are logged, or with `is_strict` refused."""
+        failures = list(self.rehearsal.failures.values())
+        if refusals := self._refusals():
+            raise refusals[0]
+        if failures and is_strict:
+            raise failures[0]
+        found = self._obstacles() if self.release.is_new else {}
+        if obstacles := [text for text, severity in found.items() if severity >= Severity.WARNING]:
+            text = f"cannot serve this release beside the previous release: {'; '.join(obstacles)}"
+            if is_strict and Severity.STOPS in found.values():
+                raise TableError(text, table=self._table)
+            log.warning("%s %s", subject(self._table), text)
+        for to in sorted(self.inferred.reconfigured):
+            log.warning("the migration to version %d gives other results, because a variable has changed", to)
+        if failures:
+            log.warning("%d records fail in this release, such as: %s", self.rehearsal.failed, failures[0])
+
+    def admit_migration(self) -> None:
+        """Judge a call of `migrate`. A migration that has begun may continue despite wrong records and entries,
+        because the conversion names these records and corrects these entries."""
+        errors = self._wrong_migrations()
+        if self.release.is_newer:
+            errors = [*self.rehearsal.failures.values(), *errors, *self.wrong_indexes(), *self.duplicates]
+        if errors:
+            raise errors[0]
+
+    def report(self) -> TablePlan:
+        """The result of `plan`."""
+        return TablePlan(
+            self._table,
+            records=self.rehearsal.records,
+            to_convert=self.rehearsal.older,
+            builds=tuple(self.release.added),
+            waiting=self.release.waiting,
+            failed=self.rehearsal.failed,
+            failures={key: str(error) for key, error in self.rehearsal.failures.items()},
+            refusals=tuple(map(str, self._refusals())),
+            obstacles=tuple(self._obstacles()),
+        )
+
+    def recorded(self, history: History, definition: Definition, now_ts: int) -> tuple[History, Definition]:
+        """The history with this release. The definition changes if running programs must read the history again."""
+        release = self.release
+        changed = list(self.inferred.changed_indexes)
+        searched = {release.schema.versions.newest: changed} if changed else {}
+        findings = History(pinned=list(release.changed_defaults), searched=searched, suspects=self.suspects)
+        after = history.with_findings_of(findings)
+        if (after.pinned, after.searched) != (history.pinned, history.searched):
+            definition = structs.replace(definition, created_ts=now_ts)
+        after = structs.replace(
+            after.with_identities(self.inferred.identities, definition.oldest),
+            suspects=[one for one in after.suspects if one.version > definition.oldest][-SUSPECTS_MAX:],
+            is_complete=history.is_complete or not release.definition.created_ts,
+        )
+        if not self.is_provisional:
+            after = self._as_passed(after, definition)
+        return after.after_start(release.schema.records.stored_type), definition
+
+    def _as_passed(self, history: History, definition: Definition) -> History:
+        """The history that spares the next start of this release the reading of the records."""
+        release = self.release
+        passed = [] if self.inferred.edited else history.passed.copy()
+        passed.append(release.fingerprint(definition))
+        if self.has_compared and (release.doubtful or release.schema.index_codes):
+            passed.append(release.code_fingerprint(definition))
+        known = history.index_codes | release.schema.index_codes
+        codes = {name: code for name, code in known.items() if name in definition.maintained}
+        return structs.replace(history, passed=list(dict.fromkeys(passed))[-2 * RELEASES_MAX :], index_codes=codes)
+
+    @property
+    def _table(self) -> str:
+        return self.release.schema.layout.name
+
+    # ---- refusals ---------------------------------------------------------------------------------------------------
+
+    def wrong_indexes(self) -> list[NokvError]:
+        """The errors for the indexes that the release declares or converts, and whose entries it does not compute."""
+        errors: list[NokvError] = []
+        for name, first in self.mismatches.items():
+            if self.rehearsal.older or name in self.release.schema.indexes:
+                text = (
+                    f"disagrees with this program about the record {first.key!r} under the value {first.detail}, "
+                    "because a migration, default or function has changed it: drop the index, or add a reversible "
+                    "migration and declare the index under a new name"
+                )
+                errors.append(TableError(text, table=self._table, index=name))
+        return errors
+
+    def _wrong_migrations(self) -> list[NokvError]:
+        rehearsal = self.rehearsal
+        errors = rehearsal.moved.copy()
+        fails_for_all = rehearsal.older and rehearsal.unknown is None
+        if self.release.is_newer and fails_for_all:
+            errors += [error for error in rehearsal.failures.values() if isinstance(error, RecordError)][:1]
+        if self.release.is_newer and rehearsal.unknown:
+            names = ", ".join(sorted(rehearsal.unknown))
+            text = f"has stored fields that the record type lacks after the migrations ({names}): rename or remove them"
+            errors.append(TableError(f"{text} in a migration, by their stored names", table=self._table))
+        for to in sorted(self.inferred.edited):
+            if to <= rehearsal.highest:
+                text = f"has run a migration to version {to} with other results: restore it, and add a new version"
+                errors.append(TableError(text, table=self._table, code="version"))
+        return errors
+
+    def _refusals(self) -> list[NokvError]:
+        errors = self._wrong_migrations() + self.wrong_indexes()
+        if not errors and self.release.is_new:
+            for name, text in self.inferred.renamed_values.items():
+                errors.append(TableError(f"{text}: declare the index under a new name", table=self._table, index=name))
+        return errors + self.duplicates
+
+    # ---- obstacles --------------------------------------------------------------------------------------------------
+
+    def _obstacles(self) -> dict[str, Severity]:
+        found = dict(self.rehearsal.obstacles.values())
+        for error in self.release.write_errors:
+            found[f"this release cannot write, because {error}"] = Severity.RISK
+        return found | self._by_rules() | dict.fromkeys(self._by_records(), Severity.STOPS)
+
+    def _by_records(self) -> Iterator[str]:
+        for name, is_stored in self.rehearsal.renamed.items():
+            if not is_stored and not any(name in one.fields for one in self.release.history.types):
+                yield f"no record has the field {name!r} of a Rename, so the name may be mistyped"
+        for name, text in self.inferred.changed_indexes.items():
+            yield f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"
+        for name in sorted(self.mismatches.keys() - self.release.schema.indexes.keys()):
+            yield f"this release computes other entries for the index {name!r}, which it does not declare"
+        if count := self.rehearsal.unstable:
+            yield f"a migration gives {count:,} records other values in each read, so they need migrate()"
+
+    def _by_rules(self) -> dict[str, Severity]:
+        """The obstacles of all stored releases that may still run. A program need not retire a release, so only the
+        release that has called `create` last can stop this release."""
+        history = self.release.history
+        if not self.release.definition.created_ts:
+            return {}
+        found: dict[str, Severity] = {}
+        earlier: dict[str, Severity] = {}
+        for other in history.running(self.release.definition.version):
+            obstacles = self._obstacles_with(other)
+            if not other.fields or other is history.types[history.latest]:
+                found |= obstacles
+            elif other.state == "restarted" or other is history.types[-1]:
+                found = {text: min(severity, Severity.WARNING) for text, severity in obstacles.items()} | found
+            else:
+                earlier |= obstacles
+        return found | {f"{text} ({EARLIER})": Severity.RISK for text in earlier if text not in found}
+
+    def _obstacles_with(self, other: StoredType) -> dict[str, Severity]:
+        own = self.release.schema.records.stored_type
+        if other.version > own.version:
+            steps = [other.steps.get(to) for to in range(own.version + 1, other.version + 1)]
+            return compatibility.obstacles(own, other, list(filter(None, steps))) if all(steps) else {}
+        between = [step for to, step in own.steps.items() if to > other.version]
+        indexes = list(self._index_changes(is_typed=bool(other.fields) or not self.release.history.types))
+        risks = compatibility.obstacles(other, own, self.inferred.steps_between(other, own))
+        return dict.fromkeys(risks, Severity.RISK) | compatibility.obstacles(other, own, between, indexes)
+
+    def _index_changes(self, *, is_typed: bool) -> Iterator[IndexChange]:
+        schema = self.release.schema
+        definition = self.release.definition
+        if self.release.is_newer:
+            for name in sorted(schema.searched(definition, History()) - schema.replaced(definition).keys()):
+                yield IndexChange(name, has_changed_field=True)
+        has_local = any(index.local for index in definition.indexes.values())
+        for name in self.release.added:
+            index = schema.indexes[name].definition
+            fields = {field: schema.stored_field(field, each) for field, each in index.used_fields.items()}
+            opaque = [one.path or field for field, one in fields.items() if not one.readable().read_as]
+            yield IndexChange(
+                name,
+                is_first_local=index.local and not has_local,
+                needs_function=index.needs_function,
+                opaque_fields=tuple(opaque if is_typed and schema.records.stored_type.fields else ()),
+            )

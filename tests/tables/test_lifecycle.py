@@ -1,0 +1,213 @@
+"""A table goes through releases, migrations and jobs, and is compared with SQLite after each step.
+
+Version 2 stores prices in cents; SQLite has euros. Releases differ in the declaration of that migration, in the name of
+the price index, and in the function of a unique index. Releases with different functions replace each other, because
+only `Index(version=)` can stop a running program. All other releases run side by side.
+"""
+
+import sqlite3
+from collections import Counter
+from contextlib import closing, suppress
+from random import Random
+from typing import NamedTuple
+
+import pytest
+from msgspec import Struct, structs
+
+import nokv
+from nokv.tables import jobs
+from nokv.tables._sync import batches, samples
+from nokv.tables.releases.release import Release as JudgedRelease
+from nokv.testing import MemoryClient
+
+
+class Row(Struct):
+    shop: str
+    id: int
+    email: str
+    price: int
+    day: int
+    marks: int = 0
+
+
+def to_cents(row):
+    row["price"] *= 100
+
+
+def to_euros(row):
+    row["price"] //= 100
+
+
+FUNCTIONS = {"email": lambda row: row.email, "lower(email)": lambda row: row.email.lower()}
+CHANGES = {"declared": ("price",), "undeclared": None, "wrong": ("marks",)}
+REFUSALS = (nokv.TableError, nokv.RecordError, nokv.UniqueError)
+
+
+class CrashError(Exception):
+    pass
+
+
+class Release(NamedTuple):
+    function: str = "email"
+    migration: str = ""
+    price_index: str = "price"
+
+    @property
+    def scale(self):
+        return 100 if self.migration else 1
+
+    def table(self, db):
+        indexes = {
+            "email": nokv.Index(FUNCTIONS[self.function], unique=True),
+            "day": nokv.Index("day"),
+            self.price_index: nokv.Index("shop", "price", local=True),
+        }
+        steps = {2: nokv.Migration(to_cents, to_euros, changes=CHANGES[self.migration])} if self.migration else {}
+        return nokv.Table(db, "t", nokv.Json(Row), key=("shop", "id"), indexes=indexes, migrations=steps)
+
+
+class Lifecycle:
+    def __init__(self, db, sql, random, seen):
+        self.db = db
+        self.sql = sql
+        self.random = random
+        self.seen = seen
+        self.is_misdeclared = False
+        sql.execute("CREATE TABLE t (shop, id, email, price, day, marks, PRIMARY KEY (shop, id))")
+        self.running = {Release(): Release().table(db)}
+        self.running[Release()].create()
+        for _ in range(12):
+            self.put()
+
+    def any_process(self):
+        return self.random.choice(list(self.running.items()))
+
+    def maybe_crash(self, _progress):
+        if self.random.random() < 0.2:
+            raise CrashError
+
+    def start(self):
+        migration = self.random.choice(["", *CHANGES])
+        name = self.random.choice(["price", "cents", "cents"]) if migration else "price"
+        release = Release(self.random.choice(list(FUNCTIONS)), migration, name)
+        table = release.table(self.db)
+        self.is_misdeclared |= migration == "wrong"
+        others = {other: one for other, one in self.running.items() if other.function == release.function}
+        table.create(on_progress=self.maybe_crash if others else None)
+        self.running = others | {release: table}
+
+    def migrate(self):
+        release, table = self.any_process()
+        table.migrate(on_progress=self.maybe_crash)
+        self.is_misdeclared &= not release.migration
+        self.seen[f"migrated {release.migration}"] += 1
+
+    def rebuild(self):
+        _, table = self.any_process()
+        table.drop_index("day")
+        table.create(on_progress=self.maybe_crash)
+
+    def put(self):
+        release, table = self.any_process()
+        random = self.random
+        email = f"{random.randrange(20)}{random.choice('aaaaaaaA')}"
+        row = Row(random.choice("ab"), random.randrange(8), email, random.randrange(3), random.randrange(10))
+        with suppress(nokv.UniqueError):
+            table.put(structs.replace(row, price=row.price * release.scale))
+            self.sql.execute("REPLACE INTO t VALUES (?, ?, ?, ?, ?, ?)", structs.astuple(row))
+            same = f"SELECT count(*) FROM t WHERE {release.function} = ?"
+            assert self.sql.execute(same, [FUNCTIONS[release.function](row)]).fetchone() == (1,)
+
+    def job(self):
+        """Calls of one job with changing ranges. The update moves records within the selecting index."""
+        release, table = self.any_process()
+        random = self.random
+        deletes = random.random() < 0.25
+        table.forget_job("job")
+        before = {(row.shop, row.id): row for row in self.rows(release)}
+        start = random.randrange(5)
+        first = range(start, start + (2 if deletes else 6))
+        ranges = [first, *(range(start + random.randint(-1, 1), start + random.randint(2, 7)) for _ in range(2)), first]
+
+        def mark(row):
+            return structs.replace(row, day=(row.day + 3) % 10, marks=row.marks + 1)
+
+        handled = set()
+        for days in ranges:
+            selection = table.find("day", start=days.start, end=days.stop)
+            options = {"job": "job", "on_progress": self.maybe_crash}
+            count = None
+            with suppress(CrashError, *REFUSALS):
+                count = selection.delete(**options) if deletes else selection.update(mark, **options)
+            now = {(row.shop, row.id): row for row in table.scan()}
+            for key, row in before.items():
+                if key in handled or now.get(key) != row:
+                    assert now.get(key) == (None if deletes else mark(row))
+                    assert key in handled or row.day in days
+                    handled.add(key)
+                elif count is not None and row.day in days:
+                    assert not deletes and row.day not in first  # an update only warns about an added range
+            assert count in (None, len(handled))
+            if "job" not in table.jobs():
+                break
+        change = "DELETE FROM t" if deletes else "UPDATE t SET day = (day + 3) % 10, marks = marks + 1"
+        self.sql.executemany(f"{change} WHERE shop = ? AND id = ?", handled)
+
+    def rows(self, release, where="1", order="1"):
+        columns = f"shop, id, email, price * {release.scale}, day, marks"
+        return [Row(*row) for row in self.sql.execute(f"SELECT {columns} FROM t WHERE {where} ORDER BY {order}, 1, 2")]
+
+    def compare(self):
+        for release, table in self.running.items():
+            price = self.random.randrange(3)
+            lookups = [(table.find("day"), "1", "day")]
+            if not self.is_misdeclared:
+                by_price = table.find(release.price_index, "a", price * release.scale)
+                lookups.append((by_price, f"shop = 'a' AND price = {price}", "1"))
+            for row in self.rows(release, "email != lower(email)"):
+                value = FUNCTIONS[release.function](row)
+                lookups.append((table.find("email", value), f"{release.function} = '{value}'", "1"))
+            for selection, where, order in lookups:
+                self.seen["lookups"] += 1
+                with suppress(nokv.TableError):
+                    assert selection.all() == self.rows(release, where, order), (release, where)
+                    self.seen["answers"] += 1
+
+
+def run(seeds):
+    seen = Counter()
+    for seed in seeds:
+        with MemoryClient(regions=1) as db, closing(sqlite3.connect(":memory:")) as sql:
+            life = Lifecycle(db, sql, Random(seed), seen)
+            steps = [life.start, life.migrate, life.rebuild, life.put, life.job]
+            for step in life.random.choices(steps, [8, 3, 1, 6, 2], k=30):
+                print(seed, step.__name__, list(life.running))
+                with suppress(CrashError, *REFUSALS):
+                    step()
+                life.compare()
+    return seen
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch):
+    """Samples cover only a small part of the table, as they do in a large table."""
+    monkeypatch.setattr(batches, "BATCH_RECORDS", 3)
+    monkeypatch.setattr(jobs, "WINDOW_BYTES_MAX", 300)
+    monkeypatch.setattr(samples, "SAMPLE_ENTRIES", 1)
+    monkeypatch.setattr(samples, "SAMPLE_RECORDS", 1)
+
+
+@pytest.mark.parametrize("seeds", [8, pytest.param(400, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
+def test_every_lookup_is_right_or_raises_an_error(seeds):
+    seen = run(range(seeds))
+    assert seen["answers"] > seen["lookups"] / 2 and seen["migrated declared"] and seen["migrated undeclared"]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    "fault", [(JudgedRelease, "to_compare", set()), (samples, "check_suspects", print), (jobs.JobCall, "covers", bool)]
+)
+def test_the_lifecycle_finds_a_planted_fault(fault, monkeypatch):
+    monkeypatch.setattr(*fault)
+    with pytest.raises(AssertionError):
+        run(range(100))

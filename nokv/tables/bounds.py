@@ -60,6 +60,10 @@ class Selected(Struct, frozen=True):
     searched: KeyRange | None = None
     """For a SearchedOrder: the records that may have entries in the ranges."""
 
+    def has_keys_of(self, other: "Selected") -> bool:
+        """Whether both lookups read the same keys."""
+        return (self.base, self.ranges, self.searched) == (other.base, other.ranges, other.searched)
+
     def after(self, key: bytes | None, *, reverse: bool) -> list[KeyRange]:
         """The ranges that follow a key, or with None all ranges, in the order of a lookup."""
         ranges = self.ranges[::-1] if reverse else self.ranges

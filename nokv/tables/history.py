@@ -1,7 +1,7 @@
 """The history of a table: the releases that have called `create`. It is a stored format, which clients of 0.5 share.
 They remove the fields that they do not know when they write it."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from hashlib import blake2b
 from typing import Final, Literal, Self
@@ -57,6 +57,11 @@ class StoredType(Struct, frozen=True, omit_defaults=True):
     """A release is restarted if it has called `create` again after another release."""
     in_use: tuple[str, ...] = ()
     """The fields that a later release has lacked at this restart."""
+
+    def siblings(self, path: str) -> set[str]:
+        """The fields of the object to which a path belongs."""
+        owner = path.rpartition(".")[0]
+        return {other for other in self.fields if other.rpartition(".")[0] == owner}
 
     def has_paths_of(self, other: "StoredType") -> bool:
         """Whether both types have the same version and fields. 0.5 has not listed the fields of some classes, such
@@ -183,20 +188,22 @@ class History(Struct, frozen=True, omit_defaults=True):
 
     def removed_by(self, own: StoredType) -> set[str]:
         """The fields that a write of this type may erase: only retired or earlier releases have them."""
-        stored = {path for one in self.types for path in one.fields} - own.fields.keys()
+        lacking = {path for one in self.types for path in one.fields} - own.fields.keys()
         running = {path for one in self.types if one.state != "retired" for path in one.fields}
         in_use = {path for one in self.types for path in one.in_use}
-        return {*stored - running, *self._only_earlier(own, stored)} - in_use
+        return {path for path in lacking - in_use if path not in running or self._is_only_earlier(path, own)}
 
-    def _only_earlier(self, own: StoredType, paths: set[str]) -> Iterator[str]:
-        """An object that returns to an earlier form is a rollback. Before an incomplete history, there may have been a
-        form without any of the fields that have defaults."""
-        changed = [{path.rpartition(".")[0] for path in one.fields.keys() ^ own.fields} for one in self.types]
-        for path in paths:
-            at = next((at for at, objects in enumerate(changed) if path.rpartition(".")[0] not in objects), 0)
-            first = None if self.is_complete else self.types[0].fields.get(path)
-            if not any(path in one.fields for one in self.types[at:]) and (first is None or first.default is None):
-                yield path
+    def _is_only_earlier(self, path: str, own: StoredType) -> bool:
+        """Whether no release has had a field since its object first had the form that it has in `own`.
+
+        So an object that returns to an earlier form counts as a rollback, and keeps the later fields.
+        """
+        first = self.types[0].fields.get(path)
+        if not self.is_complete and first is not None and first.default is not None:
+            return False  # a forgotten release may have had the form of `own`
+        form = own.siblings(path)
+        since = next((at for at, one in enumerate(self.types) if one.siblings(path) == form), 0)
+        return not any(path in one.fields for one in self.types[since:])
 
     def encode(self) -> bytes:
         """The stored bytes. A client of 0.5 compares its type with the last one, and would misread the newer texts. So

@@ -171,6 +171,16 @@ def test_a_narrower_call_leaves_the_rest_to_the_wider_call(db, users):
     assert users.jobs()["older"].is_complete and len(list(db.scan(prefix=JOBS))) == 1
 
 
+def test_a_record_that_leaves_a_narrower_call_stays_in_the_job(users):
+    with pytest.raises(ZeroDivisionError):
+        users.find("place", "Oslo").update(older, job="older", on_progress=crash_after(4))
+
+    users.find("place", "Oslo", end=40).update(older, job="older", on_progress=lambda _: users.put(User(9, age=50)))
+
+    assert users.find("place", "Oslo").update(older, job="older") == COUNT
+    assert changes(users) == [1] * COUNT
+
+
 def test_a_forgotten_job_leaves_no_key_and_frees_its_name(db, users):
     with pytest.raises(ZeroDivisionError):
         users.scan().update(older, job="a", on_progress=crash_after(4))

@@ -89,7 +89,7 @@ async def define_and_build(
                 await _finish_drop(db, schema.layout, index)
             cleared.update(drops)
             continue
-        await record(db, trial, definition)
+        definition = await record(db, trial, definition)
         try:
             await _build_all(db, schema, definition, annex, on_progress)
         except TableError as error:

@@ -188,8 +188,9 @@ async def prepare(
         for indexer in prepared.doubtful:
             await samples.check_entries(tx, schema, indexer, ignored)
             await samples.check_suspects(tx, schema, indexer, suspects)
-        accepted.verified = prepared
-        schema.cache.unprepared_writes = 0
+        if suspects == prepared.suspects:  # this write may fail, and leave an ignored suspect as it is
+            accepted.verified = prepared
+            schema.cache.unprepared_writes = 0
     return prepared
 
 

@@ -230,8 +230,9 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         if window is None or not window.has(position):
             return _Cursor(position.records), False
         primaries, last = window.batch_after(position.last, size)
-        skipped = window.skipped.intersection(primaries)
-        done = await self._change.apply(tx, [primary for primary in primaries if primary not in skipped])
+        done = await self._change.apply(tx, [primary for primary in primaries if primary not in window.skipped])
+        # A record that has left the selection meanwhile may still lie in the range of the job.
+        skipped = set() if self._call.covers(position) else set(primaries) - done
         records = position.records + len(done)
         is_last = last == END and not await self._has_skipped(tx)
         await tx.write_many({skipped_key(self._skipped, primary): primary for primary in skipped})
@@ -246,10 +247,14 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
     async def _fill(self, db: AsyncClient, window: Window, position: BuildPosition) -> None:
         entries = self._entries
         counts_all = self._total is None
+
+        def skip_unreadable(error: RecordError) -> None:
+            window.add_skipped(error.key.removeprefix(entries.schema.layout.records))
+
         async with db.snapshot() as snapshot:
             await entries.visit(snapshot, lambda primary: window.add(primary) or counts_all, position.last)
             if not self._call.covers(position):
-                whole = EntryReader(entries.schema, entries.index, self._call.whole_bounds(position), entries.on_error)
+                whole = EntryReader(entries.schema, entries.index, self._call.whole_bounds(position), skip_unreadable)
                 await whole.visit(snapshot, window.add_skipped, position.last)
 
     async def _try_skipped(

@@ -137,7 +137,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
                 function is built again. False: such an index may stay dropped, or wait for `migrate`.
                 None: like True, but an index may wait for `migrate`, and a user who may only read starts without it.
             require_compatible: refuse a new release if its `plan` has failed records, or an obstacle that stops the
-                previous release or one that has restarted.
+                release that has called `create` last.
 
         Raises:
             TableError: the stored table or an index of the same name is different, a unique index is not enforced,

@@ -2,10 +2,12 @@
 
 from typing import Any, Final, TypeVar
 
+from msgspec import structs
+
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import NokvError
+from nokv.client.errors import NokvError, PermissionDeniedError
 from nokv.tables._async.builder import find_duplicates
 from nokv.tables._async.check import PAGE, compare
 from nokv.tables._async.walks import Walk
@@ -95,28 +97,33 @@ async def _find_suspects(view: AsyncReadable, release: Release[R], names: set[st
     ]
 
 
-async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> None:
-    """Store a release that has passed. A program without the right to write starts all the same."""
+async def record(db: AsyncClient, trial: Trial[R], definition: Definition) -> Definition:
+    """Store a release that has passed, and return the definition with its new `created_ts`. A program that cannot
+    write, for lack of the right or of disk space, starts all the same."""
     schema = trial.release.schema
     layout = schema.layout
 
-    async def store(tx: AsyncTxn) -> None:
+    async def store(tx: AsyncTxn) -> Definition:
         found = await tx.get_many([layout.definition, layout.history], isolation="serializable")
         before = layout.usable(found.get(layout.definition))
-        if (before.created_ts, before.version) == (definition.created_ts, definition.version):
-            history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
-            await tx.put(layout.history, history.encode())
-            if after != before:
-                await tx.put(layout.definition, after.encode())
+        if (before.created_ts, before.version) != (definition.created_ts, definition.version):
+            return definition  # the trial says nothing about the new indexes, so the next start repeats it
+        history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
+        await tx.put(layout.history, history.encode())
+        if after != before:
+            await tx.put(layout.definition, after.encode())
+        return structs.replace(definition, created_ts=after.created_ts)
 
     wanted, _definition = trial.recorded(trial.release.history, definition, 0)
     schema.cache.keep_findings(wanted)
     if wanted != trial.release.history:
         try:
-            await db.run(store)
+            definition = await db.run(store)
         except NokvError as error:
-            log.info("%s has not stored the record type of this program: %s", subject(layout.name), error)
+            report = log.info if isinstance(error, PermissionDeniedError) else log.warning
+            report("%s has not stored the record type of this program: %s", subject(layout.name), error)
         schema.cache.forget_derived()
+    return definition
 
 
 async def confirm(db: AsyncClient, schema: Schema[Any, R]) -> None:

@@ -82,7 +82,7 @@ def define_and_build(
                 _finish_drop(db, schema.layout, index)
             cleared.update(drops)
             continue
-        record(db, trial, definition)
+        definition = record(db, trial, definition)
         try:
             _build_all(db, schema, definition, annex, on_progress)
         except TableError as error:

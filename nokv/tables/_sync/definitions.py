@@ -168,8 +168,9 @@ def prepare(
         for indexer in prepared.doubtful:
             samples.check_entries(tx, schema, indexer, ignored)
             samples.check_suspects(tx, schema, indexer, suspects)
-        accepted.verified = prepared
-        schema.cache.unprepared_writes = 0
+        if suspects == prepared.suspects:  # this write may fail, and leave an ignored suspect as it is
+            accepted.verified = prepared
+            schema.cache.unprepared_writes = 0
     return prepared
 
 

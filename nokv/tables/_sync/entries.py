@@ -65,7 +65,7 @@ class EntryReader(Generic[R]):
             view.confirm(schema.layout.prefix)
         ranges = used.after(after, reverse=reverse)
         skips_gaps = used.has_gaps and (used.order.index.local or schema.cache.has_local_entries)
-        if (skips_gaps or len(ranges) > 1) and isinstance(view, Client):
+        if (skips_gaps or used.searched or len(ranges) > 1) and isinstance(view, Client):
             with view.snapshot() as snapshot:
                 return self.read(snapshot, after, limit, reverse=reverse)
         fetch = self._fetch_around_gaps if skips_gaps else self._fetch
@@ -76,7 +76,7 @@ class EntryReader(Generic[R]):
         if used.has_gaps and not skips_gaps and any(used.order.place.gap(pair.key) for pair in pairs):
             schema.cache.has_local_entries = True
             return self.read(view, after, limit, reverse=reverse)
-        if self.selected is not used and (self.selected.base, self.selected.ranges) != (used.base, used.ranges):
+        if self.selected is not used and not self.selected.has_keys_of(used):
             return self.read(view, after, limit, reverse=reverse)
 
         prefix = schema.layout.records
@@ -157,13 +157,12 @@ class EntryReader(Generic[R]):
         found, accepted = definitions.lookup(view, self.schema, dict.fromkeys(named))
         return pairs, found.values, accepted
 
-    def _first_computed(self, target: Target, ranges: list[KeyRange], limit: int, *, reverse: bool) -> list[Hit]:
+    def _first_computed(self, view: Target, ranges: list[KeyRange], limit: int, *, reverse: bool) -> list[Hit]:
         hits: list[Hit] = []
-        with one_snapshot(target) as view:
-            for hit in self._computed(view, ranges, b""):
-                insort(hits, hit)
-                if len(hits) > limit:
-                    del hits[0 if reverse else -1]
+        for hit in self._computed(view, ranges, b""):
+            insort(hits, hit)
+            if len(hits) > limit:
+                del hits[0 if reverse else -1]
         return hits[::-1] if reverse else hits
 
     def _computed(self, view: Target, ranges: list[KeyRange], above: bytes) -> Iterator[Hit]:

@@ -232,8 +232,9 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         if window is None or not window.has(position):
             return _Cursor(position.records), False
         primaries, last = window.batch_after(position.last, size)
-        skipped = window.skipped.intersection(primaries)
-        done = self._change.apply(tx, [primary for primary in primaries if primary not in skipped])
+        done = self._change.apply(tx, [primary for primary in primaries if primary not in window.skipped])
+        # A record that has left the selection meanwhile may still lie in the range of the job.
+        skipped = set() if self._call.covers(position) else set(primaries) - done
         records = position.records + len(done)
         is_last = last == END and not self._has_skipped(tx)
         tx.write_many({skipped_key(self._skipped, primary): primary for primary in skipped})
@@ -248,10 +249,14 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
     def _fill(self, db: Client, window: Window, position: BuildPosition) -> None:
         entries = self._entries
         counts_all = self._total is None
+
+        def skip_unreadable(error: RecordError) -> None:
+            window.add_skipped(error.key.removeprefix(entries.schema.layout.records))
+
         with db.snapshot() as snapshot:
             entries.visit(snapshot, lambda primary: window.add(primary) or counts_all, position.last)
             if not self._call.covers(position):
-                whole = EntryReader(entries.schema, entries.index, self._call.whole_bounds(position), entries.on_error)
+                whole = EntryReader(entries.schema, entries.index, self._call.whole_bounds(position), skip_unreadable)
                 whole.visit(snapshot, window.add_skipped, position.last)
 
     def _try_skipped(

@@ -101,7 +101,10 @@ class Enclosing(Protocol):
 class Admission(Protocol):
     """The queue of new calls. See connections/async_admission.py."""
 
-    def note_failure(self, error: NokvError, weight: int) -> None:
+    def note_success(self, call: "CallContext") -> None:
+        """Record the duration of a call."""
+
+    def note_failure(self, call: "CallContext", error: NokvError) -> None:
         """Record the error of a call, and name an overload in it."""
 
     def is_open(self, now: float, weight: int) -> bool:
@@ -288,7 +291,9 @@ class CallContext:
         if isinstance(error, NokvError):
             self.failed(error)
             if self._admission is not None:
-                self._admission.note_failure(error, self.weight)
+                self._admission.note_failure(self, error)
+        elif error is None and self._admission is not None:
+            self._admission.note_success(self)
         for hook in self._hooks:
             hook.end(self.name, self._last_now - self.started, error, trace_text(self.trace))
 

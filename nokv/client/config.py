@@ -36,6 +36,7 @@ from nokv.settings.units import UnitError, parse_duration
 
 URL_DEFAULT: Final = "nokv://127.0.0.1:6658"
 PORT_DEFAULT: Final = 6658
+CALL_WINDOW_DEFAULT: Final = 1024
 SERVER_KEY_CHARS: Final = 40
 """Length of a CURVE public key in Z85."""
 
@@ -75,8 +76,10 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """CURVE public key of each seed, if their keys differ."""
     reserve_timeout: float | None = None
     """Seconds for which one attempt of a transaction may make writers of its keys wait. None: until it ends."""
-    call_window: int = 1024
+    call_window: int = CALL_WINDOW_DEFAULT
     """Calls of an asynchronous client that begin at once. Further ones wait while these are slow. 0: none waits."""
+    keeps_call_window: bool = False
+    """Whether the default `call_window` applies also while calls time out, as every other value does."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that a bad value is reported where it is given."""
@@ -140,14 +143,21 @@ def config_of(
     if "server_key" in arguments:
         arguments["seed_keys"] = ()
     if isinstance(url, ClientConfig):
-        return structs.replace(url, **arguments)
+        return structs.replace(url, **_with_kept_window(arguments))
     if url is None:
         url = environ.get("NOKV_URL") or ("" if "topology" in arguments else URL_DEFAULT)
     if not isinstance(url, str):
         raise TypeError(f"the URL must be a str or a ClientConfig, not {type(url).__name__}")
     fields: dict[str, object] = parse_url(url) if url else {}
-    fields.update(arguments)
+    fields = _with_kept_window(fields | arguments)
     return ClientConfig(**fields)  # type: ignore[arg-type]  # names and types are those of the two sources
+
+
+def _with_kept_window(fields: dict[str, object]) -> dict[str, object]:
+    """Distinguish an explicit `call_window` from the equal default."""
+    if fields.get("call_window") == CALL_WINDOW_DEFAULT:
+        return fields | {"keeps_call_window": True}
+    return fields
 
 
 def parse_url(url: str) -> dict[str, object]:

@@ -1,15 +1,13 @@
 """Lets new calls and transactions of an asynchronous client wait while the begun ones are slow. Otherwise thousands
 would advance together, and all would time out before their ends. ops/bench/overload.py measures it.
 
-- At most a *window* of calls is in flight. The window grows while the calls are fast, or their rate grows.
+- At most a window of calls is in flight (call_window.py).
 - A transaction counts only while it has a call in flight. So transactions that wait for each other hold no places.
   Nor does a call that waits for a lock, a leader or a connection.
 - Calls inside a transaction, and renewals in the background, never wait.
-- A call is *late* if its time would not suffice any more. It fails without any effect.
 - Calls begin in their order, but one with less than the usual time goes ahead by the difference.
-- While more calls wait than can finish, they need twice the time. Otherwise every call would begin with just enough
-  time, and the smallest delay would leave its outcome unknown.
-- While other calls can still finish, late calls fail at a limited rate, because each error takes CPU time.
+- A call is refused when its time no longer suffices, and at the latest at its deadline. So the queue holds at most the
+  calls of one timeout. A refusal on arrival would fail bursts that a growing window can finish.
 """
 
 import asyncio
@@ -17,28 +15,23 @@ import math
 from bisect import insort
 from collections import deque
 from contextvars import ContextVar
+from heapq import heappop, heappush
+from itertools import count
 from operator import attrgetter
 from typing import Final, NamedTuple, cast
 from weakref import ref
 
-from nokv.client.call_context import ATTEMPT_S, CallContext, Enclosing
-from nokv.client.config import ClientConfig
+from nokv.client.call_context import ATTEMPT_S, CLOCK_S, CallContext, Enclosing
+from nokv.client.config import CALL_WINDOW_DEFAULT, ClientConfig
 from nokv.client.connections.async_net import AsyncNet, settle
+from nokv.client.connections.call_window import RESTART_SIZE, CallWindow, Congestion
 from nokv.client.connections.forks import Forkable
-from nokv.client.errors import BusyError, NokvError, TimeoutError
+from nokv.client.errors import BusyError, LockedError, NokvError, TimeoutError
 from nokv.client.hooks import in_background
 
 TICK_S: Final = 0.001
-TARGET_PART: Final = 1 / 24
-"""The part of its timeout that a begun call should take."""
-NOISE_FACTOR: Final = 1.3
-"""Rates that differ by less count as equal."""
 WINDOW_LIFE_S: Final = 1.0
-"""How long a grown window applies after the last wait. Later calls may cost more."""
-REFUSALS_PER_S: Final = 1000
-"""Late calls that fail beside busy ones, and one more for each two places that become free. Each takes about 50 µs."""
-REFUSALS_MAX: Final = 1024
-"""Refusals in one iteration of the loop."""
+"""How long an adapted window applies after the last wait. Later calls may have another cost."""
 
 _LOADS: Final = (type(None), BusyError)
 """The last failures of calls that load the cluster, and wait for nothing else."""
@@ -46,143 +39,166 @@ _enclosing: Final[ContextVar["ref[Enclosing] | None"]] = ContextVar("nokv_transa
 
 
 class _Waiter(NamedTuple):
-    """A call in the queue, which is ordered by `rank`."""
+    """A call in the queue, which is ordered by `rank`. Waiters compare by their deadlines."""
 
-    rank: float
     deadline: float
+    number: int
+    rank: float
     timeout_s: float
     weight: int
     turn: asyncio.Future[bool]
-
-
-class Window:
-    """The number of calls that may be in flight. It changes each time that many calls have ended."""
-
-    def __init__(self, size: int, minimum: int, now: float) -> None:
-        self.size, self._minimum = size, minimum
-        self.call_s: float | None = None
-        """The last duration of calls, by Little's law."""
-        self.rate = math.inf
-        """The places that become free in a second."""
-        self._shortest_s, self._best_rate = math.inf, 0.0
-        self.begin_period(now)
-
-    def begin_period(self, now: float) -> None:
-        """Begin to count the calls that end."""
-        self._since_s, self._ended = now, 0
-
-    def add_ended(self, calls: int, timeout_s: float, now: float) -> None:
-        """Adapt the size. A distant cluster is slow with any window, so it also grows while the rate does."""
-        self._ended += calls
-        if self._ended >= self.size and now > self._since_s:
-            self.rate = self._ended / (now - self._since_s)
-            self.call_s = self.size / self.rate
-            self._shortest_s = min(self._shortest_s, self.call_s)
-            factor = max(TARGET_PART * timeout_s, self._shortest_s) / self.call_s
-            if self.rate > NOISE_FACTOR * self._best_rate:
-                factor, self._best_rate = 2, self.rate
-            self.size = max(self._minimum, int(self.size * min(2.0, factor)))
-            self.begin_period(now)
-
-    def needed_s(self, timeout_s: float) -> float:
-        """The time that a call must have left to begin."""
-        return timeout_s / 4 if self.call_s is None else min(timeout_s / 3, 3 * self.call_s)
 
 
 class AsyncAdmission(Forkable):
     """The queue of one client."""
 
     def __init__(self, net: AsyncNet, config: ClientConfig) -> None:
-        self._net, self._minimum, self._usual_s = net, config.call_window, min(config.timeout, config.txn_timeout)
+        self._net = net
+        self._initial_size = config.call_window
+        self._may_restart = config.call_window == CALL_WINDOW_DEFAULT and not config.keeps_call_window
+        self._usual_s = min(config.timeout, config.txn_timeout)
+        self._numbers = count()
         self.begin_anew()
         net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable."""
         self._waiting: deque[_Waiter] = deque()
-        self._late: deque[asyncio.Future[bool]] = deque()
-        self._window = Window(self._minimum, self._minimum, 0.0)
-        self._begun, self._timeout_s, self._tick_s = 0, 0.0, -math.inf
-        """At the last tick: the places of the begun calls, the timeout of the last one, and the time."""
+        self._deadlines: list[_Waiter] = []
+        """The same waiters as a heap. Both collections drop an ended waiter when it comes first."""
         self._failure: NokvError | None = None
         """Why most begun calls have made no progress at some time since the first call began to wait."""
+        self._congestion = Congestion()
+        self._reset_window(0.0)
+
+        # At the last tick
+        self._tick_s = -math.inf
+        self._begun_places = 0
+        self._last_timeout_s = 0.0
 
     def is_open(self, now: float, weight: int) -> bool:
         """Whether a new call may begin without `wait`."""
-        size = self._window.size if now < self._tick_s + WINDOW_LIFE_S else self._minimum
-        if (len(self._net.calls) * weight < size and not self._waiting) or in_background.get():
-            return True
-        return (enclosing := _enclosing.get()) is not None and (tx := enclosing()) is not None and tx.outcome == "open"
+        if not self._waiting:
+            if self._window_until is not None and now >= self._window_until:
+                self._reset_window(now)
+            if len(self._net.calls) * weight < self._window.size:
+                return True
+        return in_background.get() or _is_in_transaction()
 
     def enter_transaction(self, tx: Enclosing) -> None:
         """Let the further calls of the current task begin at once, until the transaction ends."""
-        if (enclosing := _enclosing.get()) is None or (outer := enclosing()) is None or outer.outcome != "open":
+        if not _is_in_transaction():
             _enclosing.set(ref(tx))
 
     async def wait(self, deadline: float, weight: int) -> float:
         """Wait for the turn of a new call, and return the time. Raises TimeoutError."""
-        loop, calls = self._net.loop, self._net.calls
-        now, turn, ahead = loop.time(), loop.create_future(), len(calls) + len(self._waiting) + len(self._late)
-        if self not in calls:
-            self._begun, self._tick_s, self._failure = sum([call.weight for call in self._calls()]), now, None
-            self._window = Window(max(self._minimum, min(self._window.size, self._begun)), self._minimum, now)
-            calls[self] = 0  # closing waits for the queue
-            loop.call_soon(self._tick)
-        waiter = _Waiter(min(deadline, now + self._usual_s), deadline, deadline - now, weight, turn)
-        if self._waiting and waiter.rank < self._waiting[-1].rank:
+        loop = self._net.loop
+        now = loop.time()
+        ahead = len(self._net.calls) + len(self._waiting)
+        if self not in self._net.calls:
+            self._start_ticks(now)
+        rank = min(deadline, now + self._usual_s)
+        waiter = _Waiter(deadline, next(self._numbers), rank, deadline - now, weight, loop.create_future())
+        heappush(self._deadlines, waiter)
+        if self._waiting and rank < self._waiting[-1].rank:
             insort(self._waiting, waiter, key=attrgetter("rank"))
         else:
             self._waiting.append(waiter)
-        if not await turn:
+        if not await waiter.turn:
             text = f"the client is overloaded, so the call was not begun: {ahead:,} others came first"
             remedy = f"Their last failure: {self._failure}" if self._failure else "Make fewer calls at the same time"
             raise TimeoutError(f"{text}. {remedy}", code="overloaded")
         return self._tick_s
 
-    def note_failure(self, error: NokvError, weight: int) -> None:
-        """Record the error of a call. Its end says nothing about the duration of calls."""
-        if self in self._net.calls and error.code != "overloaded":
-            self._begun -= weight
+    def note_success(self, call: CallContext) -> None:
+        """Record the duration of a call. A "begin" asks only the oracle, which is fast beside overloaded workers."""
+        allowed_s = call.deadline - call.admitted_s
+        if allowed_s > 0 and call.name != "begin" and not _has_met_lock(call):
+            self._congestion.add_answer((self._net.now() - call.admitted_s) / allowed_s, call.weight)
+
+    def note_failure(self, call: CallContext, error: NokvError) -> None:
+        """Record the error of a call, and name an overload in it."""
+        if error.code == "overloaded":
+            return
+        if self in self._net.calls:
+            self._begun_places -= call.weight  # its end says nothing about the duration of calls
             if error.code in ("timeout", "unavailable", "max_inflight"):
                 error.args = (f"{error}; the client is overloaded with further calls", *error.args[1:])
+        now = self._net.now()
+        is_timeout = now + CLOCK_S >= call.deadline and error.code != "unavailable" and not _has_met_lock(call)
+        if is_timeout and self._may_restart and self._congestion.add_timeout(call.weight):
+            self._window = CallWindow(RESTART_SIZE, RESTART_SIZE, now, is_restarted=True)
+            self._keep_window(now + self._usual_s)  # the failed callers may pause before they return
+
+    def _reset_window(self, now: float) -> None:
+        self._window = CallWindow(self._initial_size, self._initial_size, now)
+        self._window_until: float | None = None
+
+    def _keep_window(self, until: float) -> None:
+        self._window_until = max(until, self._window_until or until)
 
     def _calls(self) -> list[CallContext]:
         return cast("list[CallContext]", [call for call in self._net.calls if call is not self])
 
+    def _start_ticks(self, now: float) -> None:
+        self._begun_places = sum([call.weight for call in self._calls()])
+        self._failure = None
+        last = self._window
+        self._window = CallWindow(min(last.size, self._begun_places), last.floor, now, is_restarted=last.is_restarted)
+        self._net.calls[self] = 0  # closing waits for the queue
+        self._net.loop.call_soon(self._tick)
+
     def _tick(self) -> None:
-        net, now, calls = self._net, self._net.now(), self._calls()
-        stuck_s, begun = now - max(ATTEMPT_S, self._timeout_s / 4), sum([call.weight for call in calls])
-        in_flight = sum([one.weight for one in calls if one.admitted_s > stuck_s and isinstance(one.last, _LOADS)])
-        if 2 * in_flight < begun:  # an outage says nothing about the duration of calls
-            self._window.begin_period(now)
+        now = self._net.now()
+        calls = self._calls()
+        window = self._window
+        begun = sum([call.weight for call in calls])
+        in_flight = self._held_places(calls, now)
+        is_blocked = 2 * in_flight < begun
+        if is_blocked:
             self._failure = next(filter(None, (call.last for call in calls)), None)
+        # Neither an outage nor the calls from before a restart tell the duration of calls with this window.
+        is_misleading = in_flight > 2 * window.size if window.is_restarted else is_blocked
+        if is_misleading:
+            window.begin_round(now)
         else:
-            self._window.add_ended(self._begun - begun, self._timeout_s, now)
-        admitted = self._admit(math.inf if net.is_closed else self._window.size - in_flight, now)
-        refusals = REFUSALS_MAX
-        if self._waiting or 8 * (in_flight + admitted) > self._minimum:  # other calls can still finish
-            earned = int((now - self._tick_s) * REFUSALS_PER_S) + (self._begun - begun) // 2 + 1
-            refusals = min(earned, REFUSALS_MAX // 4)
-        for _ in range(min(len(self._late), refusals)):
-            settle(self._late.popleft(), False)
-        self._begun, self._tick_s = begun + admitted, now
-        net.loop.call_later(TICK_S, self._tick if self._waiting or self._late else self._leave)
+            window.add_freed(self._begun_places - begun, self._last_timeout_s, now)
+        self._begun_places = begun + self._admit(math.inf if self._net.is_closed else window.size - in_flight, now)
+        self._refuse_expired(now)
+        self._tick_s = now
+        self._keep_window(now + WINDOW_LIFE_S)
+        self._net.loop.call_later(TICK_S, self._tick if self._waiting else self._leave)
+
+    def _held_places(self, calls: list[CallContext], now: float) -> int:
+        """The places of the calls that load the cluster. Under overload, an unanswered call is one of them."""
+        if self._window.is_restarted and self._congestion.is_slow:
+            return sum([call.weight for call in calls if not _has_met_lock(call)])
+        stuck_s = now - max(ATTEMPT_S, self._last_timeout_s / 4)
+        return sum([call.weight for call in calls if call.admitted_s > stuck_s and isinstance(call.last, _LOADS)])
 
     def _admit(self, places: float, now: float) -> int:
-        """Set the late calls aside, and begin others. Returns the places that these take."""
-        waiting, admitted, window = self._waiting, 0, self._window
-        capacity = (waiting[-1].deadline - now) * window.rate / waiting[-1].weight if waiting else 0
+        """Begin the first calls, or refuse them if their time does not suffice. Returns the places that they take."""
+        waiting = self._waiting
+        capacity = (waiting[-1].deadline - now) * self._window.rate / waiting[-1].weight
+        admitted = 0
         while waiting:
-            first, margin = waiting[0], 2 if len(waiting) > capacity else 1
-            if now + margin * window.needed_s(first.timeout_s) > first.deadline:
-                self._late.append(first.turn)
+            first = waiting[0]
+            if now + self._window.needed_s(first.timeout_s, has_backlog=len(waiting) > capacity) > first.deadline:
+                settle(first.turn, False)
             elif admitted >= places:
                 break
             elif not first.turn.done():
-                admitted, self._timeout_s = admitted + first.weight, first.timeout_s
+                admitted += first.weight
+                self._last_timeout_s = first.timeout_s
                 first.turn.set_result(True)
             waiting.popleft()
         return admitted
+
+    def _refuse_expired(self, now: float) -> None:
+        """End the calls whose deadline has passed behind a call with more time."""
+        deadlines = self._deadlines
+        while deadlines and (deadlines[0].deadline <= now or deadlines[0].turn.done()):
+            settle(heappop(deadlines).turn, False)
 
     def _leave(self) -> None:
         """Runs after the last calls have begun."""
@@ -191,6 +207,17 @@ class AsyncAdmission(Forkable):
         else:
             del self._net.calls[self]
             self._net.call_ended()
+
+
+def _is_in_transaction() -> bool:
+    enclosing = _enclosing.get()
+    tx = None if enclosing is None else enclosing()
+    return tx is not None and tx.outcome == "open"
+
+
+def _has_met_lock(call: CallContext) -> bool:
+    """Whether the call has waited for another transaction, so that its duration says nothing about the load."""
+    return call.admitted_s == -math.inf or isinstance(call.last, LockedError)
 
 
 def admission_of(net: AsyncNet, config: ClientConfig) -> AsyncAdmission | None:

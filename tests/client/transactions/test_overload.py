@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
@@ -168,3 +169,89 @@ async def test_the_first_concurrent_inserts_of_a_table_share_their_preparation()
         await asyncio.gather(*(table.insert({"id": number, "n": number}) for number in range(300)))
 
     assert operations.pop("commit") == 300 and operations.total() < 15
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def commits_per_s(db, tasks, seconds):
+    """The rate of tasks that repeat a transaction with 60 ms of CPU time."""
+
+    async def work(tx, key):
+        await write(tx, key)
+        asyncio.get_running_loop().clock.now += 0.06
+
+    async def repeat(key):
+        commits = 0
+        while now() < began + seconds:
+            with suppress(nokv.NokvError):
+                await db.run(work, key)
+                commits += 1
+        return commits
+
+    began = now()
+    return sum(await asyncio.gather(*map(repeat, KEYS[:tasks]))) / (now() - began)
+
+
+async def burst_s(sim, db):
+    """The duration of 1,000 concurrent reads, if a round trip takes 0.1 s."""
+    sim.net.reply_s = 0.1
+    began = now()
+    await asyncio.gather(*map(db.get, KEYS))
+    return now() - began
+
+
+@pytest.mark.parametrize("tasks", [200, 600])
+def test_the_window_is_small_for_as_long_as_an_overload_lasts(sim, tasks):
+    async def scenario():
+        async with sim.client() as db:
+            assert await commits_per_s(db, tasks, 60) > 0.7 / 0.06
+            await asyncio.sleep(2)
+            assert await burst_s(sim, db) < 0.25
+
+    sim.run(scenario())
+
+
+@pytest.mark.parametrize("window", [1000, 1024])
+def test_an_explicit_window_applies_also_after_timeouts(sim, window):
+    async def scenario():
+        async with sim.client(call_window=window) as db:
+            assert await commits_per_s(db, 200, 1) < 1
+            await db.get_many(KEYS)
+            assert await burst_s(sim, db) < 0.25
+
+    sim.run(scenario())
+
+
+@pytest.mark.parametrize("state", ["down", "stalled"])
+def test_timeouts_in_an_outage_do_not_shrink_the_window(sim, state):
+    async def scenario():
+        async with sim.client() as db:
+            await burst_s(sim, db)
+            for store in sim.cluster.stores:
+                sim.net.crash(store) if state == "down" else sim.net.stalled.add(store)
+            assert "ok" not in outcomes_of(await asyncio.gather(*map(db.get, KEYS[:200]), return_exceptions=True))
+            getattr(sim.net, state).clear()
+            await db.get_many(KEYS)
+            assert await burst_s(sim, db) < 0.25
+
+    sim.run(scenario())
+
+
+def test_waiting_calls_end_by_their_deadline_also_behind_calls_with_more_time(sim):
+    async def duration_s(call):
+        began = now()
+        with suppress(nokv.TimeoutError):
+            await call
+        return now() - began
+
+    async def scenario():
+        async with sim.client(timeout=1, txn_timeout=30, call_window=4) as db:
+            await db.connect()
+            sim.net.reply_s = 0.2
+            writes = asyncio.gather(*(db.run(write, key) for key in KEYS[:50]))
+            assert max(await asyncio.gather(*(duration_s(db.get(key)) for key in KEYS * 5))) < 1.01
+            await writes
+
+    sim.run(scenario())

@@ -1,0 +1,99 @@
+"""Decides how many calls of an asynchronous client may be in flight. `async_admission` lets the others wait.
+
+The rule is that of a gradient limiter. After each *round*, in which a whole window of calls ends:
+
+    size = size * target duration / measured duration        at most twice the size, and at least the floor
+
+The target is a small part of the timeout, or twice the shortest round, because a distant cluster is slow with any
+window. The floor is `call_window`. If that is too much, the window restarts from a small floor, as in TCP's slow start.
+Its target is then the shortest round plus a small part of the timeout.
+"""
+
+import math
+from typing import Final
+
+RESTART_SIZE: Final = 64
+"""The floor after a restart, in places."""
+TARGET_PART: Final = 1 / 24
+"""The part of its timeout that a begun call should take."""
+SLOW_PART: Final = 2 * TARGET_PART
+"""Answers are slow if they take this part of the time of their calls."""
+SMOOTHING: Final = 1 / 16
+"""The weight of one answer in the record of recent calls."""
+
+
+class CallWindow:
+    """The number of places for calls in flight. Times are seconds."""
+
+    def __init__(self, size: int, floor: int, now: float, *, is_restarted: bool = False) -> None:
+        self.size = max(size, floor)
+        self.floor: Final = floor
+        self.is_restarted: Final = is_restarted
+        self.rate = math.inf
+        """The places that have become free in a second of the last round."""
+        self._call_s: float | None = None
+        self._shortest_s = math.inf
+        self.begin_round(now)
+
+    def begin_round(self, now: float) -> None:
+        """Begin to count the places that become free."""
+        self._since_s = now
+        self._freed = 0
+
+    def add_freed(self, places: int, timeout_s: float, now: float) -> None:
+        """Count the places of ended calls, and adapt the size at the end of a round."""
+        self._freed += places
+        if self._freed < self.size or now <= self._since_s:
+            return
+        self.rate = self._freed / (now - self._since_s)
+        self._call_s = self.size / self.rate  # Little's law
+        if self._call_s < self._shortest_s or self.size == self.floor:  # no smaller window can make calls faster
+            self._shortest_s = self._call_s
+        target_s = max(TARGET_PART * timeout_s, 2 * self._shortest_s)
+        if self.is_restarted:  # the cluster is known to be at its limit
+            target_s = self._shortest_s + SLOW_PART * timeout_s
+        self.size = max(self.floor, round(self.size * min(2.0, target_s / self._call_s)))
+        self.begin_round(now)
+
+    def needed_s(self, timeout_s: float, *, has_backlog: bool) -> float:
+        """The time that a call must have left to begin. `has_backlog`: more calls wait than can finish.
+
+        With a backlog, every call begins with just this time. So it includes a reserve for delays, which would leave
+        the outcomes of writes unknown.
+        """
+        if self._call_s is None:
+            return timeout_s / 4
+        if has_backlog:
+            return min(2 * timeout_s / 3, 6 * self._call_s)
+        return min(timeout_s / 3, 2 * self._call_s)
+
+
+class Congestion:
+    """Tells when the window must restart: many begun calls time out, and the answers to the others are slow.
+
+    Neither sign suffices alone. An outage causes timeouts, and a distant cluster gives slow answers.
+    """
+
+    def __init__(self) -> None:
+        self._used_part = 0.0
+        self._lost_places = 0.0
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the recent answers were slow."""
+        return self._used_part > SLOW_PART
+
+    def add_answer(self, used_part: float, places: int) -> None:
+        """Record a call that has succeeded after this part of its time."""
+        self._used_part += SMOOTHING * (used_part - self._used_part)
+        if self._lost_places > 0:
+            self._lost_places -= SMOOTHING * places
+
+    def add_timeout(self, places: int) -> bool:
+        """Record a call that has timed out. Returns whether the window must restart."""
+        if self.is_slow:
+            self._lost_places += places
+        if self._lost_places < RESTART_SIZE:
+            return False
+        self._lost_places = 0.0
+        return True

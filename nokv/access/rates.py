@@ -1,5 +1,5 @@
 """Limits the rate of requests. Routers use it for the limits of roles, and for the work that users cause in the
-control plane. Times are monotonic milliseconds.
+control plane. Workers limit the bytes of snapshots with the same bucket. Times are monotonic milliseconds.
 
 A request beyond the rate of a role is refused, but gets a turn: the refusal names the time at which its repetition
 passes. So calls are served in the order of their arrival, and the router stores no request. With random delays instead,
@@ -7,11 +7,13 @@ new calls would overtake the waiting ones until these time out.
 """
 
 from collections.abc import Hashable, Sequence
-from math import ceil
+from math import ceil, inf
 from typing import Final
 
 BURST_MS: Final = 1000
 """After a pause, the requests of this much time pass at once."""
+EVEN_BURST_MS: Final = 21
+"""The burst for work that is spread evenly, so that it delays nothing else. It makes up for 20 ms of late timers."""
 TURN_MS_MAX: Final = 3000
 """No later turn is given out. Calls time out after 5 s by default, and the turn of such a call would be wasted."""
 NO_TURN_MS: Final = 250
@@ -23,20 +25,27 @@ REMEMBERED_MS: Final = 2 * TURN_MS_MAX
 class TokenBucket:
     """Allows `per_s` units in a second, which may be changed at any time. The last request may overdraw the bucket."""
 
-    __slots__ = ("_burst_ms", "_full_ms", "per_s")
+    __slots__ = ("_burst_ms", "_charge_ms_max", "_full_ms", "per_s")
 
-    def __init__(self, per_s: float, burst_ms: int = BURST_MS) -> None:
+    def __init__(self, per_s: float, burst_ms: int = BURST_MS, *, charge_ms_max: float = inf) -> None:
+        """One charge takes at most the tokens of `charge_ms_max`, which ensures progress even at the lowest rate."""
         self.per_s = per_s
         self._burst_ms: Final = burst_ms
+        self._charge_ms_max: Final = charge_ms_max
         self._full_ms = 0.0
+
+    @property
+    def due_ms(self) -> int:
+        """The time from which the bucket has tokens."""
+        return ceil(self._full_ms + 1 - self._burst_ms)
 
     def wait_ms(self, now_ms: int) -> int:
         """The time until the bucket has tokens again, or 0."""
-        return max(0, ceil(self._full_ms + 1 - self._burst_ms - now_ms))
+        return max(0, self.due_ms - now_ms)
 
     def charge(self, cost: float, now_ms: int) -> None:
         """Remove tokens, even if there are none."""
-        self._full_ms = max(self._full_ms, now_ms) + cost * 1000 / self.per_s
+        self._full_ms = max(self._full_ms, now_ms) + min(cost * 1000 / self.per_s, self._charge_ms_max)
 
     def take(self, cost: float, now_ms: int) -> int:
         """Remove tokens and return 0, or return the time until there are some."""

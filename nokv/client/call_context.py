@@ -24,20 +24,14 @@ from nokv.client.connections.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.client.errors import NokvError, ProtocolError, TimeoutError, UnavailableError
 from nokv.client.hooks import Hooks, Observer
-from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
+from nokv.client.routing.backoff import BACKOFF_S_MAX, retry_backoff
 from nokv.client.transactions.contention import Reservation
 from nokv.proto.frame import TRACE_MASK, trace_text
 from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.region import Region, RegionEpoch
 from nokv.region.route_table import NO_STORE
+from nokv.runtime.backoff import Backoff
 
-ATTEMPT_S: Final = 1.0
-"""Time limit of the first attempt. After a timeout, each further attempt may take twice as long."""
-ATTEMPT_DOUBLINGS_MAX: Final = 6
-"""Attempts take up to 64 s."""
-ATTEMPT_S_MIN: Final = 0.05
-"""An attempt gets at most half of the remaining time. With less time than this left, it gets all of the time. The same
-holds after two timeouts, or after one if answers are known to be slow: ever shorter attempts would all fail."""
 REDIRECTS_MAX: Final = 16
 """Redirects to follow without a pause. One call normally meets fewer replicas and splits than this."""
 CLOCK_S: Final = 0.001
@@ -268,7 +262,7 @@ class CallContext:
         self.before_cleanup: Callable[[], None] | None = None
         """See TxnContent."""
         self._variables: Context | None = None
-        self._backoff: Backoff | None = None
+        self._backoff: Backoff[float] | None = None
         self._last_now = now
 
     def __enter__(self) -> "CallContext":
@@ -319,8 +313,8 @@ class CallContext:
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
-    def attempt_due(self, now: float, at_least_s: float = 0.0) -> float:
-        """When an attempt that starts now is given up. `at_least_s` applies as far as the deadline allows.
+    def time_left(self, now: float) -> float:
+        """The seconds until the deadline.
 
         Raises:
             NokvError: the deadline has passed; see `expired`.
@@ -329,11 +323,7 @@ class CallContext:
         left_s = self.deadline - now
         if left_s < CLOCK_S and (left_s <= 0 or self.deadline - self._began < CLOCK_S):
             raise self.expired()
-        share_s = left_s / 2 if left_s > ATTEMPT_S_MIN and self.timeouts < (1 if at_least_s else 2) else left_s
-        limit_s = ATTEMPT_S if not self.timeouts else ATTEMPT_S * (1 << min(self.timeouts, ATTEMPT_DOUBLINGS_MAX))
-        if at_least_s > limit_s:
-            limit_s = at_least_s
-        return now + (limit_s if limit_s < share_s else share_s)
+        return left_s
 
     def pause(self, delay_s: float, now: float) -> float:
         """The delay `delay_s`, shortened so that it ends by the deadline.
@@ -350,8 +340,8 @@ class CallContext:
     def backoff(self, at_least_s: float = 0.0, at_most_s: float = BACKOFF_S_MAX) -> float:
         """The next delay with jitter, in seconds."""
         if self._backoff is None:
-            self._backoff = Backoff(self._random)
-        return self._backoff.next(at_least_s, at_most_s)
+            self._backoff = retry_backoff()
+        return self._backoff.next_random(self._random, at_least_s, at_most_s)
 
     def reset_backoff(self) -> None:
         """Begin with short delays and attempts again, because a long call has made progress."""

@@ -7,6 +7,8 @@ rarely sends its complete state.
 
 from typing import Final
 
+from nokv.runtime.backoff import Backoff
+
 RESYNC_MS: Final = 5000
 RESYNC_MS_MAX: Final = 80_000
 
@@ -16,7 +18,7 @@ class ResyncBackoff:
 
     def __init__(self) -> None:
         self._due_ms = 0
-        self._pause_ms = RESYNC_MS
+        self._backoff = Backoff(RESYNC_MS, RESYNC_MS_MAX)
 
     def due(self, now_ms: int) -> bool:
         """Whether the complete state must be sent now. A new object returns True."""
@@ -24,13 +26,14 @@ class ResyncBackoff:
 
     def sent(self, now_ms: int) -> None:
         """Record that the complete state was sent."""
-        self._due_ms = now_ms + self._pause_ms
-        self._pause_ms = min(2 * self._pause_ms, RESYNC_MS_MAX)
+        self._due_ms = now_ms + self._backoff.next()
 
     def changed(self, now_ms: int) -> None:
         """Record that a change was sent."""
-        self._due_ms, self._pause_ms = min(self._due_ms, now_ms + RESYNC_MS), RESYNC_MS
+        self._due_ms = min(self._due_ms, now_ms + RESYNC_MS)
+        self._backoff.reset()
 
     def reset(self) -> None:
         """Let the complete state be sent now, because a receiver has restarted."""
-        self._due_ms, self._pause_ms = 0, RESYNC_MS
+        self._due_ms = 0
+        self._backoff.reset()

@@ -13,6 +13,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from nokv.config import RouterSection
+from nokv.runtime.backoff import Backoff
 
 DUE_CLIENTS_MAX: Final = 64
 """Maximum number of slow clients that are tried again in one pass, so that they do not delay other clients."""
@@ -145,14 +146,14 @@ class _Slow:
     """A client that accepts no messages. `trying`: a message was sent to the client, and no failure
     was reported yet."""
 
-    __slots__ = ("bytes", "due_ms", "messages", "trying", "wait_ms")
+    __slots__ = ("backoff", "bytes", "due_ms", "messages", "trying")
 
-    def __init__(self) -> None:
+    def __init__(self, backoff: Backoff[int]) -> None:
         self.messages: deque[bytes] = deque()
         self.bytes = 0
         self.due_ms = -1
         self.trying = False
-        self.wait_ms = 0
+        self.backoff = backoff
 
 
 class SlowClients:
@@ -191,13 +192,12 @@ class SlowClients:
         """Put back a message that the client did not accept. Returns the dropped replies, like `add`."""
         slow = self._clients.get(identity)
         if slow is None:
-            slow = self._clients[identity] = _Slow()
+            slow = self._clients[identity] = _Slow(Backoff(self._wait_ms, self._wait_ms_max))
             slow.trying = True
         if not slow.trying:  # this is a later message of the same pass
             return self.add(identity, message)
         slow.trying = False
-        slow.wait_ms = min(max(2 * slow.wait_ms, self._wait_ms), self._wait_ms_max)
-        self._schedule(identity, slow, now_ms + slow.wait_ms)
+        self._schedule(identity, slow, now_ms + slow.backoff.next())
         slow.messages.appendleft(message)
         return self._grow(slow, len(message))
 
@@ -221,7 +221,7 @@ class SlowClients:
                 del self._clients[identity]
                 continue
             if slow.trying:  # the last message was accepted
-                slow.wait_ms = 0
+                slow.backoff.reset()
             slow.trying = True
             taken.append((identity, self._next_message(slow)))
             self._schedule(identity, slow, now_ms + self._wait_ms)

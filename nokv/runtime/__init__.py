@@ -1,1 +1,1 @@
-"""What all processes of a node share: start-up, ports, logging, clocks, exit codes, and fault injection for tests."""
+"""What all processes share: start-up, ports, logging, clocks, backoff, exit codes, and fault injection for tests."""

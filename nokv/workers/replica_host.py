@@ -121,8 +121,8 @@ class ReplicaHost:
         """Use the settings that can change while the node runs."""
         self.config = config
         self.meter.set_slow_ms(config.log.slow_ms)
-        self.snapshot_sender.rate_limit.bytes_per_s = config.raft.snapshot_bytes_per_s
-        self.snapshot_receiver.rate_limit.bytes_per_s = config.raft.snapshot_bytes_per_s
+        self.snapshot_sender.rate_limit.per_s = config.raft.snapshot_bytes_per_s
+        self.snapshot_receiver.rate_limit.per_s = config.raft.snapshot_bytes_per_s
         for replica in self.replicas.values():
             replica.apply_settings(config)
 

@@ -41,6 +41,7 @@ from nokv.client.watching.tail import Tail, history_of
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KeyChange
 from nokv.runtime import clocks
+from nokv.runtime.backoff import Backoff
 
 SYNC_S: Final = 0.1
 """Pause between two writes of the log, unless the buffer is full."""
@@ -399,7 +400,9 @@ class _SpanFollower:
     # ---- bases ------------------------------------------------------------------------------------------------------
 
     async def _write_bases(self) -> NoReturn:
-        span, write, pause_s = self._span, self._follower.write, RETRY_S
+        span = self._span
+        write = self._follower.write
+        backoff = Backoff(RETRY_S, BASE_RETRY_S_MAX)
         await self._check_files()
         await self._wait_for(lambda: self._complete_at > 0)  # the cluster has the history of this span
         while True:
@@ -411,15 +414,15 @@ class _SpanFollower:
                     await write(partial(span.write, replace(span.state, next_base=span.state.position)))
             try:
                 await self._write_base(span.state.next_base)
-                pause_s = RETRY_S
+                backoff.reset()
             except* (nokv.NokvError, OSError, BackupDamagedError, BackupRefusedError) as errors:
                 self._metrics.failures += 1
                 self._follower.tell(f"the base has failed, and begins again: {errors.exceptions[0]}")
-                pause_s = min(2 * pause_s, BASE_RETRY_S_MAX)
+                backoff.next()
             await write((span.path / NEW_BASE_NAME).remove_tree)  # on a full disk, the log needs the space
             async with self._state_turn:
                 await write(partial(span.write, replace(span.state, next_base=Ts(0))))
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(backoff.pause)
             await self._check_files()
 
     async def _check_files(self) -> None:

@@ -25,6 +25,7 @@ from nokv.backup.errors import CredentialsExpiredError, StorageConfigError, Stor
 from nokv.backup.locations.cipher import Cipher
 from nokv.backup.locations.location import ABSENT, PROBE_NAME, Content, Listing, Location, Read
 from nokv.backup.locations.threads import CANCELLED, REPORT
+from nokv.runtime.backoff import Backoff
 
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
@@ -77,7 +78,10 @@ class Server:
 
     def call(self, url: str, request: Callable[["S3Client"], T]) -> T:
         """Make a request, which must tolerate that a failed attempt takes effect. Raises the errors of a Location."""
-        failures, due, pause_s, has_reconnected = 0, float("inf"), PAUSE_S_MIN, False
+        failures = 0
+        due = float("inf")
+        has_reconnected = False
+        backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         while True:
             try:
                 result = request(self._client)
@@ -101,9 +105,9 @@ class Server:
                 raise failure
             if failures == REPORTED_FAILURE:
                 REPORT.get()(failure)
+            pause_s = backoff.next()
             if CANCELLED.get(Event()).wait(random.uniform(pause_s / 2, pause_s)):
                 raise failure
-            pause_s = min(2 * pause_s, PAUSE_S_MAX)
 
     def _translated(self, url: str, error: Exception) -> Exception:
         if isinstance(error, exceptions.ClientError):

@@ -18,7 +18,7 @@ from nokv.client.connections.link import UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.older_nodes import OlderNodes
-from nokv.client.routing.backoff import AttemptTimeout
+from nokv.client.routing.attempt_timeout import AttemptTimeout
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
@@ -114,7 +114,8 @@ class RequestSender:
                     self.routes.refresh(ctx)
                 store_id = self._local_reads.choose(route, ctx.trace, net.now())
                 endpoint = cache.endpoint(store_id) or endpoint
-            due = ctx.attempt_due(sent := net.now(), timeout.attempt_s and timeout.at(sent))
+            sent = net.now()
+            due = timeout.due(ctx, sent)
             ctx.attempts += 1
             answer = net.request(
                 endpoint,
@@ -128,7 +129,7 @@ class RequestSender:
                 renew_timestamp=renew_timestamp,
             )
             if answer[0] == _OK:
-                if ctx.timeouts or timeout.attempt_s:
+                if timeout.measures(ctx):
                     timeout.answered(sent, net.now())
                 if route.leader_store != store_id and not follower_first:
                     cache.leader_answered(route, store_id)
@@ -177,8 +178,8 @@ class RequestSender:
         """Send requests once, and wait until `due` (0: for the time of an attempt). Raises as `find_leader`."""
         leaders = [self._leader_for(ctx, request.route) for request in requests]
         timeout, sent, frames, store_ids = self._attempt_timeout, self.net.now(), [], []
-        is_measured = not due and (ctx.timeouts or timeout.attempt_s)
-        due = due or ctx.attempt_due(sent, timeout.attempt_s and timeout.at(sent))
+        is_measured = not due and timeout.measures(ctx)
+        due = due or timeout.due(ctx, sent)
         for request, (store_id, endpoint) in zip(requests, leaders, strict=True):
             kind, route, body, trace = request
             frames.append((endpoint, kind, route.region.id, encode_request(body), due, trace or ctx.trace))

@@ -7,11 +7,12 @@ from typing import Final
 
 import msgspec
 
-from nokv.client.call_context import ATTEMPT_S, CallContext
+from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import Answer
 from nokv.client.errors import ConnectError, NokvError, PermissionDeniedError, ProtocolError
+from nokv.client.routing.attempt_timeout import ATTEMPT_S, AttemptTimeout
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.route_sources import RouteSources, error_of_answer, is_early, most_informative
 from nokv.proto.control import RegionRoute, RoutesReply, RoutesRequest
@@ -57,7 +58,7 @@ class RouteLoader:
             self._net.run_shared("connect", self._ask_seeds, due=ctx.deadline)
             if not self._cache.knows_stores:
                 ctx.last = ConnectError("not connected yet")
-                ctx.attempt_due(self._net.now())  # raises if the deadline has passed
+                ctx.time_left(self._net.now())  # raises if the deadline has passed
 
     def refresh(self, ctx: CallContext) -> None:
         """Load the routes again from any node. If no node answers, the known routes stay and no error is raised."""
@@ -72,7 +73,7 @@ class RouteLoader:
         self.connect(ctx)
         failures: dict[str, NokvError] = {}
         for endpoint in sorted(self.sources.in_order(), key=lambda endpoint: endpoint != self.sources.last):
-            routes = self._load_from(endpoint, due=ctx.attempt_due(self._net.now()))
+            routes = self._load_from(endpoint, due=AttemptTimeout().due(ctx, self._net.now()))
             if not isinstance(routes, NokvError):
                 return routes
             failures[endpoint.address] = routes

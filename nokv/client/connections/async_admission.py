@@ -21,13 +21,14 @@ from operator import attrgetter
 from typing import Final, NamedTuple, cast
 from weakref import ref
 
-from nokv.client.call_context import ATTEMPT_S, CLOCK_S, CallContext, Enclosing
+from nokv.client.call_context import CLOCK_S, CallContext, Enclosing
 from nokv.client.config import CALL_WINDOW_DEFAULT, ClientConfig
 from nokv.client.connections.async_net import AsyncNet, settle
 from nokv.client.connections.call_window import RESTART_SIZE, CallWindow, Congestion
 from nokv.client.connections.forks import Forkable
 from nokv.client.errors import BusyError, LockedError, NokvError, TimeoutError
 from nokv.client.hooks import in_background
+from nokv.client.routing.attempt_timeout import ATTEMPT_S
 
 TICK_S: Final = 0.001
 WINDOW_LIFE_S: Final = 1.0

@@ -20,8 +20,9 @@ from nokv.client.connections.connection import Dial, Endpoint
 from nokv.client.connections.link import Deliver, Link, LinkState, Session, request_frame
 from nokv.client.connections.zmq_socket import CurveKey, failure_of
 from nokv.client.errors import NokvError, UsageError
-from nokv.client.routing.backoff import BACKOFF_S_MAX, Backoff
+from nokv.client.routing.backoff import BACKOFF_S_MAX, retry_backoff
 from nokv.proto.region import Region
+from nokv.runtime.backoff import Backoff
 
 BuildBody = Callable[[Region], bytes]
 """Makes the body of a request for a region as the cache knows it."""
@@ -84,7 +85,7 @@ class Links:
         self.by_address: dict[str, Link] = {}
         self.after_handshake: dict[Link, list[Callable[[], None]]] = {}
         """What to call when the handshake of a link has succeeded or failed."""
-        self._pauses: dict[str, tuple[float, Backoff]] = {}
+        self._pauses: dict[str, tuple[float, Backoff[float]]] = {}
         """For each address whose last link has ended: when to connect again, and the next pauses."""
         self._ids = count(1)
 
@@ -134,12 +135,12 @@ class Links:
     def _changed(self, link: Link) -> None:
         for callback in self.after_handshake.pop(link, []):
             callback()
-        _, backoff = self._pauses.pop(link.address, (0.0, Backoff(self._settings.random)))
+        _, backoff = self._pauses.pop(link.address, (0.0, retry_backoff()))
         if link.refusal is None:
             _log.debug("connected to %s", link.address)
         elif link.address in self.by_address:
             _log.info("no connection to a node: %s", link.refusal)
             if warning := link.take_warning():
                 _log.warning("%s", warning)
-            pause_s = BACKOFF_S_MAX if link.state is LinkState.REFUSED else backoff.next()
+            pause_s = BACKOFF_S_MAX if link.state is LinkState.REFUSED else backoff.next_random(self._settings.random)
             self._pauses[link.address] = self._clock() + pause_s, backoff

@@ -18,11 +18,12 @@ from nokv.client.errors import (
     UsageError,
 )
 from nokv.client.hooks import Hooks
-from nokv.client.routing.backoff import Backoff
+from nokv.client.routing.backoff import retry_backoff
 from nokv.client.routing.retry import may_run_again, txn_log
 from nokv.client.transactions.contention import Reservation
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
+from nokv.runtime.backoff import Backoff
 
 OnRetry = Callable[[NokvError, int], None]
 """Called before a retry, with the error and the number of the attempt that failed."""
@@ -62,7 +63,7 @@ class RetryState:
         self._count = 0
         self._limits = session.limits
         """The limits with which the current attempt has begun."""
-        self._backoff: Backoff | None = None
+        self._backoff: Backoff[float] | None = None
         self._delay_s = 0.0
         self._is_conflict = False
         """Whether the last attempt has failed because of another transaction. A reservation replaces its delay."""
@@ -107,8 +108,8 @@ class RetryState:
             if self._count > 1 and isinstance(error, TimeoutError | UnavailableError):
                 error.gave_up(self._count, now - self.begun_s)
             return False
-        self._backoff = self._backoff or Backoff(self._random)
-        delay_s = self._backoff.next(getattr(error, "retry_after", 0.0))
+        self._backoff = self._backoff or retry_backoff()
+        delay_s = self._backoff.next_random(self._random, getattr(error, "retry_after", 0.0))
         if self.is_last or now + delay_s >= min(self._deadline, block_deadline()):
             error.gave_up(self._count, now - self.begun_s)
             return False

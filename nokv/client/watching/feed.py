@@ -26,7 +26,7 @@ from nokv.client.connections.async_net import fail, settle
 from nokv.client.connections.forks import Forkable
 from nokv.client.errors import ClientClosedError, HistoryChangedError, NokvError
 from nokv.client.results import Change
-from nokv.client.routing.backoff import Backoff
+from nokv.client.routing.backoff import retry_backoff
 from nokv.client.watching.delivery import Commit
 from nokv.client.watching.expiries import Expiries, Expiry
 from nokv.client.watching.reader import RangeReader, ReaderParts, Subject
@@ -245,7 +245,7 @@ class Feed:
         Raises:
             NokvError: a retry cannot help.
         """
-        backoff = Backoff(self._random)
+        backoff = retry_backoff()
         while True:
             try:
                 return await step()
@@ -254,7 +254,7 @@ class Feed:
                     if not isinstance(error, HistoryChangedError):
                         await self._check_history()
                     raise
-                await self._net.sleep(backoff.next())
+                await self._net.sleep(backoff.next_random(self._random))
 
     async def _check_history(self) -> None:
         """Look for the cause of a refusal: nodes refuse the timestamps of another history whose clock was ahead.

@@ -20,6 +20,7 @@ from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer
 from nokv.gateway.resp import NO_LIST, ClusterError, ErrorReply, Reply
 from nokv.gateway.waiting.waiters import Waiter, Waiters, Want
+from nokv.runtime.backoff import Backoff
 
 BLOCKING: Final = frozenset(name for name, entry in COMMAND_INFO.items() if "blocking" in entry.flags)
 KEY_BYTES: Final = 1024
@@ -66,10 +67,12 @@ async def execute_blocking(
     handovers.end(session.id)
     began_s, ended = now(), asyncio.Event()
     with session.timer.blocked(ended.set):
-        reply, pause_s = await attempt(request), RETRY_S_MIN
-        while _can_retry(reply) and now() + pause_s < began_s + (timeout_s or inf):
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
+        reply = await attempt(request)
+        while _can_retry(reply) and now() + backoff.pause < began_s + (timeout_s or inf):
+            pause_s = backoff.next()
             await _wait(session, ended, now() + uniform(pause_s / 2, pause_s))
-            reply, pause_s = await attempt(request), min(2 * pause_s, RETRY_S_MAX)
+            reply = await attempt(request)
     if isinstance(reply, Blocked):
         return await _block(session, waiters, reply, began_s + (reply.timeout_s or inf), attempt)
     return reply
@@ -87,7 +90,7 @@ async def _block(
     waiter = Waiter(_want_of(blocked.request), blocked.request[2:3] if is_move else ())
     reply: Reply = blocked
     last_reply: Reply = NO_LIST
-    pause_s = RETRY_S_MIN
+    backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
 
     def unblock(forced: Reply) -> None:
         nonlocal last_reply, due_s
@@ -107,9 +110,12 @@ async def _block(
                         if at:
                             await session.share.time_slice().pause()
                         waiters.found_nothing(waiter, reply.keys[at : at + PAGE_KEYS], reply.read_ts)
-                    blocked, pause_s, retry_s = reply, RETRY_S_MIN, inf
+                    blocked = reply
+                    backoff.reset()
+                    retry_s = inf
                 else:
-                    pause_s, retry_s = min(2 * pause_s, RETRY_S_MAX), now() + uniform(pause_s / 2, pause_s)
+                    pause_s = backoff.next()
+                    retry_s = now() + uniform(pause_s / 2, pause_s)
                 is_woken = await _wait(session, waiter.awake, min(due_s, retry_s))
                 if due_s <= (now() if is_woken else retry_s):
                     return last_reply

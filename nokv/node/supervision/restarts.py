@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from nokv.runtime.backoff import Backoff
 from nokv.runtime.exit_codes import (
     CHILD_OUTDATED,
     EXIT_CONFIG,
@@ -53,6 +54,7 @@ class RestartPolicy:
 
         self._started_ms = 0
         self._failures = 0
+        self._backoff = Backoff(BACKOFF_MS, BACKOFF_MS_MAX)
 
         self.restarts = 0
         """How often the child was started again."""
@@ -67,6 +69,7 @@ class RestartPolicy:
         assert now_ms >= self._started_ms
         if now_ms - self._started_ms >= HEALTHY_MS:
             self._failures = 0
+            self._backoff.reset()
         self._failures += 1
         if code in (EXIT_RETIRED, CHILD_OUTDATED):
             return GiveUp(code)
@@ -84,5 +87,5 @@ class RestartPolicy:
         return self._after_backoff(now_ms)
 
     def _after_backoff(self, now_ms: int) -> RestartAt:
-        wait_ms = min(BACKOFF_MS << min(self._failures - 1, 16), BACKOFF_MS_MAX)
+        wait_ms = self._backoff.next()
         return RestartAt(now_ms + wait_ms - self._random.randint(0, wait_ms // 2))

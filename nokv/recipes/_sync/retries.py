@@ -18,11 +18,12 @@ from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError, TimeoutError, UsageError
 from nokv.client.limits import checked_seconds
 from nokv.client.priority import DRAINS_TRACE, Flagged
-from nokv.client.routing.backoff import Backoff
+from nokv.client.routing.backoff import retry_backoff
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import is_outdated, is_temporary
+from nokv.runtime.backoff import Backoff
 
 CLEANUP_WAIT_S: Final = 0.5
 """How long a cancelled or interrupted call waits for its cleanup, because the program may end next."""
@@ -86,7 +87,7 @@ class Retries:
         self._subject = subject
         self.helper = BlockingHelper("nokv-wait")
         self._until = math.inf if timeout is None else self.helper.now() + timeout
-        self._backoff: Backoff | None = None
+        self._backoff: Backoff[float] | None = None
 
     @property
     def left_s(self) -> float:
@@ -120,8 +121,8 @@ class Retries:
         if not is_temporary(error) or not (self.left_s or is_outdated(error)):
             raise error
         level = logging.INFO if self.has_failed else logging.WARNING
-        self._backoff = self._backoff or Backoff(Random())
-        pause_s = min(self._backoff.next(), self.left_s)
+        self._backoff = self._backoff or retry_backoff()
+        pause_s = min(self._backoff.next_random(Random()), self.left_s)
         if self.helper.now() + pause_s + CLOCK_S >= block_deadline():
             raise error
         log.log(level, "%s continues after an error: %s", self._subject, error)

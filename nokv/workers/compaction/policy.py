@@ -18,6 +18,7 @@ from collections import deque
 from typing import Final, NamedTuple
 
 from nokv.config import MIB, GcSection
+from nokv.runtime.backoff import Backoff
 from nokv.storage.engine import FileUse
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE
 
@@ -70,7 +71,7 @@ class CompactionPolicy:
         self._peak_data_bytes = 0
         """Since the last compaction."""
         self._rest_until_ms = self._reserve_bytes = 0
-        self._retry_ms = RETRY_MS
+        self._backoff = Backoff(RETRY_MS, RETRY_MS_MAX)
         self.use = FileUse(0, 0, 0, 0, 0, 0)
 
     def observe(self, use: FileUse, data_bytes: int, now_ms: int) -> None:
@@ -86,11 +87,12 @@ class CompactionPolicy:
         estimate_bytes = self._estimate_bytes()
         self._peak_data_bytes = self._samples[-1].data_bytes
         self._packed = _Packed(self._peak_data_bytes, estimate_bytes, max(self._used_bytes() - estimate_bytes, 0))
-        self._rest_until_ms, self._retry_ms = now_ms + min(max(REST_FACTOR * took_ms, WINDOW_MS), REST_MS_MAX), RETRY_MS
+        self._rest_until_ms = now_ms + min(max(REST_FACTOR * took_ms, WINDOW_MS), REST_MS_MAX)
+        self._backoff.reset()
 
     def failed(self, now_ms: int) -> None:
         """Record a compaction that was given up."""
-        self._rest_until_ms, self._retry_ms = now_ms + self._retry_ms, min(2 * self._retry_ms, RETRY_MS_MAX)
+        self._rest_until_ms = now_ms + self._backoff.next()
 
     @property
     def copy_bytes(self) -> int:

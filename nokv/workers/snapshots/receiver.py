@@ -25,6 +25,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from nokv.access.rates import EVEN_BURST_MS, TokenBucket
 from nokv.config import MIB, NodeConfig
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
 from nokv.proto.frame import Kind, encode, encode_body
@@ -65,7 +66,6 @@ from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
-from nokv.workers.snapshots.rate_limit import RateLimit
 
 REPEAT_ACK_MS: Final = 1000
 """Time without a chunk after which the receiver requests the next chunk again."""
@@ -152,7 +152,9 @@ class SnapshotReceiver(Job):
         self._pacer: Final = pacer
         self._pace: Final = Pace(pacer, pacer.copy_share)
 
-        self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
+        self.rate_limit: Final = TokenBucket(
+            config.raft.snapshot_bytes_per_s, EVEN_BURST_MS, charge_ms_max=config.raft.tick_ms
+        )
         """The rate limit of the installation."""
         self._incoming: dict[RegionId, IncomingSnapshot] = {}
         self._steps = 0
@@ -345,7 +347,7 @@ class SnapshotReceiver(Job):
         else:
             if staged.in_place:
                 staged = install_chunk(self._engine, staged, runs)
-                self.rate_limit.spend(len(chunk.data), now_ms)
+                self.rate_limit.charge(len(chunk.data), now_ms)
             else:
                 stage_chunk(self._engine, region_id, staged, chunk.data)
             site("snapshot.staged")
@@ -391,7 +393,7 @@ class SnapshotReceiver(Job):
             snapshot.installer = installer
             self._end_absorbed(snapshot, installer)
         finished = installer.step(DELETED_RECORDS_MAX)
-        self.rate_limit.spend(installer.step_bytes, now_ms)
+        self.rate_limit.charge(installer.step_bytes, now_ms)
         self._pacer.wrote(installer.step_bytes)
         if finished:
             replica.finish_restore(snapshot.staged.head.region)

@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from nokv.access.rates import EVEN_BURST_MS, TokenBucket
 from nokv.config import NodeConfig
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
@@ -38,7 +39,6 @@ from nokv.workers.metrics.meter import Meter
 from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.stored_state import stored_applied, stored_region
-from nokv.workers.snapshots.rate_limit import RateLimit
 from nokv.workers.transport.large_frame import LargeFrame
 
 RESEND_MS: Final = 1000
@@ -111,7 +111,9 @@ class SnapshotSender(Job):
     ) -> None:
         self._jobs: Final = jobs
         self._chunk_bytes: Final = config.raft.snapshot_piece_bytes
-        self.rate_limit: Final = RateLimit(config.raft.snapshot_bytes_per_s, pause_ms_max=config.raft.tick_ms)
+        self.rate_limit: Final = TokenBucket(
+            config.raft.snapshot_bytes_per_s, EVEN_BURST_MS, charge_ms_max=config.raft.tick_ms
+        )
         self._pace: Final = Pace(pacer, pacer.copy_share)
         self._engine: Final = engine
         self._incarnation: Final = incarnation
@@ -253,7 +255,7 @@ class SnapshotSender(Job):
         except SnapshotExpiredError:
             self._fail(transfer)  # the data file had to grow, which ends all readers; Raft requests another snapshot
             return
-        self.rate_limit.spend(len(chunk.data), now_ms)
+        self.rate_limit.charge(len(chunk.data), now_ms)
         self._meter.snapshot_chunks_sent += 1
         self._meter.snapshot_bytes_sent += len(chunk.data)
         frame = encode(Kind.SNAPSHOT_CHUNK, 0, transfer.replica.region_id, encode_body(chunk))

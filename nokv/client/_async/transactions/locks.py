@@ -18,10 +18,11 @@ import msgspec
 
 from nokv.client._async.request_sender import RequestSender
 from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import ATTEMPT_S, CallContext
+from nokv.client.call_context import CallContext
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
+from nokv.client.routing.attempt_timeout import ATTEMPT_S
 from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
 from nokv.client.routing.retry import RegionRequest, txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time

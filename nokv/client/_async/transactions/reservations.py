@@ -20,12 +20,13 @@ from typing import Any, Final, cast
 from nokv.client._async.request_sender import DECODERS, RequestSender
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import ATTEMPT_S, CallContext
+from nokv.client.call_context import CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.connections.async_net import RenewTimestamp
 from nokv.client.connections.forks import Forkable
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
+from nokv.client.routing.attempt_timeout import ATTEMPT_S
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
 from nokv.client.transactions.contention import (
     HOLD_MS_MIN,

@@ -13,6 +13,7 @@ from nokv.client.call_context import CallContext
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER
 from nokv.client.errors import MembershipError, TimeoutError, TransientError, UsageError, error_of
 from nokv.client.limits import as_bytes
+from nokv.client.routing.attempt_timeout import AttemptTimeout
 from nokv.client.routing.region_cache import route_among
 from nokv.proto.control import StatusReply, StatusRequest, StoreInfo, TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, ServerIsBusy, decode_error
@@ -201,7 +202,7 @@ class RegionChanges:
     def _move_to_same_workers(self, ctx: CallContext, source_id: RegionId, target_id: RegionId) -> bool:
         """On every store, move the source to the target's worker. Returns False if no store reports a difference."""
         stores = (self._routes.load(ctx)).stores
-        request, due = StatusRequest(regions=True), ctx.attempt_due(self._net.now())
+        request, due = StatusRequest(regions=True), AttemptTimeout().due(ctx, self._net.now())
         moved = False
         for store, (code, answer) in self._sender.ask_stores(ctx, stores, Kind.STATUS, request, due):
             if code != Kind.OK:
@@ -379,7 +380,7 @@ class RegionChanges:
     ) -> MoveWorkerReply | None:
         """The answer of the manifest process. None if it is busy or does not answer."""
         ctx.attempts += 1
-        due = ctx.attempt_due(self._net.now())
+        due = AttemptTimeout().due(ctx, self._net.now())
         ((_, (code, body)),) = self._sender.ask_stores(ctx, [store], Kind.MOVE_WORKER, request, due)
         if code == Kind.OK:
             return ctx.decode(_decode_move, body)

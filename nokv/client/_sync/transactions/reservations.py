@@ -12,12 +12,13 @@ from typing import Any, Final, cast
 from nokv.client._sync.request_sender import DECODERS, RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import ATTEMPT_S, CallContext
+from nokv.client.call_context import CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import RenewTimestamp
 from nokv.client.connections.forks import Forkable
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
+from nokv.client.routing.attempt_timeout import ATTEMPT_S
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
 from nokv.client.transactions.contention import (
     HOLD_MS_MIN,

@@ -1,0 +1,32 @@
+"""Pauses that double after each failure, so that repetitions cost little while a fault lasts."""
+
+from math import inf
+from random import Random
+from typing import Generic, TypeVar
+
+Duration = TypeVar("Duration", int, float)
+
+
+class Backoff(Generic[Duration]):
+    """Pauses from `first` up to `longest`, in the unit of these limits. `pause` is the next one."""
+
+    __slots__ = ("_first", "_longest", "pause")
+
+    def __init__(self, first: Duration, longest: Duration) -> None:
+        self._first: Duration = first
+        self._longest: Duration = longest
+        self.pause: Duration = first
+
+    def next(self) -> Duration:
+        """Return the pause, and double it."""
+        pause = self.pause
+        self.pause = min(2 * pause, self._longest)
+        return pause
+
+    def next_random(self, random: Random, at_least: float = 0.0, at_most: float = inf) -> float:
+        """A random time up to the next pause (full jitter). `at_least` takes precedence over both upper limits."""
+        return max(at_least, random.uniform(0.0, min(self.next(), at_most)))
+
+    def reset(self) -> None:
+        """Begin with the first pause again."""
+        self.pause = self._first

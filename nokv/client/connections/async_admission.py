@@ -6,8 +6,8 @@ would advance together, and all would time out before their ends. ops/bench/over
   Nor does a call that waits for a lock, a leader or a connection.
 - Calls inside a transaction, and renewals in the background, never wait.
 - Calls begin in their order, but one with less than the usual time goes ahead by the difference.
-- A call is refused when its time no longer suffices, and at the latest at its deadline. So the queue holds at most the
-  calls of one timeout. A refusal on arrival would fail bursts that a growing window can finish.
+- A call is *late* if its time no longer suffices. It fails without any effect, at the latest at its deadline. So the
+  queue holds at most the calls of one timeout. A refusal on arrival would fail bursts that a growing window can finish.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from weakref import ref
 
 from nokv.client.call_context import CLOCK_S, CallContext, Enclosing
 from nokv.client.config import CALL_WINDOW_DEFAULT, ClientConfig
-from nokv.client.connections.async_net import AsyncNet, settle
+from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.call_window import RESTART_SIZE, CallWindow, Congestion
 from nokv.client.connections.forks import Forkable
 from nokv.client.errors import BusyError, LockedError, NokvError, TimeoutError
@@ -33,6 +33,11 @@ from nokv.client.routing.attempt_timeout import ATTEMPT_S
 TICK_S: Final = 0.001
 WINDOW_LIFE_S: Final = 1.0
 """How long an adapted window applies after the last wait. Later calls may have another cost."""
+EARLY_REFUSALS_MAX: Final = 8
+"""Late calls that fail in one tick before their deadline. Each error takes CPU time from the begun calls."""
+EXPIRY_TICKS: Final = 64
+"""If very many deadlines pass in a blocked loop, the errors are spread over this many ticks, so that answers are read
+in between. The number per tick grows with the queue, so errors keep pace with any rate of new calls."""
 
 _LOADS: Final = (type(None), BusyError)
 """The last failures of calls that load the cluster, and wait for nothing else."""
@@ -66,7 +71,7 @@ class AsyncAdmission(Forkable):
         """See Forkable."""
         self._waiting: deque[_Waiter] = deque()
         self._deadlines: list[_Waiter] = []
-        """The same waiters as a heap. Both collections drop an ended waiter when it comes first."""
+        """A heap of the waiting and the late calls. An ended waiter stays until it comes first."""
         self._failure: NokvError | None = None
         """Why most begun calls have made no progress at some time since the first call began to wait."""
         self._congestion = Congestion()
@@ -113,8 +118,8 @@ class AsyncAdmission(Forkable):
 
     def note_success(self, call: CallContext) -> None:
         """Record the duration of a call. A "begin" asks only the oracle, which is fast beside overloaded workers."""
-        allowed_s = call.deadline - call.admitted_s
-        if allowed_s > 0 and call.name != "begin" and not _has_met_lock(call):
+        if call.name != "begin" and not _has_met_lock(call):
+            allowed_s = max(call.deadline - call.admitted_s, self._usual_s)  # a tight deadline is no overload
             self._congestion.add_answer((self._net.now() - call.admitted_s) / allowed_s, call.weight)
 
     def note_failure(self, call: CallContext, error: NokvError) -> None:
@@ -165,10 +170,10 @@ class AsyncAdmission(Forkable):
         else:
             window.add_freed(self._begun_places - begun, self._last_timeout_s, now)
         self._begun_places = begun + self._admit(math.inf if self._net.is_closed else window.size - in_flight, now)
-        self._refuse_expired(now)
+        self._refuse_late(now)
         self._tick_s = now
         self._keep_window(now + WINDOW_LIFE_S)
-        self._net.loop.call_later(TICK_S, self._tick if self._waiting else self._leave)
+        self._net.loop.call_later(TICK_S, self._tick if self._waiting or self._deadlines else self._leave)
 
     def _held_places(self, calls: list[CallContext], now: float) -> int:
         """The places of the calls that load the cluster. Under overload, an unanswered call is one of them."""
@@ -178,28 +183,36 @@ class AsyncAdmission(Forkable):
         return sum([call.weight for call in calls if call.admitted_s > stuck_s and isinstance(call.last, _LOADS)])
 
     def _admit(self, places: float, now: float) -> int:
-        """Begin the first calls, or refuse them if their time does not suffice. Returns the places that they take."""
+        """Begin the first calls, and skip the late ones. Returns the places that were taken."""
         waiting = self._waiting
-        capacity = (waiting[-1].deadline - now) * self._window.rate / waiting[-1].weight
+        capacity = (waiting[-1].deadline - now) * self._window.rate / waiting[-1].weight if waiting else 0
         admitted = 0
         while waiting:
             first = waiting[0]
-            if now + self._window.needed_s(first.timeout_s, has_backlog=len(waiting) > capacity) > first.deadline:
-                settle(first.turn, False)
-            elif admitted >= places:
-                break
-            elif not first.turn.done():
+            needed_s = self._window.needed_s(first.timeout_s, has_backlog=len(waiting) > capacity)
+            if now + needed_s <= first.deadline and not first.turn.done():
+                if admitted >= places:
+                    break
                 admitted += first.weight
                 self._last_timeout_s = first.timeout_s
                 first.turn.set_result(True)
             waiting.popleft()
         return admitted
 
-    def _refuse_expired(self, now: float) -> None:
-        """End the calls whose deadline has passed behind a call with more time."""
-        deadlines = self._deadlines
-        while deadlines and (deadlines[0].deadline <= now or deadlines[0].turn.done()):
-            settle(heappop(deadlines).turn, False)
+    def _refuse_late(self, now: float) -> None:
+        """Refuse the calls whose deadline has passed, and a few other late calls."""
+        expired_max = max(CALL_WINDOW_DEFAULT, len(self._deadlines) // EXPIRY_TICKS)
+        refused = 0
+        while self._deadlines:
+            first = self._deadlines[0]
+            if not first.turn.done():
+                was_skipped = not self._waiting or first.rank < self._waiting[0].rank
+                is_due = first.deadline <= now and refused < expired_max
+                if not is_due and not (was_skipped and refused < EARLY_REFUSALS_MAX):
+                    return
+                first.turn.set_result(False)
+                refused += 1
+            heappop(self._deadlines)
 
     def _leave(self) -> None:
         """Runs after the last calls have begun."""

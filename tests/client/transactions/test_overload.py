@@ -255,3 +255,19 @@ def test_waiting_calls_end_by_their_deadline_also_behind_calls_with_more_time(si
             await writes
 
     sim.run(scenario())
+
+
+def test_calls_that_miss_tight_deadlines_do_not_shrink_the_window(sim):
+    async def get_within(db, seconds):
+        with nokv.deadline(seconds):
+            return outcomes_of(await asyncio.gather(*map(db.get, KEYS[:200]), return_exceptions=True))
+
+    async def scenario():
+        async with sim.client() as db:
+            await burst_s(sim, db)
+            assert await get_within(db, 0.5) == {"ok": 200}
+            assert "ok" not in await get_within(db, 0.04)
+            await db.get_many(KEYS)
+            assert await burst_s(sim, db) < 0.25
+
+    sim.run(scenario())

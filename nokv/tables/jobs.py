@@ -80,6 +80,8 @@ class JobCall:
         own = KeyRange(self.selection.start, self.selection.end)
         if position.last == END and not has_skipped:
             return "was already complete: for new work, use a new name or call forget_job()"
+        if position.last == END and not self.covers(position):
+            return "was already complete for an earlier call, and has records left in a wider range"
         if not self._deletes and own.within(job.start, job.end) != own:
             return "may skip records outside the range with which it has begun"
         return None

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, ClassVar, Final, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -24,6 +25,10 @@ R = TypeVar("R")
 
 Update = Callable[[R], R | None]
 """The function of an `update`."""
+
+
+nested_puts: Final[ContextVar[dict[bytes, object] | None]] = ContextVar("nokv_nested_puts", default=None)
+"""While the function of a table's `update` runs: the last object that it has written for each stored key."""
 
 
 class Iteration:
@@ -112,14 +117,31 @@ def checked_function(function: Update[R]) -> Update[R]:
 def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record: R) -> NewRecord[R]:
     """A record after the function of an `update`. Raises UsageError if it has another primary key."""
     result = function(record)
-    new = schema.records.new_record(schema.records.capture(record if result is None else result))
+    new = schema.records.encoded(record if result is None else result)
     if new.primary != primary:
         text = f"has changed the primary key {shown(primary)!r:.80}: delete the record and insert a new one"
         raise UsageError(f"the function of update {text}")
     return new
 
 
-def check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R]) -> None:
+def changed_in(tx: TxnContent, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes) -> NewRecord[R]:
+    """Like `changed`, for a function that may itself write the stored record `raw` in the same transaction."""
+    key = schema.layout.records + primary
+    written: dict[bytes, object] = {}
+    token = nested_puts.set(written)
+    try:
+        new = changed(schema, function, primary, schema.records.decoded(primary, raw).typed)
+    finally:
+        nested_puts.reset(token)
+    own = tx.writes.written(key)
+    if own is not None and value_of(own) != raw:
+        continues_write = value_of(own) is not None and written.get(key) is new.given
+        if not continues_write:
+            _check_own_write(schema, raw, value_of(own), new)
+    return new
+
+
+def _check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R]) -> None:
     """Judge an `update` whose function has itself replaced the stored record `read` by `written`.
 
     Raises:

@@ -451,3 +451,53 @@ async def test_put_many_stores_each_state_of_a_refilled_object(source):
         await table.put_many(source())
 
         assert await table.find("square").all() == [row.copy() for row in Refilled()]
+
+
+@pytest.mark.parametrize(
+    ("wrap", "pauses", "has_paused"), [(iter, None, False), (iter, True, True), (None, None, True)]
+)
+async def test_other_tasks_run_while_put_many_reads_a_sized_source_or_on_request(wrap, pauses, has_paused):
+    ticks, seen = [], []
+
+    class Watched(Refilled):
+        def __iter__(self):
+            asyncio.get_running_loop().call_soon(ticks.append, 1)
+            yield from super().__iter__()
+            seen.append(bool(ticks))
+
+    async with AsyncMemoryClient() as db:
+        table = nokv.AsyncTable(db, "rows", nokv.Json(dict), key="id")
+        await table.create()
+        await table.put_many(wrap(Watched()) if wrap else Watched(), pauses=pauses)
+
+    assert seen == [has_paused]
+
+
+def test_the_function_of_an_update_may_change_the_object_that_it_has_written(db):
+    table = nokv.Table(db, "rows", nokv.Json(dict), key="id")
+    table.create()
+    table.put({"id": 1, "log": []})
+
+    def pay(row):
+        row["log"].append("paying")
+        table.on(tx).put(row)
+        row["log"].append("paid")
+
+    with db.begin() as tx:
+        table.on(tx).update(1, pay)
+    assert table.get(1)["log"] == ["paying", "paid"]
+
+
+def test_a_job_that_is_finished_and_forgotten_during_a_first_batch_does_not_begin_again(users):
+    with pytest.raises(ZeroDivisionError):
+        users.scan().update(older, job="a", on_progress=crash_after(4))
+    pending = [lambda: users.forget_job("a"), lambda: users.scan().update(older, job="a")]
+
+    def older_beside_another_call(user):
+        while pending:
+            pending.pop()()
+        return older(user)
+
+    with pytest.raises(nokv.UsageError, match="removed while it ran"):
+        users.scan().update(older_beside_another_call, job="a")
+    assert changes(users) == [1] * COUNT

@@ -4,8 +4,7 @@ On a client, each write is a transaction of its own, which is repeated after a c
 part of this transaction.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, MutableSequence, MutableSet, Sequence, Sized, ValuesView
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
@@ -21,7 +20,6 @@ from nokv.client.results import Change
 from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
 from nokv.client.transactions.read_set import Isolation
-from nokv.client.transactions.write_buffer import value_of
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts, physical_ms
@@ -40,18 +38,18 @@ from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError, TableError
 from nokv.tables.indexes import Index
 from nokv.tables.placement import RecordPlace
-from nokv.tables.records.codec import Captured, NewRecord
+from nokv.tables.records.codec import NewRecord
 from nokv.tables.records.versions import Migrations
 from nokv.tables.releases.declaration import check_enforced
 from nokv.tables.results import BuildProgress, CheckReport, TableJob, TablePlan
 from nokv.tables.schema import Schema, UnknownFields
-from nokv.tables.visits import changed, check_own_write, checked_function
+from nokv.tables.visits import changed_in, checked_function
 
 K = TypeVar("K")
 R = TypeVar("R")
 
-CONTAINERS: Final[tuple[type, ...]] = (list, tuple, set, frozenset, deque, type({}.values()))
-"""Sources that hold all their records, and so cannot refill one object."""
+CONTAINERS: Final[tuple[type, ...]] = (list, MutableSequence, MutableSet, ValuesView)
+"""Sources that hold their records, and that another task may change. A write copies them before it pauses."""
 
 
 @observed("_target", lambda self, call: ("table", self.name, call), on=None, find=None, scan=None, watch=None)
@@ -402,12 +400,16 @@ class AsyncTable(AsyncView, Generic[K, R]):
         """Like `put`, but raises UniqueError if a record has the same primary key."""
         await self._write([record], (), ttl, "insert")
 
-    async def put_many(self, records: Iterable[R], *, ttl: float | None = None) -> None:
+    async def put_many(self, records: Iterable[R], *, ttl: float | None = None, pauses: bool | None = None) -> None:
         """Put all records or none; see `put`. They may exchange their unique values.
 
         Records and entries together must not exceed the limits of a transaction (`limits.commit_keys_max`).
+
+        Args:
+            pauses: whether other tasks of the event loop run while the call reads `records`. They must not change the
+                data behind a generator or a wrapper meanwhile. None: only if `records` has a length.
         """
-        await self._write(records, (), ttl)
+        await self._write(records, (), ttl, pauses=pauses)
 
     async def update(self, key: K, function: Callable[[R], R | None]) -> R | None:
         """Change a record, and return the new record. If there is no record, this returns None and writes nothing.
@@ -430,10 +432,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
             if (raw := (await self.on(tx)._read({stored: key})).get(stored)) is None:
                 return None
             if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
-                new = results[raw] = changed(schema, function, primary, schema.records.decoded(primary, raw).typed)
-                own = tx.writes.written(stored)
-                if own is not None and value_of(own) != raw:
-                    check_own_write(schema, raw, value_of(own), new)
+                new = results[raw] = changed_in(tx, schema, function, primary, raw)
             guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
             await write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)
             return new.given
@@ -473,10 +472,18 @@ class AsyncTable(AsyncView, Generic[K, R]):
 
     # ---- internals --------------------------------------------------------------------------------------------------
 
-    async def _write(self, records: Iterable[R], keys: Sequence[K], ttl: float | None, mode: Mode = "put") -> int:
+    async def _write(
+        self,
+        records: Iterable[R],
+        keys: Sequence[K],
+        ttl: float | None,
+        mode: Mode = "put",
+        *,
+        pauses: bool | None = False,
+    ) -> int:
         checked_ttl(ttl)
         schema = self._schema
-        puts = await self._encoded(records)
+        puts = await self._encoded(records, pauses=pauses)
         deletes = list(map(schema.key.encode, keys))
         if keys:
             await self._check_keys(keys)
@@ -491,21 +498,16 @@ class AsyncTable(AsyncView, Generic[K, R]):
             lambda tx: write(tx, schema, puts, deletes, ttl, mode, guess="expect" if tx.attempt == 1 else "never")
         )
 
-    async def _encoded(self, records: Iterable[R]) -> dict[bytes, NewRecord[R]]:
-        """The records of a source by their encoded primary keys. Other tasks run between the parts of a large source.
-
-        These tasks may change the source, or a list behind it. So the source is read to its end before the first pause.
-        """
-        codec = self._schema.records
-        captured: Iterable[Captured[R]]
-        if type(records) in CONTAINERS:
-            captured = map(codec.capture, tuple(records))
-        else:
-            captured = list(map(codec.capture, records))
+    async def _encoded(self, records: Iterable[R], *, pauses: bool | None) -> dict[bytes, NewRecord[R]]:
+        """The records by their encoded primary keys. Each is encoded at once, as the source may refill one object."""
+        if isinstance(records, CONTAINERS):
+            records = tuple(records)
+        if pauses is None:
+            pauses = isinstance(records, Sized)
         puts = {}
-        for count, record in enumerate(map(codec.new_record, captured), 1):
+        for count, record in enumerate(map(self._schema.records.encoded, records), 1):
             puts[record.primary] = record
-            if not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
+            if pauses and not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
                 await self._target._net.sleep(0)
         return puts
 

@@ -201,6 +201,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
 
         # Volatile
         self.done = 0
+        self._was_stored = False
         self._total: int | None = None
         """None until the first window has counted the selected keys."""
 
@@ -208,6 +209,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         if cursor.window is not None:
             return cursor
         raw = db.get(self.key)
+        self._was_stored |= raw is not None
         position = self._call.position(raw)
         window = Window(position)
         if position.last != END:
@@ -221,9 +223,10 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
 
     def batch(self, tx: Txn, cursor: _Cursor, size: int) -> tuple[_Cursor, bool]:
         raw = tx.get(self.key)
-        if raw is None and cursor.records:  # a new beginning would change records twice
+        if raw is None and self._was_stored:  # a new beginning would change records twice
             definitions.read(tx, self._entries.schema)  # raises a better error if the table was dropped
             raise UsageError(f"{self._call.label} was removed while it ran, by forget_job() or a restore")
+        self._was_stored |= raw is not None
         position = self._call.position(raw)
         size = self._change.fitting(size)
         if position.last == END:
@@ -243,6 +246,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
 
     def committed(self, cursor: _Cursor, *, is_last: bool) -> None:
         self.done = cursor.records
+        self._was_stored |= cursor.progress is not None
         if cursor.progress is not None:
             self._report(cursor.progress)
 

@@ -27,8 +27,6 @@ from nokv.tables.values import shown
 K = TypeVar("K")
 R = TypeVar("R")
 
-Captured = tuple[bytes, R, R, object]
-"""The bytes of a record, the object that they are decoded to, the program's object, and its primary key."""
 Pinned = Sequence[tuple[list[str], dict[int, Any]]]
 """The path and the defaults of each field that every write stores; see `History.pinned`."""
 
@@ -143,7 +141,7 @@ class RecordCodec(Generic[K, R]):
         """A stored record as `migrate` writes it. Raises RecordError."""
         typed = self.decoded(primary, raw).typed
         try:
-            record = self.new_record(self.capture(typed))
+            record = self.encoded(typed)
         except (CodecError, TypeError) as error:
             raise self._layout.record_error(primary, str(error)) from error
         if record.primary != primary:
@@ -162,23 +160,19 @@ class RecordCodec(Generic[K, R]):
             text = f"needs the field {error.args[0]!r}, which the record type of this program does not have"
             raise TableError(text, table=self._layout.name) from error
 
-    def capture(self, record: R) -> Captured[R]:
-        """Encode a record, so that the program may reuse the object. Raises TypeError or CodecError."""
+    def encoded(self, record: R) -> NewRecord[R]:
+        """A record for `to_store`. Raises TypeError, or CodecError if the codec does not keep its primary key."""
         body, stored = self._round_trip(record)
         # A codec may accept another type, such as a dict for a Struct, whose fields cannot be compared.
         given = record if isinstance(record, type(stored)) else stored
-        return body, stored, given, self.key_of(given)
-
-    def new_record(self, captured: Captured[R]) -> NewRecord[R]:
-        """A record for `to_store`. Raises TypeError, or CodecError if the codec does not keep its primary key."""
-        body, stored, given, given_key = captured
+        given_key = self.key_of(given)
         key = self.key_of(stored)
         if not values.are_same([(given_key,)], [(key,)]):
             raise CodecError(f"{subject(self._layout.name)}, primary key: {not_kept(given_key, key)}")
         return NewRecord(self._key.encode(key), body, stored, given, body)
 
     def was_reused(self, record: NewRecord[R]) -> bool:
-        """Whether the program has changed its object since `capture`, as a source does that refills one object."""
+        """Whether the program has changed its object since `encoded`, as a source does that refills one object."""
         try:
             body, stored = self._round_trip(record.given)
         except (CodecError, TypeError):

@@ -105,16 +105,11 @@ class Release(Generic[R]):
 
     @cached_property
     def changed_indexes(self) -> set[str]:
-        """The doubtful indexes that this release is known to compute in another way than the previous release."""
+        """The doubtful indexes that this release may compute in another way than the previous release."""
         names = set() if self._has_started else self.changed_defaults.copy()
         for name in self.doubtful & self.schema.index_codes.keys():
-            stored = self.definition.indexes[name]
-            if name in self.history.index_codes:
-                has_changed = self.history.index_codes[name] != self.schema.index_codes[name]
-            else:  # an index on plain fields has had no code; clients of 0.6 store no code for the other indexes
-                are_plain = all(self.annex.field(field).readable().read_as for field in stored.used_fields)
-                has_changed = are_plain and not stored.needs_function and not self._has_started
-            if has_changed:
+            stored = self.history.index_codes.get(name)  # None: it had plain fields, or clients of 0.6
+            if stored != self.schema.index_codes[name] and (stored is not None or not self._has_started):
                 names.add(name)
         return names & self.doubtful & self.schema.indexes.keys()
 

@@ -196,6 +196,8 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     worker_keys: str = _CELERY_AND_RQ_RECORDS
     """Regular expression that is searched in key names. Writes of these keys may use the reserve of a full quota or
     disk. The default finds the records of Celery and RQ workers. "": no keys."""
+    fail_fast: bool = False
+    """Let the timeouts of clients end their commands in an outage. A client that repeats a write may apply it twice."""
 
 
 class RaftSection(Struct, frozen=True, forbid_unknown_fields=True):

@@ -316,6 +316,7 @@ PURE = [
     "client.routing.retry",
     "client.transactions.txn_function",
     "client.transactions.write_buffer",
+    "gateway.clients",
     "tables.cache",
     "tables.changes",
     "tables.comparison",

@@ -19,6 +19,8 @@
     call                  the arguments of these functions, with the state of the connection
     outcomes              finds out whether a write without an answer was applied
     request_timer         one deadline for requests that arrive together
+    clients/              whether a command may start or commit, and what a client may repeat
+    progress              whether the cluster makes progress while commands wait
     fairness/             divides time, memory and connections between users and connections
 
 Guarantees
@@ -30,7 +32,8 @@ Guarantees
   type fails without affecting the others.
 - A connection can do no more than its user may, and a withdrawn right ends within 5 s (security/).
 - A request starts within a time limit (request_timer.py), or it is refused. No request starts
-  or begins its commit after its client has given up. So clients can repeat requests after a timeout.
+  or begins its commit after its client has given up (clients/presence.py). So clients can repeat requests after a
+  timeout.
 
 Unknown commands lead to the same error as in Redis.
 """

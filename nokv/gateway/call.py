@@ -10,6 +10,9 @@ from enum import Enum
 from typing import Final, NamedTuple, TypeAlias
 
 from nokv import AsyncClient
+from nokv.gateway.clients.libraries import Library
+from nokv.gateway.clients.pipeline import Pipeline
+from nokv.gateway.clients.presence import CONNECTED, Presence
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.key_counts import KeyCounts
 from nokv.gateway.data.keyspace import Keyspace, KeyState
@@ -40,6 +43,7 @@ class SessionState:
         self,
         metrics: GatewayMetrics,
         timer: RequestTimer,
+        presence: Presence,
         login: Login,
         share: Share,
         session_id: int,
@@ -51,6 +55,8 @@ class SessionState:
         # These attributes never change
         self.metrics: Final = metrics
         self.timer: Final = timer
+        self.presence: Final = presence
+        self.pipeline: Final = Pipeline()
         self.client_host: Final = addresses[0].rpartition(":")[0]
         self.login: Final = login
         self.share: Final = share
@@ -60,6 +66,8 @@ class SessionState:
         self._started_ms: Final = started_ms
         self.subscriber: Final = Subscriber(login, share, outlet)
 
+        self.job_keys: Sequence[bytes] = ()
+        """Some keys of the last job, for progress.py."""
         self.script_growths: Final[set[int]] = set()
         """The `growth_of` the commands that the scripts of the current job have called."""
         self.unblock: Callable[[Reply], None] | None = None
@@ -70,7 +78,8 @@ class SessionState:
         """The version of the protocol for the next reply, 2 or 3."""
         self.database = DEFAULT
         self.name = b""
-        self.library = b""
+        self.library = Library()
+        self.library_name = b""
         self.library_version = b""
         self.has_subscribed = self.has_sent_info = False
         self.is_closing = False
@@ -88,7 +97,7 @@ class SessionState:
     @property
     def state_bytes(self) -> int:
         """About the memory that the connection keeps between its requests."""
-        names_bytes = len(self.name) + len(self.library) + len(self.library_version) + self.subscriber.size_bytes
+        names_bytes = len(self.name) + len(self.library_name) + len(self.library_version) + self.subscriber.size_bytes
         return names_bytes + (self._queue_bytes if self.queue else 0) + (self._watched_bytes if self.watched else 0)
 
     @property
@@ -100,8 +109,12 @@ class SessionState:
     @property
     def ignores_pushes(self) -> bool:
         """Whether the client skips unknown push messages. Other libraries may take them for replies."""
-        is_known = self.library.startswith(b"redis-py") and re.match(rb"[89]|\d\d", self.library_version)
-        return bool(is_known) and self.protocol == 3 and not self.has_subscribed
+        return self.library.skips_pushes and self.protocol == 3 and not self.has_subscribed
+
+    def extend_time(self) -> None:
+        """Begin the time of the request again, unless the client has closed the connection."""
+        if self.presence.state in CONNECTED:
+            self.timer.resumed()
 
     def description(self, now_ms: int) -> bytes:
         """The line of this connection in CLIENT LIST."""
@@ -124,7 +137,7 @@ class SessionState:
             **dict.fromkeys(("idle", "qbuf", "qbuf-free", "argv-mem", "obl", "oll", "omem", "tot-mem"), 0),
             "user": self.login.name,
             "resp": self.protocol,
-            "lib-name": self.library.decode(),
+            "lib-name": self.library_name.decode(),
             "lib-ver": self.library_version.decode(),
         }
         return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"

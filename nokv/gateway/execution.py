@@ -16,6 +16,7 @@ from nokv.gateway.batching.jobs import Access, Job
 from nokv.gateway.batching.queues import Queues
 from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.call import Blocked, Call, Identity, Request, Scope, Services, SessionState
+from nokv.gateway.clients.pipeline import can_repeat
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.strings import overwrites
 from nokv.gateway.commands.table import COMMANDS
@@ -30,7 +31,8 @@ from nokv.gateway.metrics import OTHER, GatewayMetrics
 from nokv.gateway.notes import Notes
 from nokv.gateway.outcomes import error_reply
 from nokv.gateway.patterns import NO_NAME
-from nokv.gateway.requests import can_repeat, check_words
+from nokv.gateway.progress import KEYS_PER_COMMAND
+from nokv.gateway.requests import check_words
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
 from nokv.gateway.waiting.channels import Channels
 from nokv.gateway.waiting.waiters import Waiters
@@ -116,7 +118,7 @@ class Commands:
 
     async def _execute_one(self, session: SessionState, request: Request) -> Reply:
         run = partial(self._run_all, session, [request], None)
-        job = Job(session, [request], *_needs(session, [request]), session.timer.check, run)
+        job = Job(session, [request], *_needs(session, [request]), session.presence.check_start, run)
         return (await self._queues.submit(job))[0]
 
     async def execute_directly(self, session: SessionState, request: Request) -> Reply:
@@ -174,7 +176,7 @@ class Commands:
             states.update((key, store.state(key)) for key in keys)
             return []
 
-        await self._queues.submit(Job(session, (), keys, Access.READ, session.timer.check, run))
+        await self._queues.submit(Job(session, (), keys, Access.READ, session.presence.check_start, run))
         return states
 
     async def _run_all(
@@ -240,6 +242,7 @@ def _needs(
         names.add(name := request[0].upper())
         keys += COMMAND_INFO[name].keys_of(request)
     session.timer.allow_time_for(names)
+    session.job_keys = keys[:KEYS_PER_COMMAND]
     if not names.isdisjoint(_SCRIPTS):
         access = Access.SCRIPT
     elif names <= _READS:

@@ -11,8 +11,6 @@ from nokv.gateway.resp import Oversized
 
 SHOWN_BYTES_MAX: Final = 128
 """Number of bytes of an unknown command and its arguments that the error repeats."""
-_REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
-READS, WRITES = 1, 2
 
 
 def check_words(request: Request) -> None:
@@ -29,23 +27,6 @@ def check_words(request: Request) -> None:
         if entry.lacks_subcommand(request):
             raise subcommand_error(request)
         raise wrong_number(*request[: 2 if entry.subcommands else 1])
-
-
-def can_repeat(request: Request) -> bool:
-    """Whether a client that repeats the request gets the same result, even if it was applied before."""
-    name = request[0].upper()
-    if name == b"SET":
-        return all(word.upper() not in (b"NX", b"XX", b"GET") for word in request[3:])
-    return "readonly" in COMMAND_INFO[name].flags or name in _REPEATABLE
-
-
-def effects_of(request: Request) -> int:
-    """READS, WRITES, both or 0. A pipeline that has both would read its own writes if its client repeated it."""
-    name = request[0].upper()
-    flags = COMMAND_INFO[name].flags if name in COMMAND_INFO else ()
-    if "write" in flags or name in (b"EVAL", b"EVALSHA", b"PUBLISH"):
-        return WRITES if can_repeat(request) else READS | WRITES
-    return READS if "readonly" in flags else 0
 
 
 def with_prefix(request: Request, database: Database) -> Request:

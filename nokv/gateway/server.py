@@ -4,9 +4,8 @@
   time.
 - While the requests of a connection are executed and its replies wait, the server continues to read. Most clients send
   a whole pipeline before they read a reply, and repeat it if they cannot send.
-- A client's timeout begins again with each reply, or with each byte. So a waiting client gets a sign of life: a QUEUED
-  that was held back, or else one more byte of a push message that it ignores. It gets none if a repetition is harmless
-  and no large request makes progress, because a cache must fail fast in an outage.
+- A waiting client gets signs of life (clients/signs.py). It gets none if a repetition is harmless and no large request
+  makes progress, because a cache must fail fast in an outage.
 - A client that reads no replies for WRITE_S is disconnected. A silent client stays connected, as in Redis.
 - A connection that has to log in gets small limits, and is closed if it has not logged in after LOGIN_S.
 - A connection is closed if its requests or its state exceed the memory that its user may hold.
@@ -18,21 +17,29 @@
 import asyncio
 import fcntl
 import resource
+import select
+import socket
+import struct
 import termios
 import time
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
-from typing import Final, cast
+from typing import Final, NoReturn, cast
 
 from nokv import LimitError
+from nokv.gateway.clients.pipeline import HARMFUL, WRITES, effects_of
+from nokv.gateway.clients.presence import CLOSED_S, CONNECTED, DISCONNECTED, Presence, State
+from nokv.gateway.clients.signs import HELD_REPLIES_MAX, SIGN_S, Signs
+from nokv.gateway.clients.stalls import TICK_S, Stalls
 from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.pools import EVERYBODY
 from nokv.gateway.fairness.share import COUNTED_BYTES_MIN, Buffer, Resources, Share
 from nokv.gateway.listener import Listener
 from nokv.gateway.metrics import GatewayMetrics
-from nokv.gateway.request_timer import CLOSED_S, QUEUE_REQUEST_S, REQUEST_S, RequestTimer
-from nokv.gateway.requests import READS, WRITES, effects_of
+from nokv.gateway.progress import Progress
+from nokv.gateway.request_timer import QUEUE_REQUEST_S, REQUEST_S, RequestTimer
 from nokv.gateway.resp import (
     LINE_BYTES_MAX,
     OBJECT_BYTES,
@@ -75,12 +82,10 @@ WRITE_S: Final = 30.0
 """A client is disconnected if replies are waiting and it reads none for this long."""
 MESSAGES_BYTES_MAX: Final = 32 << 20
 """A subscriber with more unsent messages is disconnected, as in Redis."""
-SIGN_S: Final = 0.05
-"""Time between two signs of life."""
-HELD_REPLIES_MAX: Final = 8192
-"""Enough signs of life for the longest EXEC."""
-WORKING: Final = b">3\r\n$7\r\nworking\r\n$0\r\n\r\n+"
-"""A push message without its end. Many messages could exhaust the stack of a recursive parser."""
+GRACE_S: Final = 0.1
+"""The first write of a connection after a stall waits this long, because the close of its client may be on its way."""
+_TCP_LAST_DATA_SENT: Final = struct.Struct("44xI")
+"""The field of Linux's `tcp_info` that has the milliseconds since the handshake, until data are sent."""
 CLOSE_S: Final = 15.0
 """Time for started requests and their replies at a stop. Only an outage or a client that does not read needs it all."""
 
@@ -92,7 +97,8 @@ class Server:
         idle_s: close connections that are silent for this long. None: never.
         tls: None: connections are not encrypted.
         users: None: there are no users.
-        finishes_abandoned: see RequestTimer.
+        finishes_abandoned: see Presence.
+        fails_fast: clients get no signs of life while the cluster makes no progress.
     """
 
     def __init__(
@@ -106,7 +112,10 @@ class Server:
         tls: Tls | None = None,
         users: Users | None = None,
         finishes_abandoned: bool = False,
+        fails_fast: bool = False,
     ) -> None:
+        self.stalls: Final = Stalls(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
+        self.progress: Final = Progress(commands.services.db) if fails_fast else None
         self.finishes_abandoned: Final = finishes_abandoned
         self._host: Final = host
         self._port: Final = port
@@ -142,6 +151,12 @@ class Server:
         await self._commands.waiters.changes.close()
         await self._commands.services.channels.close()
 
+    async def notice_pauses(self) -> NoReturn:
+        """Run this beside the server, and report the answers of the cluster to `stalls`."""
+        while True:
+            self.stalls.ticked()
+            await asyncio.sleep(TICK_S)
+
     def release_sentinel_clients(self, outage_s: float) -> None:
         """Close the connections of Sentinel clients once an outage is longer than job queues wait. They look for
         another gateway only when they connect."""
@@ -156,13 +171,16 @@ class Server:
         share = Share(self._resources)
         return share if share.assign(f"host {host}" if self._logins.users.login_required else EVERYBODY) else None
 
-    def session(self, timer: RequestTimer, share: Share, addresses: tuple[str, str], outlet: Outlet) -> Session:
+    def session(
+        self, timer: RequestTimer, presence: Presence, share: Share, addresses: tuple[str, str], outlet: Outlet
+    ) -> Session:
         """The session of a new connection."""
         session_id = next(self._ids)
         session = Session(
             self._commands,
             self.metrics,
             timer,
+            presence=presence,
             login=Login(self._logins, addresses[0]),
             share=share,
             session_id=session_id,
@@ -184,7 +202,11 @@ class Connection(asyncio.Protocol):
         self._idle_s: Final = idle_s
         self._requests: Final = Requests()
         self._loop: Final = asyncio.get_running_loop()
-        self._timer: Final = RequestTimer(self._loop.time, finishes_abandoned=server.finishes_abandoned)
+        self._timer: Final = RequestTimer(self._loop.time)
+        self._stalls: Final = server.stalls
+        self._presence: Final = Presence(
+            self._timer.quiet_s, self._left_in_stall, finishes_abandoned=server.finishes_abandoned
+        )
 
         # These attributes are set when the connection is made
         self._transport: asyncio.Transport
@@ -197,9 +219,8 @@ class Connection(asyncio.Protocol):
         self._time_slice = share.time_slice()
         self._has_received = False
         """Whether bytes have arrived since the last requests were taken."""
-        self._effects = 0
-        """The `effects_of` the current pipeline. A client that times out also repeats its answered requests."""
-        self._is_stopping = False
+        self._opened_s = self._received_s = self._confirmed_s = self._stalls.now()
+        """When the client has connected, has last sent bytes, and has last stayed for GRACE_S after a stall."""
         self._is_reading = True
         self._can_write = True
         self._is_replying = False
@@ -208,11 +229,8 @@ class Connection(asyncio.Protocol):
         """Published messages that wait for the end of that reply, or for the client to read."""
         self._unsent_bytes = 0
         """What the transport still held after the last messages were passed to it."""
-        self._held_replies: Final[list[Reply]] = []
-        self._push_end = b""
-        """The missing end of WORKING, if it was sent."""
-        self._is_quiet = False
-        """Whether nothing was sent or received since `_sign_timer` was set."""
+        self._signs: Final = Signs()
+        self._probe: asyncio.Task[bool] | None = None
         self._sign_timer: asyncio.TimerHandle | None = None
         self._login_due_s: float | None = None
         """When the connection is closed unless it logs in. None: it does not have to."""
@@ -222,21 +240,26 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the task."""
         self._transport = cast(asyncio.Transport, transport)
+        self._opened_s = self._confirmed_s = self._opened_s - _age_s(transport)
         metrics = self._server.metrics
         metrics.accepted += 1
         metrics.active += 1
         addresses = _address(transport.get_extra_info("peername")), _address(transport.get_extra_info("sockname"))
-        self._session = self._server.session(self._timer, self._share, addresses, Outlet(self._push, self.abort))
+        self._session = self._server.session(
+            self._timer, self._presence, self._share, addresses, Outlet(self._push, self.abort)
+        )
         self._server.connections[self._session.id] = self
         self._task = self._loop.create_task(self._run())
 
     def data_received(self, data: bytes) -> None:
         """Keep received bytes for the task."""
-        if self._is_stopping:
+        if self._presence.state is State.STOPPING:
             self._wake()
             return
         self._requests.feed(data)
         self._has_received = True
+        self._received_s = self._stalls.now()
+        self._session.pipeline.received_bytes += len(data)
         self._timer.resumed()
         self._wake()
         if (held_bytes := self._requests.held_bytes) < COUNTED_BYTES_MIN:
@@ -250,13 +273,13 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Handle a client that sends no more data, but may still read replies. TLS connections always end."""
-        self._timer.closed()
+        self._presence.closed(may_half_close=self._session.library.may_half_close)
         self._wake()
         return self._transport.get_extra_info("ssl_object") is None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Let the task end after its current request."""
-        self._timer.closed(is_lost=True)
+        self._presence.closed(may_half_close=self._session.library.may_half_close, is_lost=True)
         self._wake()
 
     def pause_writing(self) -> None:
@@ -294,26 +317,51 @@ class Connection(asyncio.Protocol):
                 self._share.hold(Buffer.MESSAGES, 0)
 
     def _transmit(self, data: bytes) -> None:
-        self._transport.write(self._push_end + data)
-        self._push_end = b""
-        self._set_sign_timer()
+        self._transport.write(self._signs.before_reply() + data)
+        self._restart_signs()
 
-    def _set_sign_timer(self, *, is_quiet: bool = False) -> None:
-        self._is_quiet = is_quiet
+    def _restart_signs(self) -> None:
+        self._signs.quiet_ticks = 0
         self._sign_timer = self._sign_timer or self._loop.call_later(SIGN_S, self._send_sign)
 
     def _send_sign(self) -> None:
         """Send a sign of life, unless the task waits for the client or a command blocks."""
+        session = self._session
         self._sign_timer = None
-        if not self._changed.done() or self._session.unblock is not None or self._transport.is_closing():
+        if not self._changed.done() or session.unblock is not None or self._transport.is_closing():
             return
-        if self._is_quiet and not self._is_replying and (self._effects == READS | WRITES or self._timer.prolonged_s):
-            if self._held_replies:
-                self._transmit(encode(self._held_replies.pop(0), self._session.protocol))
-            elif self._session.ignores_pushes:
-                self._transport.write(b"." if self._push_end else WORKING)
-                self._push_end = b"\r\n"
-        self._set_sign_timer(is_quiet=True)
+        is_needed = session.pipeline.effects == HARMFUL or self._timer.prolonged_s
+        if is_needed and self._signs.quiet_ticks and not self._is_replying and self._cluster_progresses():
+            self._transport.write(self._signs.next_sign(session.protocol, may_push=session.ignores_pushes))
+        self._signs.quiet_ticks += 1
+        self._sign_timer = self._loop.call_later(SIGN_S, self._send_sign)
+
+    def _cluster_progresses(self) -> bool:
+        """With `fails_fast`, each sign of life after the first sign needs an answer of the cluster."""
+        if self._server.progress is None:
+            return True
+        last = self._probe
+        self._probe = self._server.progress.probe(self._session.job_keys)
+        return last is None or (last.done() and last.result())
+
+    def _left_in_stall(self) -> bool:
+        """See Presence. The kernel knows of a close even before the data in front of it are read."""
+        if not self._stalls.may_have_delayed(self._opened_s, self._received_s):
+            return False
+        if self._presence.state not in CONNECTED or self._transport.is_closing():
+            return True
+        poll = select.poll()
+        poll.register(self._transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
+        return bool(poll.poll(0))
+
+    async def _receive(self, requests: Sequence[Sequence[bytes]]) -> None:
+        """Add requests to the pipeline, and wait for GRACE_S if necessary."""
+        pipeline = self._session.pipeline
+        for request in requests:
+            pipeline.effects |= effects_of(request)
+        if pipeline.effects & WRITES and self._stalls.may_have_delayed(self._confirmed_s, self._received_s):
+            self._confirmed_s = self._stalls.now()
+            await asyncio.sleep(GRACE_S)
 
     def abort(self) -> None:
         """Close the connection at once. The task ends after its current request."""
@@ -321,8 +369,8 @@ class Connection(asyncio.Protocol):
 
     def stop(self) -> "asyncio.Task[None]":
         """Start no further request. Returns the task, which ends when the client has all replies."""
-        self._is_stopping = self._session.is_closing = True
-        self._timer.stop_blocking()
+        self._session.is_closing = True
+        self._presence.stop()
         if not self._is_reading and not self._transport.is_closing():  # a client may read only after it has sent all
             self._is_reading = True
             self._transport.resume_reading()
@@ -348,7 +396,7 @@ class Connection(asyncio.Protocol):
             batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX)
             if len(batch) == 1 and not requests.pending_bytes and self._is_reading and session.is_plain(batch[0]):
                 self._has_received = has_more = False  # the usual case, without the layers for pipelines
-                self._effects |= effects_of(batch[0])
+                await self._receive(batch)
                 await self._send(await session.answer_plain(batch[0]))
                 self._share.hold(Buffer.RECEIVED, requests.held_bytes)
                 self._share.release_command()
@@ -359,10 +407,10 @@ class Connection(asyncio.Protocol):
                 self._share.hold(Buffer.REQUESTS, 0)
             patience_s = self._patience_s()
             if not (has_more or self._has_received or session.is_closing):
-                if self._timer.is_closed:
+                if self._presence.state not in CONNECTED:
                     return
-                if not requests.pending_bytes and session.queue is None:
-                    self._effects = READS if session.watched else 0  # a client repeats all steps from its WATCH on
+                if not requests.pending_bytes:
+                    session.drained()
                 await self._next_change(patience_s)
 
     def _next_change(self, patience_s: float | None) -> Awaitable[None]:
@@ -371,7 +419,7 @@ class Connection(asyncio.Protocol):
         return changed if patience_s is None else asyncio.wait_for(changed, patience_s)
 
     def _wake(self) -> None:
-        self._set_sign_timer()
+        self._restart_signs()
         if not self._changed.done():
             self._changed.set_result(None)
 
@@ -381,10 +429,9 @@ class Connection(asyncio.Protocol):
         fault = await self._take(batch)
         self._has_received = False
         has_more = bool(batch and self._requests.pending_bytes)
-        for request in batch:
-            self._effects |= effects_of(request)
+        await self._receive(batch)
         async for replies in self._session.answer(batch):
-            self._held_replies.extend(replies)
+            self._signs.held.extend(replies)
             await self._send_held(HELD_REPLIES_MAX if replies[-1] is QUEUED else 0)
             self._share.release_command()
             self._share.hold(Buffer.STATE, self._session.state_bytes)
@@ -395,15 +442,14 @@ class Connection(asyncio.Protocol):
         return has_more
 
     async def _send_held(self, kept: int) -> None:
-        if replies := self._held_replies[: -kept or None]:
-            del self._held_replies[: len(replies)]
+        if replies := self._signs.release(kept):
             await self._send(replies)
 
     def _refuse(self, error: str) -> None:
         """Send the last reply of the connection."""
         self._server.metrics.errors += 1
         self._session.is_closing = True
-        if not self._timer.is_lost:
+        if self._presence.state not in DISCONNECTED:
             self._transmit(encode(ErrorReply(error), self._session.protocol))
 
     def _patience_s(self) -> float | None:
@@ -457,10 +503,10 @@ class Connection(asyncio.Protocol):
             self._send_messages()
 
     async def _write(self, parts: list[bytes]) -> None:
-        if self._timer.is_lost:
+        if self._presence.state in DISCONNECTED:
             raise ConnectionError("the client has disconnected")
         self._transmit(b"".join(parts))
-        while not self._can_write and not self._timer.is_lost:
+        while not self._can_write and self._presence.state not in DISCONNECTED:
             await self._next_change(WRITE_S)
             self._timer.resumed()
 
@@ -501,7 +547,7 @@ class Connection(asyncio.Protocol):
         """Close the connection when the client has received everything and is silent. A closed socket answers further
         requests with a reset, which destroys the replies that are on their way."""
         self._send_messages()
-        while not self._timer.is_closed and not self._transport.is_closing():
+        while self._presence.state in CONNECTED and not self._transport.is_closing():
             was_delivered = self._is_delivered()
             try:
                 await self._next_change(CLOSED_S)
@@ -521,16 +567,17 @@ class Connection(asyncio.Protocol):
         """Close the connection. Replies that are not sent within WRITE_S are dropped."""
         commands, subscriber = self._session.commands, self._session.subscriber
         commands.waiters.handovers.end(self._session.id)
-        if self._is_stopping and not self._timer.is_closed:
+        is_stopping = self._presence.state is State.STOPPING
+        if is_stopping:
             await commands.services.channels.catch_up(subscriber, REQUEST_S)
         commands.services.channels.remove(subscriber)
-        if self._is_stopping:
+        if is_stopping:
             limit = self._loop.call_later(CLOSE_S, self.abort)  # a busy client is never silent
             await self._deliver_and_close()
             limit.cancel()
         self._transport.close()
         limit = self._loop.call_later(WRITE_S, self.abort)
-        while not self._timer.is_lost:
+        while self._presence.state not in DISCONNECTED:
             await self._next_change(None)
         limit.cancel()
         self._server.metrics.active -= 1
@@ -543,6 +590,17 @@ def _connections_max() -> int:
     if files_max == resource.RLIM_INFINITY:
         return CONNECTIONS_MAX
     return max(1, min(CONNECTIONS_MAX, files_max - OTHER_FILES))
+
+
+def _age_s(transport: asyncio.BaseTransport) -> float:
+    """How long a new connection has waited in the kernel, which accepts connections also for a paused process."""
+    try:
+        info = transport.get_extra_info("socket").getsockopt(
+            socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_LAST_DATA_SENT.size
+        )
+    except OSError:  # the connection has ended already
+        return 0.0
+    return float(_TCP_LAST_DATA_SENT.unpack(info)[0] / 1000)
 
 
 def _address(address: tuple[str, int] | None) -> str:

@@ -20,7 +20,9 @@ import nokv
 from nokv.client.transactions.contention import tenant
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.call import Request, Scope, SessionState
-from nokv.gateway.commands.connection import checked_name
+from nokv.gateway.clients.pipeline import Stage
+from nokv.gateway.clients.presence import Presence
+from nokv.gateway.commands.connection import REDIS_VERSION, checked_name
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.publish import SUBSCRIBING, answer_subscriber
 from nokv.gateway.commands.table import COMMANDS
@@ -29,7 +31,7 @@ from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.share import ALL_KEYS, TOO_MANY_CONNECTIONS, Resources, Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import error_reply
-from nokv.gateway.request_timer import RequestTimer
+from nokv.gateway.request_timer import QUEUE_REQUEST_S, RequestTimer
 from nokv.gateway.requests import check_words, with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
@@ -70,6 +72,7 @@ class Session(SessionState):
         metrics: GatewayMetrics,
         timer: RequestTimer,
         *,
+        presence: Presence | None = None,
         login: Login | None = None,
         share: Share | None = None,
         session_id: int = 1,
@@ -79,7 +82,10 @@ class Session(SessionState):
     ) -> None:
         login = login or Login(Logins(Users(time.monotonic), metrics), addresses[0])
         share = share or Share(Resources(1))
-        super().__init__(metrics, timer, login, share, session_id, addresses, sessions, commands.now_ms(), outlet)
+        presence = presence or Presence(timer.quiet_s)
+        super().__init__(
+            metrics, timer, presence, login, share, session_id, addresses, sessions, commands.now_ms(), outlet
+        )
         self.commands: Final = commands
         self._time_slice = share.time_slice()
 
@@ -98,13 +104,12 @@ class Session(SessionState):
         while at < len(requests) and not self.is_closing:
             if at and self._time_slice.is_over:  # the first request has used no time, so it keeps its place
                 await self._time_slice.pause()
-            self.timer.check()
+            self.presence.check_start()
             end = at + 1
             name = requests[at][0].upper()
             if (name in _WAITING and self.queue is None) or (self.subscriber.topics and self._is_restricted(name)):
                 async for reply in self._answer_waiting(name, requests[at]):
-                    self.timer.answered([reply])
-                    yield [reply]
+                    yield self._answered(requests[at:end], [reply])
             elif self.queue is not None or name in _SESSION_COMMANDS:
                 is_queued = self.queue is not None and (name not in _SESSION_COMMANDS or name == b"UNWATCH")
                 block = [self._enqueue(requests[at]) if is_queued else await self._execute(name, requests[at])]
@@ -114,7 +119,7 @@ class Session(SessionState):
                     block.append(self._enqueue(requests[end]))
                     end += 1
                 if is_queued and self.timer.left_s():  # a long block takes seconds to queue
-                    self.timer.extend()
+                    self.extend_time()
                 yield block  # in one write
             else:
                 if at >= alone_until and end < len(requests) and _can_join(requests[at]):
@@ -124,8 +129,7 @@ class Session(SessionState):
                 if replies is None:
                     alone_until = end
                     continue
-                self.timer.answered(replies)
-                yield replies
+                yield self._answered(requests[at:end], replies)
             at = end
 
     def is_plain(self, request: Request) -> bool:
@@ -136,16 +140,33 @@ class Session(SessionState):
     async def answer_plain(self, request: Request) -> Sequence[Reply]:
         """Like `answer` for one request that `is_plain`, but faster (ops/bench/compare_redis.py)."""
         requests = (request,)
-        if not self.timer.left_s():
-            return [TOO_LATE]
+        if not self.timer.left_s() or self.pipeline.refuses(requests):
+            return self._answered(requests, [TOO_LATE])
         try:
             replies = await self.commands.execute(self, requests, partial(self._check_start, requests, (DEFAULT,)))
         except CommandError as error:
             self.commands.count(name := request[0].upper())
             return [self._refused(name, error)]
         assert replies is not None
+        return self._answered(
+            requests, list(map(self.login.shown, replies)) if self.login.users.login_required else replies
+        )
+
+    def drained(self) -> None:
+        """Record that all received requests have their replies."""
+        if self.queue is None:
+            self.pipeline.drained(is_watching=bool(self.watched))
+            self.timer.pipeline_limit_s = QUEUE_REQUEST_S if self.pipeline.stage is Stage.CONTINUED else 0.0
+
+    def _answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
+        """Record the replies of requests that have run together, and return the replies to send."""
         self.timer.answered(replies)
-        return list(map(self.login.shown, replies)) if self.login.users.login_required else replies
+        if not self.library.repeats_pipelines:
+            return replies
+        replies = self.pipeline.answered(requests, replies)
+        if self.pipeline.stage is Stage.APPLIED:  # without signs of life, a long wait would end in a repetition
+            self.timer.pipeline_limit_s = QUEUE_REQUEST_S if self.ignores_pushes else 0.0
+        return replies
 
     def _is_restricted(self, name: bytes) -> bool:
         """Whether the subscribed mode of RESP2 changes or forbids a command."""
@@ -161,7 +182,8 @@ class Session(SessionState):
 
         request = with_prefix(request, self.database)
         if name in BLOCKING and not self._is_restricted(name):
-            yield await execute_blocking(self, self.commands.waiters, request, attempt)
+            is_refused = self.pipeline.refuses([request])
+            yield TOO_LATE if is_refused else await execute_blocking(self, self.commands.waiters, request, attempt)
             return
         self.commands.count(name)
         self.has_subscribed = True
@@ -231,13 +253,13 @@ class Session(SessionState):
                     await asyncio.sleep(wait_s)
             except nokv.BusyError as error:
                 return error_reply(error)
-        return None if self.timer.left_s() else TOO_LATE
+        return None if self.timer.left_s() and not self.pipeline.refuses(requests) else TOO_LATE
 
     def _check_start(
         self, requests: Sequence[Request], databases: Iterable[Database], watched: Iterable[bytes] = ()
     ) -> None:
         """Check what may have changed while requests have waited: the connection and the rights. See Job."""
-        self.timer.check()
+        self.presence.check_start()
         if self.login.users.login_required:
             check_keys(self.login.rights.read, watched)
             for request, database in zip(requests, databases, strict=False):
@@ -326,8 +348,7 @@ class Session(SessionState):
             if not isinstance(reply, list):  # a SELECT in a failed transaction has no effect
                 self.database = database
             reply = list(map(self.login.shown, reply)) if isinstance(reply, list) else self.login.shown(reply)
-        self.timer.answered([reply])
-        return reply
+        return self._answered(requests, [reply])[0]
 
     async def _discard(self, _request: Request) -> Reply:
         if self.queue is None:
@@ -340,13 +361,13 @@ class Session(SessionState):
         if self.queue is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
         if (refusal := await self._wait_for_rate([request])) is not None:
-            return refusal
+            return self._answered((), [refusal])[0]
         keys = [self.database.prefix + key for key in request[1:]]
         try:
             found = await self.commands.read_state(self, keys)
         except nokv.NokvError as error:
             self.metrics.errors += 1
-            return self.login.shown(error_reply(error))
+            return self._answered((), [self.login.shown(error_reply(error))])[0]
         if not self.watched:
             self._watched_bytes = 0
         for key, state in found.items():
@@ -407,7 +428,7 @@ class Session(SessionState):
         self.protocol, self.name = protocol, name
         return {
             b"server": b"nokv",
-            b"version": nokv.__version__.encode(),
+            b"version": REDIS_VERSION.encode(),
             b"proto": protocol,
             b"id": self.id,
             b"mode": b"standalone",

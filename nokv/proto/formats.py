@@ -22,6 +22,7 @@ from nokv.proto.ids import StoreId
 
 FIRST_FORMAT: Final = 1
 """The default in all messages, because the versions that know only this format do not send it."""
+CONDITIONS_FORMAT: Final = 4
 EXPIRY_FORMAT: Final = 5
 SECONDARIES_FORMAT: Final = 5
 HOLD_OWNER_FORMAT: Final = 5

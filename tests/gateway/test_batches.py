@@ -99,8 +99,7 @@ async def test_a_waiting_command_is_not_executed_without_its_right_or_its_client
             refused, lost = (asyncio.create_task(gateway(lines[-1], session=session)) for session in sessions)
             await asyncio.sleep(0)
             await apply(gateway.users, Role("batch"))
-            sessions[1].timer.closes_to_give_up = True
-            sessions[1].timer.closed()
+            sessions[1].presence.closed()
         assert codes(await refused) == ["NOPERM"]
         with pytest.raises(ConnectionError):
             await lost

@@ -7,6 +7,7 @@ import pytest
 
 import nokv
 from nokv.client.hooks import Hooks
+from nokv.gateway.clients.pipeline import can_repeat
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.execution import Commands
@@ -14,7 +15,6 @@ from nokv.gateway.lua.cache import Script
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import error_reply
 from nokv.gateway.request_timer import RequestTimer
-from nokv.gateway.requests import can_repeat
 from nokv.gateway.resp import OK, ClusterError, Reply
 from nokv.gateway.session import Session
 from tests.gateway.memory_gateway import MemoryGateway, answers

@@ -128,7 +128,6 @@ async def test_the_record_of_a_popped_task_waits_for_the_reserve(full, monkeypat
 
 async def test_the_record_of_a_popped_task_stops_waiting_when_its_client_disconnects(full, monkeypatch):
     record = await record_task_beyond_the_reserve(full, monkeypatch)
-    full.session.timer.closes_to_give_up = True
-    full.session.timer.closed()
+    full.session.presence.closed()
     with pytest.raises(ConnectionError):
         await record

@@ -193,8 +193,7 @@ async def test_a_disconnected_client_has_no_further_requests_executed() -> None:
         session = Session(gateway.commands, gateway.metrics, timer)
         replies = session.answer([[b"INCR", b"n"], [b"FLUSHDB"]])
         assert await anext(replies) == [1]
-        timer.closes_to_give_up = True
-        timer.closed()
+        session.presence.closed()
         with pytest.raises(ConnectionError):
             await anext(replies)
         assert await gateway("GET n") == [b"1"]

@@ -10,10 +10,11 @@ import pytest
 import redis
 import redis.asyncio
 
+from nokv import AsyncTxn
 from nokv.client._async.transactions.background_commits import BackgroundCommits
-from nokv.gateway import request_timer
 from nokv.gateway import server as server_module
 from nokv.gateway.batching.transactions import Transactions
+from nokv.gateway.clients import presence
 from nokv.gateway.commands import keys
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data.keyspace import PROGRESS_STEPS, Keyspace
@@ -215,7 +216,7 @@ async def test_a_client_that_has_closed_only_its_side_gets_the_reply_to_a_slow_c
 async def test_the_running_command_of_a_lost_connection_is_dropped_only_if_its_client_gave_up(
     gate, monkeypatch, library, finishes_abandoned, length
 ):
-    monkeypatch.setattr(request_timer, "CLOSED_S", 60)
+    monkeypatch.setattr(presence, "CLOSED_S", 60)
     async with serving(finishes_abandoned=finishes_abandoned) as (port, metrics):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(f"CLIENT SETINFO LIB-NAME {library}\r\n".encode())
@@ -264,8 +265,7 @@ async def test_a_client_that_gives_up_leaves_a_shared_transaction_to_the_identic
         abandoned, other = (asyncio.create_task(gateway("RPUSH q a", session=session)) for session in sessions)
         await gate.reached.wait()
 
-        sessions[0].timer.closes_to_give_up = True
-        sessions[0].timer.closed()
+        sessions[0].presence.closed()
         gate.opened.set()
 
         with pytest.raises(ConnectionError):
@@ -297,14 +297,13 @@ async def test_a_flush_ends_without_its_client_and_before_its_repetition(monkeyp
     monkeypatch.setattr(keys, "FLUSHED_KEYS", 2)
     async with gateway.db:
         await gateway("MSET a 1 b 2 c 3", "SADD d x", "SADD e x", "SET f 4")
-        delete_many, session = gateway.db.delete_many, gateway.connect()
-        monkeypatch.setattr(gateway.db, "delete_many", gate.behind(delete_many))
+        delete_many, session = AsyncTxn.delete_many, gateway.connect()
+        monkeypatch.setattr(AsyncTxn, "delete_many", gate.behind(delete_many))
         abandoned = asyncio.create_task(gateway("FLUSHDB", session=session))
         await gate.reached.wait()
-        monkeypatch.setattr(gateway.db, "delete_many", delete_many)
+        monkeypatch.setattr(AsyncTxn, "delete_many", delete_many)
 
-        session.timer.closes_to_give_up = True
-        session.timer.closed()
+        session.presence.closed()
         repeated = asyncio.create_task(gateway("FLUSHDB", "SET f new"))
         assert not (await asyncio.wait([repeated], timeout=0.1))[0]
         gate.opened.set()

@@ -40,6 +40,7 @@ from nokv.runtime.process import ProcessRefused, log_to_stderr
     "--advertise", metavar="HOST:PORT", default="", help="Address that Sentinel clients get for this gateway."
 )
 @click.option("--finish-abandoned", is_flag=True, help="Commit a running command even if its client has given up.")
+@click.option("--fail-fast", is_flag=True, help="Let the timeouts of clients end their commands in an outage.")
 @click.option(
     "--worker-keys", metavar="REGEX", default=RedisSection().worker_keys, help="Keys that a full quota still accepts."
 )

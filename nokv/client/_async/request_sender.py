@@ -140,7 +140,7 @@ class RequestSender:
                 renew_timestamp=renew_timestamp,
             )
             if answer[0] == _OK:
-                if timeout.measures(ctx):
+                if ctx.timeouts or timeout.extended_s:
                     timeout.answered(sent, net.now())
                 if route.leader_store != store_id and not follower_first:
                     cache.leader_answered(route, store_id)
@@ -189,7 +189,7 @@ class RequestSender:
         """Send requests once, and wait until `due` (0: for the time of an attempt). Raises as `find_leader`."""
         leaders = [await self._leader_for(ctx, request.route) for request in requests]
         timeout, sent, frames, store_ids = self._attempt_timeout, self.net.now(), [], []
-        is_measured = not due and timeout.measures(ctx)
+        is_measured = not due and (ctx.timeouts or timeout.extended_s)
         due = due or timeout.due(ctx, sent)
         for request, (store_id, endpoint) in zip(requests, leaders, strict=True):
             kind, route, body, trace = request

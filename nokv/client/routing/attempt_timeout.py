@@ -28,10 +28,10 @@ SLOW_MEMORY_S: Final = 10.0
 class AttemptTimeout:
     """The time limits for attempts of one kind, which learn from the answers to these attempts."""
 
-    __slots__ = ("_extended_s", "_until")
+    __slots__ = ("_until", "extended_s")
 
     def __init__(self) -> None:
-        self._extended_s = 0.0
+        self.extended_s = 0.0
         """0 while answers are fast."""
         self._until = 0.0
 
@@ -46,20 +46,16 @@ class AttemptTimeout:
         if ctx.timeouts:
             limit_s *= 1 << min(ctx.timeouts, ATTEMPT_DOUBLINGS_MAX)
         halved_attempts = 2
-        if self._extended_s and now < self._until + SLOW_MEMORY_S:
-            limit_s = max(limit_s, self._extended_s)
+        if self.extended_s and now < self._until + SLOW_MEMORY_S:
+            limit_s = max(limit_s, self.extended_s)
             halved_attempts = 1
         if left_s > ATTEMPT_S_MIN and ctx.timeouts < halved_attempts:
             left_s /= 2
         return now + (limit_s if limit_s < left_s else left_s)
 
-    def measures(self, ctx: CallContext) -> bool:
-        """Whether to report an answer in this call to `answered`."""
-        return ctx.timeouts > 0 or self._extended_s > 0
-
     def answered(self, sent: float, now: float) -> None:
-        """Record the times of a successful attempt."""
+        """Record the times of a successful attempt. Only needed after a timeout of the call, or while `extended_s`."""
         extended_s = 3 * (now - sent) if now - sent > SLOW_S else 0.0
-        if extended_s > self._extended_s or now >= self._until:
-            self._extended_s = extended_s
+        if extended_s > self.extended_s or now >= self._until:
+            self.extended_s = extended_s
             self._until = now + SLOW_MEMORY_S

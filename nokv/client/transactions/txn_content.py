@@ -18,7 +18,7 @@ from nokv.client.transactions.read_set import (
     checked_isolation,
     read_spans,
 )
-from nokv.client.transactions.write import Write
+from nokv.client.transactions.write import Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Condition, Mutation, WithExpiry
@@ -107,6 +107,8 @@ class TxnContent:
         """Those that are not confirmed yet. The commit sends their values as conditions."""
         self.before_cleanup: Callable[[], None] | None = None
         """Called if the transaction has committed and its caller still waits for the removal of its locks."""
+        self.fence: Fence | None = None
+        """Called shortly before the commit is decided. If it raises an error, nothing is written."""
         self._write: Write | None = None
         """What the commit has sent."""
         self._commit_ts = 0

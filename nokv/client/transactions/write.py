@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum
 from itertools import takewhile
 from operator import attrgetter
-from typing import Final, Literal
+from typing import Final, Literal, Protocol
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -76,6 +76,12 @@ class Progress(Struct, gc=False):
         self.commit_ts, self.outcome = commit_ts, Outcome.COMMITTED if commit_ts else Outcome.NOT_APPLIED
 
 
+class Fence(Protocol):
+    """Raises an error if a write must not commit any more. `is_late`: an earlier request has missed its time."""
+
+    def __call__(self, *, is_late: bool) -> None: ...
+
+
 class Write(Struct, frozen=True):
     """Mutations that take effect together or not at all, and what they depend on. Commit each object only once.
 
@@ -108,6 +114,10 @@ class Write(Struct, frozen=True):
     operation: kv.AtomicRequest | kv.SequenceRequest | None = None
     """A request whose mutations the region computes. `mutations` then only names its primary and its TTL."""
     progress: Progress = field(default_factory=Progress)
+    fence: Fence | None = None
+    """Decides whether the write may still commit, even if this process pauses afterwards (commits.py)."""
+    commit_before: Ts = Ts(0)
+    """A commit in one request is refused from this timestamp on. 0: never."""
 
     @property
     def size_bytes(self) -> int:
@@ -190,7 +200,7 @@ class Write(Struct, frozen=True):
         if self.operation is not None:
             is_atomic = isinstance(self.operation, kv.AtomicRequest)
             return (Kind.KV_ATOMIC_PREFETCHED, Kind.KV_ATOMIC) if is_atomic else (Kind.KV_SEQUENCE, 0)
-        if self.conditions or self.stable or self.leased:
+        if self.conditions or self.stable or self.leased or self.commit_before:
             return Kind.KV_LEASED_WRITE if self.leased else Kind.KV_CONDITIONAL_WRITE, 0
         if self.reads.spans or self.mutations[0].op is MutationOp.UPDATE:
             return Kind.KV_CONDITIONAL_WRITE, Kind.KV_EXTENDED_ONE_PHASE if self.snapshot_ts else 0
@@ -204,7 +214,7 @@ class Write(Struct, frozen=True):
         if kind in (Kind.KV_CONDITIONAL_WRITE, Kind.KV_LEASED_WRITE):
             reads = self.reads.spans if self.snapshot_ts else ()  # the snapshot of a blind request is its commit
             conditions = (*self.conditions, *self.stable, *self.leased)
-            return kv.ConditionalWriteRequest(*common, reads, conditions, Ts(0), self.secondaries)
+            return kv.ConditionalWriteRequest(*common, reads, conditions, self.commit_before, self.secondaries)
         if kind == Kind.KV_EXTENDED_ONE_PHASE:
             return kv.ExtendedOnePhaseRequest(*common, self.reads.spans)
         return kv.OnePhaseRequest(*common)
@@ -212,9 +222,11 @@ class Write(Struct, frozen=True):
     def error_for(self, detail: ErrorDetail) -> NokvError:
         """The error for a final refusal of a commit in one request."""
         if isinstance(detail, ReadConflict):
-            if self.leased and detail.key == self.mutations[0].key and not detail.conflict_commit_ts:
-                return LeaseEndedError("a lease has ended before the commit")
-            if not self.snapshot_ts or any(condition.key == detail.key for condition in self.conditions):
+            has_condition = any(condition.key == detail.key for condition in self.conditions)
+            may_be_late = detail.key == self.mutations[0].key and not detail.conflict_commit_ts
+            if may_be_late and (self.leased or (self.commit_before and not has_condition)):
+                return LateCommitError("the commit has come too late")
+            if not self.snapshot_ts or has_condition:
                 return ConditionError(detail.key)
         return error_of(detail)
 
@@ -241,7 +253,9 @@ def joined(writes: Iterable[Write], region: Region) -> tuple[Write, list[Write]]
     stable = list(dict.fromkeys([one for part in parts for one in part.stable]))
     leased = list(dict.fromkeys([one for part in parts for one in part.leased]))
     mutations = [one for part in parts for one in part.mutations]
-    whole = Write(mutations, [one for part in parts for one in part.conditions], stable=stable, leased=leased)
+    conditions = [one for part in parts for one in part.conditions]
+    commit_before = min([part.commit_before for part in parts if part.commit_before], default=Ts(0))
+    whole = Write(mutations, conditions, stable=stable, leased=leased, commit_before=commit_before)
     return whole, members if named.isdisjoint([one.key for one in (*stable, *leased)]) else []
 
 
@@ -270,8 +284,8 @@ class Declined(Enum):
     TOO_SLOW = "its locks in other regions need heartbeats"
 
 
-class LeaseEndedError(NokvError):
-    """The commit has come after the end of a lease, and its start timestamp is rolled back."""
+class LateCommitError(NokvError):
+    """The commit has come after the end of a lease or after `commit_before`, and its start timestamp is rolled back."""
 
 
 class PendingWrite:

@@ -144,18 +144,18 @@ class Queues:
             timer, first = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience), batches[0]
             if is_large := any(job.is_large for job in jobs):
                 for job in first.waiting:
-                    job.session.timer.extend()
+                    job.session.extend_time()
             if not first.is_large:
                 first.is_large = is_large and not jobs[0].only_reads
                 self._release(batches, has_ended=False)
 
         def cancel_if_abandoned() -> None:
-            if task is not None and all(job.result.done() or job.session.timer.has_given_up for job in jobs):
+            if task is not None and all(job.result.done() or not job.session.presence.may_commit() for job in jobs):
                 task.cancel()
 
         timer, task = asyncio.get_running_loop().call_later(PATIENCE_S, end_patience), asyncio.current_task()
         for job in jobs:
-            job.session.timer.on_close.append(cancel_if_abandoned)
+            job.session.presence.on_change.append(cancel_if_abandoned)
         try:
             if len(batches) == 1:
                 for job in await self._transactions.execute(jobs):
@@ -171,7 +171,7 @@ class Queues:
             raise
         finally:
             for job in jobs:
-                job.session.timer.on_close.remove(cancel_if_abandoned)
+                job.session.presence.on_change.remove(cancel_if_abandoned)
             timer.cancel()
             self._release(batches)
 

@@ -93,7 +93,7 @@ class Transactions:
                     postponed += await self.execute(draining, drains=True)
                     continue
                 if is_full and drains and len(jobs) == 1 and any(map(records_popped_task, jobs[0].requests)):
-                    jobs[0].session.timer.extend()  # the worker pops no further task while it waits
+                    jobs[0].session.extend_time()  # the worker pops no further task while it waits
                     return postponed + jobs
                 if is_disk_full(error) and len(jobs) == 1:
                     return postponed + self._postpone(jobs[0], error)
@@ -196,10 +196,17 @@ class Transactions:
                 if not job.result.done():
                     job.result.set_result(replies)
 
+        def fence(*, is_late: bool) -> None:
+            for job, _replies in results:
+                if not job.session.presence.may_commit(is_late=is_late):
+                    job.fail(ConnectionError("the client has given up"))
+                    raise _SeparateError
+
         async def attempt(tx: AsyncTxn) -> None:
             nonlocal store
             results.clear()
             tx.before_cleanup = reply_early
+            tx.fence = None if session.presence.finishes_abandoned else fence
             assumes = tx.attempt == 1 and not are_unrelated
             guesses = self._guesses if assumes and may_guess else None
             store = Keyspace(tx, db.limits, self._now_ms(), session.share, guesses, progress, lacks_space=drains)
@@ -220,8 +227,6 @@ class Transactions:
                         results.append((job, await _run_job(job, store, is_alone=len(jobs) == 1)))
                 if not jobs[0].only_reads:
                     await store.write(locks_reads=locks_reads)
-                    if any(job.session.timer.has_given_up for job, _replies in results):
-                        raise _SeparateError
             finally:
                 if store.has_met_limit and await db.current_limits() != store.limits:
                     raise _SeparateError

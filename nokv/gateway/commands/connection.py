@@ -12,6 +12,7 @@ import psutil
 import nokv
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, subcommand_error, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
+from nokv.gateway.clients.libraries import library_of
 from nokv.gateway.commands import sort
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
@@ -161,12 +162,12 @@ async def client(call: Call, request: Request) -> Reply:
             session.name = checked_name(name, "Client names")
         case b"SETINFO", [option, value]:
             if option.upper() == b"LIB-NAME":
-                session.library = checked_name(value, "lib-name")
-                session.timer.closes_to_give_up = value.startswith(b"redis-py")
+                session.library_name = checked_name(value, "lib-name")
             elif option.upper() == b"LIB-VER":
                 session.library_version = checked_name(value, "lib-ver")
             else:
                 raise CommandError(f"ERR Unrecognized option '{option.decode('utf-8', 'replace')}'")
+            session.library = library_of(session.library_name, session.library_version)
         case b"INFO", []:
             return Text(session.description(call.now_ms))
         case b"LIST", options:
@@ -324,9 +325,9 @@ async def info(call: Call, request: Request) -> Reply:
         sections["Memory"].update(used_memory=rss, used_memory_human=f"{rss / (1 << 20):.2f}M", used_memory_rss=rss)
     else:
         del sections["Clients"], sections["Stats"], sections["CPU"], sections["Keyspace"]
-    is_ready_check = session.library.startswith(b"ioredis") and len(request) == 1 and not session.has_sent_info
+    is_ready_check = session.library.checks_role and len(request) == 1 and not session.has_sent_info
     if is_ready_check and (identity.sentinels or session.client_host in identity.sentinel_hosts):
-        del sections["Replication"]["role"]  # ioredis refuses any other role than the one that it has asked for
+        del sections["Replication"]["role"]
     session.has_sent_info = True
     wanted = {word.decode("latin-1").lower() for word in request[1:]}
     if wanted and wanted.isdisjoint(("all", "default", "everything")):

@@ -4,13 +4,14 @@ Tools inspect a key with MEMORY USAGE and OBJECT REFCOUNT. The other subcommands
 the gateway does not have.
 """
 
-from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, aclosing, nullcontext
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, expire_conditions, number_in, scan_options, ttl_ms_of
 from nokv.gateway.call import Call, Command, Request, Scope
+from nokv.gateway.clients.presence import Work
 from nokv.gateway.data import layout
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
@@ -228,18 +229,25 @@ async def flushdb(call: Call, request: Request) -> Reply:
     if len(request) > 2 or (len(request) == 2 and request[1].upper() not in (b"SYNC", b"ASYNC")):
         raise CommandError(SYNTAX_ERROR)
     databases = map(Database, range(DATABASES)) if request[0].upper() == b"FLUSHALL" else [call.database]
-    page: list[Listed] = []
+    if call.keyspace is not None:
+        await _flush(call, databases)
+        return OK
     # Flushes take turns, because a repetition must not reply while the first flush still deletes.
-    async with nullcontext() if call.keyspace else call.services.flushes[call.session.share.user]:
-        call.session.timer.must_finish = call.keyspace is None
-        for start, end in (part for database in databases for part in database.ranges()):
-            async for found in _listed(call, start, end):
-                page.append(found)
-                if len(page) == FLUSHED_KEYS:
-                    await _delete_page(call, page)
-                    page = []
-        await _delete_page(call, page)
+    async with call.services.flushes[call.session.share.user]:
+        with call.session.presence.working(Work.FLUSHING):
+            await _flush(call, databases)
     return OK
+
+
+async def _flush(call: Call, databases: Iterable[Database]) -> None:
+    page: list[Listed] = []
+    for start, end in (part for database in databases for part in database.ranges()):
+        async for found in _listed(call, start, end):
+            page.append(found)
+            if len(page) == FLUSHED_KEYS:
+                await _delete_page(call, page)
+                page = []
+    await _delete_page(call, page)
 
 
 async def _delete_page(call: Call, page: list[Listed]) -> None:
@@ -250,7 +258,11 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
     call.session.timer.resumed()
     if collections := [one.name for one in page if one.key != one.name]:
         await call.services.execute(call.session, [b"DEL", *collections])
-    await call.services.db.delete_many(one.name for one in page if one.key == one.name)
+    if strings := [one.name for one in page if one.key == one.name]:
+        async for attempt in call.services.db.attempts():
+            async with attempt as tx:
+                tx.fence = call.session.presence.fence
+                await tx.delete_many(strings)
 
 
 async def _keys_of(
@@ -285,7 +297,7 @@ async def _listed(call: Call, start: bytes, end: bytes | None, expected: int = P
             if time_slice.is_over:
                 await time_slice.pause()
                 if call.keyspace is None:
-                    call.session.timer.check()
+                    call.session.presence.check_start()
                     call.session.timer.prolong(0)
             yield found
 

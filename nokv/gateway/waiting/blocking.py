@@ -15,10 +15,11 @@ from random import uniform
 from typing import Final
 
 from nokv.gateway.call import Blocked, Request, SessionState
+from nokv.gateway.clients.pipeline import invites_repetition
 from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer
-from nokv.gateway.resp import NO_LIST, ClusterError, ErrorReply, Reply
+from nokv.gateway.resp import NO_LIST, ErrorReply, Reply
 from nokv.gateway.waiting.waiters import Waiter, Waiters, Want
 from nokv.runtime.backoff import Backoff
 
@@ -48,7 +49,7 @@ async def execute_blocking(
         admission = waiters.admission[session.share.user]
         has_to_wait = admission.locked()
         async with admission:
-            session.timer.check()
+            session.presence.check_start()
             if has_to_wait:
                 session.timer.resumed()
             if not handovers.is_closed:
@@ -59,17 +60,17 @@ async def execute_blocking(
                 else:
                     handovers.served(session.id)
                 return result
-        with session.timer.blocked(ended.set):
+        with session.presence.blocked(ended.set):
             await ended.wait()
         raise ConnectionError("the gateway stops")
 
     handovers = waiters.handovers
     handovers.end(session.id)
     began_s, ended = now(), asyncio.Event()
-    with session.timer.blocked(ended.set):
+    with session.presence.blocked(ended.set):
         backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
         reply = await attempt(request)
-        while _can_retry(reply) and now() + backoff.pause < began_s + (timeout_s or inf):
+        while invites_repetition(reply) and now() + backoff.pause < began_s + (timeout_s or inf):
             pause_s = backoff.next()
             await _wait(session, ended, now() + uniform(pause_s / 2, pause_s))
             reply = await attempt(request)
@@ -101,8 +102,8 @@ async def _block(
     session.unblock = unblock
     session.metrics.blocked += 1
     try:
-        with session.timer.blocked(waiter.awake.set):
-            while isinstance(reply, Blocked) or _can_retry(reply):
+        with session.presence.blocked(waiter.awake.set):
+            while isinstance(reply, Blocked) or invites_repetition(reply):
                 waiters.tried(waiter)
                 session.share.hold(Buffer.VALUES, 0)
                 if isinstance(reply, Blocked):
@@ -129,17 +130,13 @@ async def _block(
 
 async def _wait(session: SessionState, event: asyncio.Event, due_s: float) -> bool:
     """Wait for an event or a time, and begin the deadline of the next request. Returns whether the event is set."""
-    session.timer.check()
+    session.presence.check_start()
     with suppress(TimeoutError):
         async with asyncio.timeout_at(None if due_s == inf else due_s):
             await event.wait()
-    session.timer.check()
+    session.presence.check_start()
     session.timer.resumed()
     return event.is_set()
-
-
-def _can_retry(reply: Reply) -> bool:
-    return isinstance(reply, ClusterError) and reply.startswith(("TRYAGAIN", "CLUSTERDOWN"))
 
 
 def _want_of(request: Request) -> Want:

@@ -29,6 +29,7 @@ from nokv.gateway.peers import Peers
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
 from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
+from nokv.proto.access import AccessReply
 from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE
 from nokv.runtime.process import ProcessRefused, raise_descriptor_limit
@@ -64,6 +65,7 @@ class GatewayService:
         needs_login = settings.require_auth or (is_exposed and not settings.tls_client_ca)
         self._users: Final = Users(lambda: clocks.boot_ms() / 1000, always_required=needs_login)
         self._finishes_abandoned: Final = settings.finish_abandoned
+        self._fails_fast: Final = settings.fail_fast
         self._identity: Final = self._identity_of(settings)
         try:
             self._worker_keys: Final = re.compile(settings.worker_keys.encode()) if settings.worker_keys else NO_NAME
@@ -111,14 +113,22 @@ class GatewayService:
             tls=self._tls,
             users=self._users,
             finishes_abandoned=self._finishes_abandoned,
+            fails_fast=self._fails_fast,
         )
+
+        async def read_users() -> AccessReply:
+            reply = await db.access.read()
+            server.stalls.answered()
+            return reply
 
         async def serve(stack: AsyncExitStack) -> None:
             await self._connect(db)
             port = await self._listen(stack, server)
             host = socket.gethostname() if self._host.strip("[]") in _ANY_HOST else self._host.strip("[]")
             async with asyncio.TaskGroup() as tasks:  # a bug in a task must end the gateway
-                tasks.create_task(self._users.follow(db.access.read, server.release_sentinel_clients))
+                server.stalls.answered()
+                tasks.create_task(server.notice_pauses())
+                tasks.create_task(self._users.follow(read_users, server.release_sentinel_clients))
                 tasks.create_task(sweep_for_ever(bulk_db))
                 tasks.create_task(Peers(commands.services, self._users, server.sessions, (host, port)).follow())
                 await on_listening(f"{self._host}:{port}")

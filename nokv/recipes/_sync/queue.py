@@ -118,7 +118,10 @@ class Queue(Iterator[Job[V]]):
         if isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
         db, keys, delay_s = self._db, self._keys, checked_delay("delay", delay)
-        jobs = [(self._new_suffix(), frozen(self._codec.encode(value))) for value in values]
+        jobs = [
+            (self._new_suffix(), data if type(data) is bytes else frozen(data))
+            for data in map(self._codec.encode, values)
+        ]
 
         def add(tx: Txn) -> None:
             for suffix, encoded in jobs:

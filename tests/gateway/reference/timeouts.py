@@ -68,10 +68,10 @@ async def time_out_and_repeat(
         for client in clients:
             stack.callback(client.close)
             await client.replies()
-        timer = server.sessions[max(server.sessions) - len(others)].timer
+        presence = server.sessions[max(server.sessions) - len(others)].presence
         # A request takes one iteration in the client's send buffer, and one on its way to the store.
         call_soon = asyncio.get_running_loop().call_soon
-        timer.on_close.append(partial(call_soon, call_soon, noticed.set))
+        presence.on_change.append(partial(call_soon, call_soon, noticed.set))
         patch.setattr(gateway.store, "receive", receive_and_note)
         counted = gateway.metrics.commands.total()
         first.send(requests)

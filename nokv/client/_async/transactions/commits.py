@@ -24,6 +24,14 @@ Concurrent blind writes with conditions, such as inserts, first try steps b to d
 requests and locks (`python -m ops.bench.scaling`, load `global`). After a refusal, each write continues by itself.
 
 After a conflict, a write that depends on its snapshot fails, so that the caller reads again. Others are repeated.
+
+A write with a *fence* commits at a timestamp at most FENCE_S after the last call of its fence, however long the client
+pauses. So it never replaces a later write.
+
+- A commit in one request takes a timestamp, calls the fence, and sets `commit_before`. If it is late, it is repeated in
+  two phases, so a slow cluster still commits it.
+- A commit in two phases calls the fence when it has its locks and its commit timestamp. A later writer or snapshot
+  waits for it, rolls it back, or makes it take a new timestamp. Only a plain get of the primary passes the lock.
 """
 
 import math
@@ -60,15 +68,16 @@ from nokv.client.transactions.write import (
     BATCH_BYTES_MAX,
     ConditionError,
     Declined,
-    LeaseEndedError,
+    Fence,
+    LateCommitError,
     Outcome,
     Write,
     joined,
 )
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
-from nokv.proto.formats import EXPIRY_FORMAT, SECONDARIES_FORMAT
+from nokv.proto.formats import CONDITIONS_FORMAT, EXPIRY_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Kind
-from nokv.proto.ids import RegionId, Ts, physical_ms
+from nokv.proto.ids import RegionId, Ts, physical_ms, ts_of
 from nokv.proto.kv import SECONDARIES_MAX, Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest, Until
 from nokv.proto.region import Region
 
@@ -78,6 +87,9 @@ EXPECTED_DELAY_MS_MAX: Final = 1000
 RECENT_S: Final = 0.25
 """The highest age of a prefetched timestamp that serves as a snapshot. Other clients take the age of a lock from its
 timestamp, and an old transaction would pass their reservations."""
+FENCE_S: Final = 1.5
+"""Time for a fenced commit in one request. It is below the usual timeouts of those who wait for the caller."""
+_FENCE_SPAN: Final = ts_of(int(FENCE_S * 1000))
 
 
 class Commits:
@@ -114,11 +126,19 @@ class Commits:
         """
         if self._sender.session.limits.data_format < EXPIRY_FORMAT and write.names_expiry and not write.progress.ttl_ts:
             return await self._commit_with_ttls(ctx, write)
+        if write.fence is not None:
+            write = await self._fenced(ctx, write, write.fence)
         try:
             await self._send(ctx, await self._with_leases(ctx, write) if write.stable else write)
-        except LeaseEndedError:
+        except LateCommitError:
             # The timestamp before the one that is rolled back shows the same snapshot, and the oracle never issues it.
-            await self._send(ctx, replace(write, snapshot_ts=max(0, write.snapshot_ts - 1)))
+            write = replace(write, snapshot_ts=max(0, write.snapshot_ts - 1))
+            if write.fence is None:
+                await self._send(ctx, write)
+            else:
+                write.fence(is_late=True)
+                general = self._commit_generally if write.snapshot_ts else self._commit_blindly
+                await general(ctx, write, two_phases=True)
         except (ConflictError, LockedError) as conflict:
             if write.yields or not write.has_only_updates:
                 raise
@@ -207,6 +227,16 @@ class Commits:
         self.expected_delay_ms = min(EXPECTED_DELAY_MS_MAX, physical_ms(commit_ts) - now_ms)
         return commit_ts
 
+    async def _fenced(self, ctx: CallContext, write: Write, fence: Fence) -> Write:
+        """Call the fence, and limit the time of the commit. Older data formats need requests without this limit."""
+        ts = write.snapshot_ts
+        if not ts or self._now() - write.begun_s > RECENT_S:
+            _begun_s, ts = await self._recent_snapshot(ctx)
+        fence(is_late=False)
+        if self._sender.session.limits.data_format < CONDITIONS_FORMAT or write.stamp_ts:
+            return write
+        return replace(write, commit_before=ts + _FENCE_SPAN)
+
     async def _with_leases(self, ctx: CallContext, write: Write) -> Write:
         """Leave the stable keys outside the primary's region to the leases of its leader."""
         region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
@@ -289,7 +319,7 @@ class Commits:
         region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
         if (unread := write.without_reads(region)) is not None and unread.can_end_in(region):
             begun_s, ts = await self._recent_snapshot(ctx)
-            unread = replace(unread, snapshot_ts=ts, begun_s=begun_s, yields=True)
+            unread = replace(unread, snapshot_ts=ts, begun_s=begun_s, yields=True, fence=None)  # it has `commit_before`
             with suppress(ConflictError, LockedError, AlreadyExistsError, SnapshotTooOldError):
                 await self._run_machine(ctx, unread, region, is_read=False)
 
@@ -331,7 +361,8 @@ class Commits:
         if not write.snapshot_ts:
             begun_s, conditions = self._now(), (*write.conditions, *write.stable, *write.leased)
             ts = await self.check(ctx, conditions, Ts(0), write.leased[0].key if write.leased else b"")
-            write = replace(write, snapshot_ts=ts, begun_s=begun_s, stamp_ts=0 if write.has_ttl or write.leased else ts)
+            needs_leader_ts = write.has_ttl or write.leased or write.commit_before
+            write = replace(write, snapshot_ts=ts, begun_s=begun_s, stamp_ts=0 if needs_leader_ts else ts)
         elif write.conditions:
             await self.check(ctx, write.conditions, write.snapshot_ts)
         return replace(write, conditions=(), stable=(), reads=write.reads.with_keys([one.key for one in write.stable]))
@@ -387,6 +418,8 @@ class Commits:
         until_s = self._now() + HEARTBEAT_MS / 1000 if is_read else math.inf
         precedence = Precedence(machine.write, machine.locked)
         while machine.is_open:
+            if machine.write.fence is not None and machine.phase in (Phase.ONE_PHASE, Phase.COMMIT):
+                machine.write.fence(is_late=False)
             if machine.phase is Phase.ONE_PHASE:
                 last = machine.last_write(await self._sender.group_by_region(ctx, machine.keys()))
                 result = await (request := OnePhaseCommit(self._parts, ctx, last, precedence)).run(until_s)

@@ -601,4 +601,6 @@ class AsyncTxn(TxnContent):
         while part := list(islice(ordered, WINDOW_KEYS_MAX)):
             mutations += part
             await self._net.sleep(0)
-        return Write(mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts))
+        return Write(
+            mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts), fence=self.fence
+        )

@@ -591,4 +591,6 @@ class Txn(TxnContent):
         while part := list(islice(ordered, WINDOW_KEYS_MAX)):
             mutations += part
             self._net.sleep(0)
-        return Write(mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts))
+        return Write(
+            mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts), fence=self.fence
+        )

@@ -1,0 +1,163 @@
+"""Decides whether a command may start or commit, from what the gateway has seen of its client.
+
+A client that times out closes its connection, and repeats its command elsewhere. But `cat commands | nc` also closes
+its sending side, and still reads the replies. TCP does not tell them apart, so the circumstances do:
+
+- A close right after a request is a half close. A later close means that the client has given up.
+- After a stall (stalls.py), the gateway does not know when the client has closed. Then every close means that the
+  client has given up, whatever its library.
+- A client that has given up never returns, and none of its commands starts or commits.
+
+The commit asks `may_commit` as its fence (nokv.client._async.transactions.commits), which covers a pause after the
+answer.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum
+from typing import Final
+
+CLOSED_S: Final = 0.25
+"""The longest silence before and after a half close."""
+
+
+class State(Enum):
+    """What the gateway knows about a client."""
+
+    OPEN = "it is connected"
+    STOPPING = "it is connected, and the gateway takes no further request"
+    HALF_CLOSED = "it sends nothing more, and may still read"
+    LOST = "it has sent requests and left without waiting, so only a running command commits"
+    GAVE_UP = "it may have repeated its command elsewhere"
+    GONE = "it has given up, and no reply can be sent"
+
+
+class Event(Enum):
+    """What the gateway observes."""
+
+    HALF_CLOSE = "the client's data have ended right after a request or reply"
+    CLOSE = "the client's data have ended in other circumstances"
+    DISCONNECT = "no reply can be sent any more"
+    DELAY = "the current command has waited for long"
+    STOP = "the gateway ends the connection"
+
+
+_CONNECTED: Final = {Event.HALF_CLOSE: State.HALF_CLOSED, Event.CLOSE: State.GAVE_UP, Event.DISCONNECT: State.GONE}
+TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
+    State.OPEN: {**_CONNECTED, Event.STOP: State.STOPPING},
+    State.STOPPING: _CONNECTED,
+    State.HALF_CLOSED: {Event.DELAY: State.GAVE_UP, Event.DISCONNECT: State.LOST},
+    State.LOST: {Event.DELAY: State.GONE},
+    State.GAVE_UP: {Event.DISCONNECT: State.GONE},
+    State.GONE: {},
+}
+"""The next state after each event. Other events leave the state as it is."""
+
+CONNECTED: Final = (State.OPEN, State.STOPPING)
+MAY_START: Final = (*CONNECTED, State.HALF_CLOSED)
+MAY_COMMIT: Final = (*MAY_START, State.LOST)
+DISCONNECTED: Final = (State.LOST, State.GONE)
+
+
+class Work(Enum):
+    """The kind of the current command."""
+
+    PLAIN = "the state decides"
+    BLOCKING = "it starts only while the connection is open, so that it takes no element for nobody"
+    FLUSHING = "it cannot be undone, so only a stall ends it without its client"
+
+
+class Presence:
+    """The state machine of one connection.
+
+    Args:
+        quiet_s: the time since the last request or reply.
+        left_in_stall: whether a stall concerns the current request, and the client has closed the connection. The event
+        loop may not have reported that close yet.
+        finishes_abandoned: the requests that have arrived run even if their client gives up.
+    """
+
+    def __init__(
+        self,
+        quiet_s: Callable[[], float],
+        left_in_stall: Callable[[], bool] = lambda: False,
+        *,
+        finishes_abandoned: bool = False,
+    ) -> None:
+        self._quiet_s: Final = quiet_s
+        self._left_in_stall: Final = left_in_stall
+        self.finishes_abandoned: Final = finishes_abandoned
+        self.on_change: Final[list[Callable[[], None]]] = []
+        """Called when the client has closed the connection, or the gateway stops."""
+        self.state = State.OPEN
+        self._work = Work.PLAIN
+
+    # ---- events -----------------------------------------------------------------------------------------------------
+
+    def closed(self, *, may_half_close: bool = False, is_lost: bool = False) -> None:
+        """Record the end of the client's data. `is_lost`: no reply can be sent either."""
+        self._move(Event.HALF_CLOSE if may_half_close and self._quiet_s() <= CLOSED_S else Event.CLOSE)
+        if is_lost:
+            self._move(Event.DISCONNECT)
+        self._notify()
+
+    def stop(self) -> None:
+        """Record that the gateway ends the connection."""
+        self._move(Event.STOP)
+        self._notify()
+
+    @contextmanager
+    def working(self, work: Work) -> Iterator[None]:
+        """The time of a command of another kind."""
+        self._work = work
+        try:
+            yield
+        finally:
+            self._work = Work.PLAIN
+
+    @contextmanager
+    def blocked(self, wake: Callable[[], None]) -> Iterator[None]:
+        """The time of a blocking command, which `wake` lets check the state again."""
+        self.on_change.append(wake)
+        try:
+            with self.working(Work.BLOCKING):
+                yield
+        finally:
+            self.on_change.remove(wake)
+
+    # ---- decisions --------------------------------------------------------------------------------------------------
+
+    def check_start(self) -> None:
+        """Raises ConnectionError unless the next command, or the next attempt of a command, may start."""
+        if self._work is Work.BLOCKING:
+            may_start = self.state is State.OPEN and not self._left_in_stall()
+        elif self.state in CONNECTED or self.finishes_abandoned or self._work is Work.FLUSHING:
+            may_start = self.may_commit()
+        else:
+            may_start = self.may_commit(is_late=self._quiet_s() > CLOSED_S) and self.state in MAY_START
+        if not may_start:
+            raise ConnectionError("the client has disconnected, or the gateway stops")
+
+    def may_commit(self, *, is_late: bool = False) -> bool:
+        """Whether the current command may take effect. `is_late`: the command has waited for long."""
+        if self.finishes_abandoned:
+            return True
+        if self._left_in_stall():
+            self._move(Event.CLOSE)
+            self._move(Event.DELAY)
+            return False
+        if is_late:
+            self._move(Event.DELAY)
+        return self.state in MAY_COMMIT or self._work is Work.FLUSHING
+
+    def fence(self, *, is_late: bool) -> None:
+        """The fence of a commit that has only this client's command. Raises ConnectionError."""
+        if not self.may_commit(is_late=is_late):
+            raise ConnectionError("the client has given up")
+
+    def _move(self, event: Event) -> None:
+        self.state = TRANSITIONS[self.state].get(event, self.state)
+
+    def _notify(self) -> None:
+        for function in self.on_change.copy():
+            function()

@@ -1,0 +1,45 @@
+"""The signs of life of one connection. A client's timeout begins again with each reply, or with each byte. So a waiting
+client gets a QUEUED that was held back, or else one more byte of a push message that it ignores."""
+
+from typing import Final
+
+from nokv.gateway.resp import Reply, encode
+
+SIGN_S: Final = 0.05
+"""Time between two signs of life."""
+HELD_REPLIES_MAX: Final = 8192
+"""Enough signs of life for the longest EXEC."""
+WORKING: Final = b">3\r\n$7\r\nworking\r\n$0\r\n\r\n+"
+"""A push message without its end. Many messages could exhaust the stack of a recursive parser."""
+
+
+class Signs:
+    """The replies that are held back, and the push message that is partly sent."""
+
+    def __init__(self) -> None:
+        self.held: Final[list[Reply]] = []
+        self.quiet_ticks = 0
+        """How often SIGN_S has ended since bytes were last received, or sent other than as a sign."""
+        self._push_end = b""
+
+    def release(self, kept: int) -> list[Reply]:
+        """Remove and return the held replies, except for the last `kept` replies."""
+        replies = self.held[: -kept or None]
+        del self.held[: len(replies)]
+        return replies
+
+    def before_reply(self) -> bytes:
+        """The bytes that must precede the next reply."""
+        end = self._push_end
+        self._push_end = b""
+        return end
+
+    def next_sign(self, protocol: int, *, may_push: bool) -> bytes:
+        """The bytes of a sign of life. Empty: the client cannot get one."""
+        if self.held:
+            return self.before_reply() + encode(self.held.pop(0), protocol)
+        if not may_push:
+            return b""
+        sign = b"." if self._push_end else WORKING
+        self._push_end = b"\r\n"
+        return sign

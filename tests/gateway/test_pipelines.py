@@ -1,0 +1,65 @@
+"""A pipeline whose repetition would do harm either commits, or is invited to repeat."""
+
+import pytest
+
+from nokv.gateway.clients.pipeline import PART_BYTES_MIN, effects_of
+from nokv.gateway.request_timer import QUEUE_REQUEST_S, REQUEST_S, RequestTimer
+from nokv.gateway.session import TOO_LATE, Session
+from tests.gateway.memory_gateway import MemoryGateway, words_of
+
+
+class Client:
+    def __init__(self, gateway):
+        self.gateway = gateway
+        self.session = Session(gateway.commands, gateway.metrics, RequestTimer(gateway.clock))
+
+    async def send(self, *lines, waits_s=0):
+        """The last reply to requests that have waited for the cluster."""
+        self.session.timer.resumed()
+        for line in lines:
+            self.session.pipeline.effects |= effects_of(words_of(line))
+            self.session.pipeline.received_bytes += len(line)
+        self.gateway.clock.advance(waits_s)
+        return (await self.gateway(*lines, session=self.session))[-1]
+
+
+@pytest.fixture
+async def client():
+    gateway = MemoryGateway()
+    async with gateway.db:
+        yield Client(gateway)
+
+
+@pytest.mark.parametrize("first", [["INCR n"], ["MULTI", "INCR n", "EXEC"]])
+@pytest.mark.parametrize("later", [["INCR n"], ["GET n"], ["WATCH n"], ["MULTI", "INCR n", "EXEC"]])
+async def test_no_reply_invites_a_repetition_after_a_commit(client, first, later):
+    await client.send(*first)
+    assert (await client.send(*later, waits_s=REQUEST_S + 1)).startswith("ERR ")
+
+
+@pytest.mark.parametrize("later", [["INCR n"], ["BLPOP q 0"], ["MULTI", "INCR n", "EXEC"]])
+async def test_nothing_commits_after_an_invitation_until_the_pipeline_ends(client, later):
+    assert await client.send("GET n", waits_s=REQUEST_S + 1) == await client.send(*later) == TOO_LATE
+    client.session.drained()
+    assert await client.send("INCR n") == 1
+
+
+async def test_a_harmless_pipeline_may_be_repeated(client):
+    await client.send("SET a 1")
+    assert await client.send("SET b 1", waits_s=REQUEST_S + 1) == TOO_LATE
+
+
+@pytest.mark.parametrize("earlier", [["INCR n"] * 2, ["MULTI", *["INCR n"] * PART_BYTES_MIN, "EXEC"]])
+async def test_a_command_after_a_complete_pipeline_may_be_repeated(client, earlier):
+    await client.send(*earlier)
+    client.session.drained()
+    assert await client.send("INCR n", waits_s=REQUEST_S + 1) == TOO_LATE
+
+
+async def test_the_next_part_of_a_long_pipeline_waits_and_is_never_invited(client):
+    part = ["INCR n"] * PART_BYTES_MIN
+    await client.send(*part)
+    client.session.drained()
+    assert await client.send(*part, waits_s=REQUEST_S + 1) == 2 * len(part)
+    client.session.drained()
+    assert (await client.send("GET n", waits_s=QUEUE_REQUEST_S + 1)).startswith("ERR ")

@@ -54,8 +54,9 @@ SHOWN_LINES = 60
 CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
 RELEASED_TESTS = (".venv/bin/python", "-m", "tests.released")
 REDIS_COPY = (".venv/bin/python", "-m", "ops.bench.copy_redis")
+REDIS_FAULTS = (".venv/bin/python", "-m", "ops.redis_programs.faults")
 KNOWN_SEEDS = (".venv/bin/pytest", "-q", "-m", "soak", "tests/sim/test_seeds.py")
-LONGER_S_MAX = {RELEASED_TESTS: 5400.0, REDIS_COPY: 2400.0, KNOWN_SEEDS: 3600.0}
+LONGER_S_MAX = {RELEASED_TESTS: 5400.0, REDIS_COPY: 2400.0, REDIS_FAULTS: 2400.0, KNOWN_SEEDS: 3600.0}
 """Limits for the commands that take more than STEP_S_MAX beside the other lanes on two cores."""
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
@@ -220,6 +221,7 @@ def redis_programs(rng: Random) -> Iterator[Command]:
     yield *command, "--restarts=10", "celery-acks-late"
     yield *command, "--sentinel", "celery-acks-late"
     yield ".venv/bin/python", "-m", "ops.redis_programs.silence"
+    yield REDIS_FAULTS
     # Programs for Node.js run apart, so that a machine without npm skips only them.
     for installer in ("pip", "npm"):
         names = [name for name, program in REDIS_PROGRAMS.items() if program.libraries.installer == installer]

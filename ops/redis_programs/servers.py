@@ -58,7 +58,7 @@ def restarting_node(directory: Path, restarts: int) -> Iterator[Server]:
     with closing(PortLease(1)) as lease:
         port = lease.ports[0]
         with LocalCluster(nodes=1, data_dir=directory, settings={"listen.redis": f"127.0.0.1:{port}"}) as nodes:
-            _wait_for_port(nodes.nodes[0].is_running, port)
+            wait_for_port(nodes.nodes[0].is_running, port)
             yield Server(port, restart, interruptions=restarts)
 
 
@@ -78,8 +78,8 @@ def sentinels(directory: Path, *, falls_silent: bool = False) -> Iterator[Server
             node.add_arguments("--redis", f"127.0.0.1:{port}", "--set", f"redis.sentinels={listed}")
         with nodes, ExitStack() as silence:
             for node, port in ports.items():
-                _wait_for_port(node.is_running, port)
-            leader = _only_leader(nodes)
+                wait_for_port(node.is_running, port)
+            leader = only_leader(nodes)
             first = ports.pop(leader)
             yield Server(first, suspend if falls_silent else leader.kill, sentinels=[first, *ports.values()])
 
@@ -91,7 +91,7 @@ def gateway(url: str, directory: Path) -> Iterator[int]:
         port = lease.ports[0]
         command = [sys.executable, "-m", "nokv.cli.node", "redis", "--url", url, "--metrics-addr", ""]
         with running([*command, "--addr", f"127.0.0.1:{port}"], directory / "gateway.log") as server:
-            _wait_for_port(lambda: server.poll() is None, port)
+            wait_for_port(lambda: server.poll() is None, port)
             yield port
 
 
@@ -104,7 +104,7 @@ def redis(directory: Path) -> Iterator[Server]:
         port = lease.ports[0]
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
         with running(command, directory / "redis.log") as server:
-            _wait_for_port(lambda: server.poll() is None, port)
+            wait_for_port(lambda: server.poll() is None, port)
             yield Server(port, lambda: None)
 
 
@@ -134,7 +134,7 @@ def running(
         process.wait()
 
 
-def _only_leader(nodes: LocalCluster) -> LocalNode:
+def only_leader(nodes: LocalCluster) -> LocalNode:
     """Make the node that serves timestamps the leader of all regions. Every program then needs it."""
     status = nodes.admin.status(nodes.nodes[0].address, timeout_ms=int(READY_TIMEOUT_S * 1000))
     leader = nodes.node(status.node.control_leader)
@@ -145,7 +145,7 @@ def _only_leader(nodes: LocalCluster) -> LocalNode:
 
 
 def _kill_leader(nodes: LocalCluster, outage_s: float) -> None:
-    leader = _only_leader(nodes)
+    leader = only_leader(nodes)
     with ExitStack() as outage:
         if outage_s:
             for process in next(node for node in nodes.nodes if node is not leader).processes():
@@ -154,7 +154,8 @@ def _kill_leader(nodes: LocalCluster, outage_s: float) -> None:
         time.sleep(outage_s)
 
 
-def _wait_for_port(is_running: Callable[[], bool], port: int) -> None:
+def wait_for_port(is_running: Callable[[], bool], port: int) -> None:
+    """Wait until a server accepts connections. Raises ClusterError if it ends or takes too long."""
     deadline = time.monotonic() + READY_TIMEOUT_S
     while is_running() and time.monotonic() < deadline:
         with suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)):

@@ -9,6 +9,7 @@ import pytest
 
 from ops.redis_programs.catalog import PROGRAMS
 from ops.redis_programs.failover import Run
+from ops.redis_programs.faults.writes import Finding, Step, findings
 from ops.redis_programs.servers import running
 from tests import soak
 
@@ -49,9 +50,31 @@ def test_a_worker_that_has_ended_fails_the_program(run: Run, worker: subprocess.
     assert not run.result().passed(calls_may_fail=True)
 
 
+@pytest.mark.parametrize(
+    ("error", "value", "count", "silent_s", "expected"),
+    [
+        ("", b"new", 1, 0, []),
+        ("timeout", b"new", 0, 0, []),
+        ("", b"new", 0, 0, [Finding.LOST]),
+        ("timeout", None, 1, 0, [Finding.LOST]),
+        ("timeout", b"old", 1, 15, [Finding.OVERWRITTEN]),
+        ("", b"new", 2, 5, [Finding.TWICE]),
+        ("", b"new", 2, 15, [Finding.REPLY_LOST]),
+        ("", b"new", 3, 15, [Finding.TWICE]),
+        ("", b"new", 2, 25, [Finding.TWICE]),
+    ],
+)
+def test_only_a_lost_reply_excuses_a_wrong_result_in_a_fault(
+    error: str, value: bytes | None, count: int, silent_s: float, expected: list[Finding]
+) -> None:
+    step = Step("ioredis", "multi-2", "tag", began_s=10, ended_s=20, error=error)
+    assert list(findings(step, [b"new", value], [1, count], silent_s)) == expected
+
+
 def test_soak_runs_each_program() -> None:
     commands = [*soak.WITH_PROCESSES["redis programs"](Random(1)), *soak.backlogs(Random(1))]
     assert (".venv/bin/python", "-m", "ops.redis_programs.silence") in commands
+    assert (".venv/bin/python", "-m", "ops.redis_programs.faults") in commands
     assert {word for command in commands for word in command[3:]} == {
         *PROGRAMS,
         "--outage-s=8",

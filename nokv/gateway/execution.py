@@ -222,8 +222,8 @@ class Commands:
     def counted(self, requests: Sequence[Request], replies: list[Reply]) -> list[Reply]:
         """Count requests that were executed together, and return their replies."""
         commands = self._metrics.commands
-        for request, reply in zip(requests, replies, strict=True):
-            commands[name := _METRIC_NAMES.get(request[0].upper(), OTHER)] += 1
+        for at, reply in enumerate(replies):
+            commands[name := _METRIC_NAMES.get(requests[at][0].upper(), OTHER)] += 1
             if isinstance(reply, ErrorReply):
                 self._metrics.errors += 1
             elif name in ("get", "mget"):
@@ -237,23 +237,33 @@ def _needs(
 ) -> tuple[list[bytes], Access]:
     """The distinct keys of requests, and what the requests do with them. It also adjusts the connection's timer.
     `watched` is None outside a MULTI block."""
-    keys, names = list(watched or ()), set()
+    keys = list(watched or ())
+    names = set()
     for request in requests:
         names.add(name := request[0].upper())
         keys += COMMAND_INFO[name].keys_of(request)
     session.timer.allow_time_for(names)
     session.job_keys = keys[:KEYS_PER_COMMAND]
-    if not names.isdisjoint(_SCRIPTS):
-        access = Access.SCRIPT
-    elif names <= _READS:
-        access = Access.GET if names == _GET and watched is None else Access.READ
-    elif names <= _ON_ELEMENTS:
-        access = Access.ELEMENTS
-    elif names <= _COUNTERS:
-        access = Access.COUNTERS
-    else:
-        access = Access.OVERWRITE if not watched and all(map(overwrites, requests)) else Access.UPDATE
+    access = _ACCESS_OF[name] if len(names) == 1 else _access_of(names)
+    if watched is not None and access is Access.GET:
+        access = Access.READ
+    elif access is Access.UPDATE and not watched and all(map(overwrites, requests)):
+        access = Access.OVERWRITE
     return list(dict.fromkeys(keys)) if len(keys) > 1 else keys, access
+
+
+def _access_of(names: set[bytes]) -> Access:
+    """What commands do with their keys, whatever their arguments."""
+    if not names.isdisjoint(_SCRIPTS):
+        return Access.SCRIPT
+    if names <= _READS:
+        return Access.GET if names == _GET else Access.READ
+    if names <= _ON_ELEMENTS:
+        return Access.ELEMENTS
+    return Access.COUNTERS if names <= _COUNTERS else Access.UPDATE
+
+
+_ACCESS_OF: Final = {name: _access_of({name}) for name in COMMAND_INFO}
 
 
 async def _prefetch(store: Keyspace, requests: Iterable[Request]) -> None:

@@ -35,8 +35,6 @@ class RequestTimer:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now: Final = now
         self.limit_s = REQUEST_S
-        self.pipeline_limit_s = 0.0
-        """A higher limit for a pipeline that its client must not repeat."""
         self._active_s = now()
         """When bytes have last arrived, or requests have last made progress."""
         self.prolonged_s = 0.0
@@ -54,8 +52,10 @@ class RequestTimer:
     def answered(self, replies: Sequence[Reply]) -> None:
         """Record that requests have been executed."""
         self.prolonged_s = 0.0
-        if not all(isinstance(reply, ClusterError) for reply in replies):
-            self.resumed()
+        for reply in replies:
+            if not isinstance(reply, ClusterError):
+                self._active_s = self._now()
+                return
 
     def resumed(self) -> None:
         """Record that the client has sent bytes or read replies, so that later requests can continue."""
@@ -73,5 +73,6 @@ class RequestTimer:
 
     def left_s(self) -> float:
         """Seconds that the next request may take. 0: the request must not start."""
-        now_s = self._now()
-        return max(0.0, self._active_s + max(self.limit_s, self.pipeline_limit_s) - now_s, self.prolonged_s - now_s)
+        due_s = self._active_s + self.limit_s
+        left_s = (due_s if due_s > self.prolonged_s else self.prolonged_s) - self._now()
+        return left_s if left_s > 0 else 0.0

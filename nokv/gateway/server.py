@@ -29,7 +29,7 @@ from itertools import count
 from typing import Final, NoReturn, cast
 
 from nokv import LimitError
-from nokv.gateway.clients.pipeline import HARMFUL, WRITES, effects_of
+from nokv.gateway.clients.pipeline import WRITES, effects_of
 from nokv.gateway.clients.presence import CLOSED_S, CONNECTED, DISCONNECTED, Presence, State
 from nokv.gateway.clients.signs import HELD_REPLIES_MAX, SIGN_S, Signs
 from nokv.gateway.clients.stalls import TICK_S, Stalls
@@ -253,13 +253,14 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Keep received bytes for the task."""
-        if self._presence.state is State.STOPPING:
+        if self._session.is_closing:
             self._wake()
             return
         self._requests.feed(data)
         self._has_received = True
-        self._received_s = self._stalls.now()
-        self._session.pipeline.received_bytes += len(data)
+        now_s = self._stalls.now()
+        self._session.pipeline.received(len(data), now_s - self._received_s)
+        self._received_s = now_s
         self._timer.resumed()
         self._wake()
         if (held_bytes := self._requests.held_bytes) < COUNTED_BYTES_MIN:
@@ -318,10 +319,6 @@ class Connection(asyncio.Protocol):
 
     def _transmit(self, data: bytes) -> None:
         self._transport.write(self._signs.before_reply() + data)
-        self._restart_signs()
-
-    def _restart_signs(self) -> None:
-        self._signs.quiet_ticks = 0
         self._sign_timer = self._sign_timer or self._loop.call_later(SIGN_S, self._send_sign)
 
     def _send_sign(self) -> None:
@@ -330,7 +327,7 @@ class Connection(asyncio.Protocol):
         self._sign_timer = None
         if not self._changed.done() or session.unblock is not None or self._transport.is_closing():
             return
-        is_needed = session.pipeline.effects == HARMFUL or self._timer.prolonged_s
+        is_needed = session.pipeline.needs_signs or self._timer.prolonged_s
         if is_needed and self._signs.quiet_ticks and not self._is_replying and self._cluster_progresses():
             self._transport.write(self._signs.next_sign(session.protocol, may_push=session.ignores_pushes))
         self._signs.quiet_ticks += 1
@@ -354,14 +351,14 @@ class Connection(asyncio.Protocol):
         poll.register(self._transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
         return bool(poll.poll(0))
 
-    async def _receive(self, requests: Sequence[Sequence[bytes]]) -> None:
-        """Add requests to the pipeline, and wait for GRACE_S if necessary."""
-        pipeline = self._session.pipeline
-        for request in requests:
-            pipeline.effects |= effects_of(request)
-        if pipeline.effects & WRITES and self._stalls.may_have_delayed(self._confirmed_s, self._received_s):
+    def _needs_grace(self) -> bool:
+        """Whether the next requests must wait for GRACE_S."""
+        if self._session.pipeline.effects & WRITES and self._stalls.may_have_delayed(
+            self._confirmed_s, self._received_s
+        ):
             self._confirmed_s = self._stalls.now()
-            await asyncio.sleep(GRACE_S)
+            return True
+        return False
 
     def abort(self) -> None:
         """Close the connection at once. The task ends after its current request."""
@@ -396,7 +393,9 @@ class Connection(asyncio.Protocol):
             batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX)
             if len(batch) == 1 and not requests.pending_bytes and self._is_reading and session.is_plain(batch[0]):
                 self._has_received = has_more = False  # the usual case, without the layers for pipelines
-                await self._receive(batch)
+                session.pipeline.effects |= effects_of(batch[0])
+                if self._needs_grace():
+                    await asyncio.sleep(GRACE_S)
                 await self._send(await session.answer_plain(batch[0]))
                 self._share.hold(Buffer.RECEIVED, requests.held_bytes)
                 self._share.release_command()
@@ -409,8 +408,8 @@ class Connection(asyncio.Protocol):
             if not (has_more or self._has_received or session.is_closing):
                 if self._presence.state not in CONNECTED:
                     return
-                if not requests.pending_bytes:
-                    session.drained()
+                if not requests.pending_bytes and session.queue is None:
+                    session.pipeline.drained(is_watching=bool(session.watched))
                 await self._next_change(patience_s)
 
     def _next_change(self, patience_s: float | None) -> Awaitable[None]:
@@ -419,7 +418,8 @@ class Connection(asyncio.Protocol):
         return changed if patience_s is None else asyncio.wait_for(changed, patience_s)
 
     def _wake(self) -> None:
-        self._restart_signs()
+        self._signs.quiet_ticks = 0
+        self._sign_timer = self._sign_timer or self._loop.call_later(SIGN_S, self._send_sign)
         if not self._changed.done():
             self._changed.set_result(None)
 
@@ -429,7 +429,10 @@ class Connection(asyncio.Protocol):
         fault = await self._take(batch)
         self._has_received = False
         has_more = bool(batch and self._requests.pending_bytes)
-        await self._receive(batch)
+        for request in batch:
+            self._session.pipeline.effects |= effects_of(request)
+        if self._needs_grace():
+            await asyncio.sleep(GRACE_S)
         async for replies in self._session.answer(batch):
             self._signs.held.extend(replies)
             await self._send_held(HELD_REPLIES_MAX if replies[-1] is QUEUED else 0)

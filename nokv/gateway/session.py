@@ -20,7 +20,6 @@ import nokv
 from nokv.client.transactions.contention import tenant
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.call import Request, Scope, SessionState
-from nokv.gateway.clients.pipeline import Stage
 from nokv.gateway.clients.presence import Presence
 from nokv.gateway.commands.connection import REDIS_VERSION, checked_name
 from nokv.gateway.commands.info import COMMAND_INFO
@@ -31,7 +30,7 @@ from nokv.gateway.execution import Commands
 from nokv.gateway.fairness.share import ALL_KEYS, TOO_MANY_CONNECTIONS, Resources, Share
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.outcomes import error_reply
-from nokv.gateway.request_timer import QUEUE_REQUEST_S, RequestTimer
+from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.requests import check_words, with_prefix
 from nokv.gateway.resp import OBJECT_BYTES, OK, ClusterError, ErrorReply, Reply, Status
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
@@ -152,21 +151,10 @@ class Session(SessionState):
             requests, list(map(self.login.shown, replies)) if self.login.users.login_required else replies
         )
 
-    def drained(self) -> None:
-        """Record that all received requests have their replies."""
-        if self.queue is None:
-            self.pipeline.drained(is_watching=bool(self.watched))
-            self.timer.pipeline_limit_s = QUEUE_REQUEST_S if self.pipeline.stage is Stage.CONTINUED else 0.0
-
     def _answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""
         self.timer.answered(replies)
-        if not self.library.repeats_pipelines:
-            return replies
-        replies = self.pipeline.answered(requests, replies)
-        if self.pipeline.stage is Stage.APPLIED:  # without signs of life, a long wait would end in a repetition
-            self.timer.pipeline_limit_s = QUEUE_REQUEST_S if self.ignores_pushes else 0.0
-        return replies
+        return self.pipeline.answered(requests, replies) if self.library.repeats_pipelines else replies
 
     def _is_restricted(self, name: bytes) -> bool:
         """Whether the subscribed mode of RESP2 changes or forbids a command."""

@@ -3,7 +3,7 @@
 import pytest
 
 from nokv.gateway.clients.pipeline import PART_BYTES_MIN, effects_of
-from nokv.gateway.request_timer import QUEUE_REQUEST_S, REQUEST_S, RequestTimer
+from nokv.gateway.request_timer import REQUEST_S, RequestTimer
 from nokv.gateway.session import TOO_LATE, Session
 from tests.gateway.memory_gateway import MemoryGateway, words_of
 
@@ -18,7 +18,7 @@ class Client:
         self.session.timer.resumed()
         for line in lines:
             self.session.pipeline.effects |= effects_of(words_of(line))
-            self.session.pipeline.received_bytes += len(line)
+            self.session.pipeline.received(len(line), 0)
         self.gateway.clock.advance(waits_s)
         return (await self.gateway(*lines, session=self.session))[-1]
 
@@ -40,26 +40,26 @@ async def test_no_reply_invites_a_repetition_after_a_commit(client, first, later
 @pytest.mark.parametrize("later", [["INCR n"], ["BLPOP q 0"], ["MULTI", "INCR n", "EXEC"]])
 async def test_nothing_commits_after_an_invitation_until_the_pipeline_ends(client, later):
     assert await client.send("GET n", waits_s=REQUEST_S + 1) == await client.send(*later) == TOO_LATE
-    client.session.drained()
+    client.session.pipeline.drained(is_watching=False)
     assert await client.send("INCR n") == 1
 
 
 async def test_a_harmless_pipeline_may_be_repeated(client):
-    await client.send("SET a 1")
+    await client.send("SET a 1", "EXPIRE a 60")
     assert await client.send("SET b 1", waits_s=REQUEST_S + 1) == TOO_LATE
 
 
 @pytest.mark.parametrize("earlier", [["INCR n"] * 2, ["MULTI", *["INCR n"] * PART_BYTES_MIN, "EXEC"]])
 async def test_a_command_after_a_complete_pipeline_may_be_repeated(client, earlier):
     await client.send(*earlier)
-    client.session.drained()
+    client.session.pipeline.drained(is_watching=False)
     assert await client.send("INCR n", waits_s=REQUEST_S + 1) == TOO_LATE
 
 
-async def test_the_next_part_of_a_long_pipeline_waits_and_is_never_invited(client):
+async def test_the_next_part_of_a_long_pipeline_is_never_invited(client):
     part = ["INCR n"] * PART_BYTES_MIN
     await client.send(*part)
-    client.session.drained()
-    assert await client.send(*part, waits_s=REQUEST_S + 1) == 2 * len(part)
-    client.session.drained()
-    assert (await client.send("GET n", waits_s=QUEUE_REQUEST_S + 1)).startswith("ERR ")
+    client.session.pipeline.drained(is_watching=False)
+    assert await client.send(*part) == 2 * len(part)
+    client.session.pipeline.drained(is_watching=False)
+    assert (await client.send("GET n", waits_s=REQUEST_S + 1)).startswith("ERR ")

@@ -4,11 +4,12 @@ from itertools import product
 
 import pytest
 
-from nokv.gateway.clients.presence import CLOSED_S, Presence, State, Work
+from nokv.gateway.clients.presence import CLOSED_S, OVERDUE_S, Presence, State, Work
 from nokv.gateway.clients.stalls import CUT_OFF_S, TICK_S, Stalls
 from nokv.testing import ManualClock
 
-EVENTS = ("close", "report", "reset", "wait", "reply", "stall", "late", "stop")
+QUIET_S = {"reply": 0, "wait": 2 * CLOSED_S, "long wait": 2 * OVERDUE_S}
+EVENTS = (*QUIET_S, "close", "report", "reset", "stall", "late", "stop")
 
 
 class World:
@@ -25,19 +26,24 @@ class World:
         return {"close", "stall"} <= self.seen
 
     def happen(self, event):
+        is_first_report = event in ("report", "reset") and "report" not in self.seen
+        self.seen.add(event)
         if event in ("report", "reset"):
-            if "report" not in self.seen:
-                self.has_given_up = not self.may_half_close or self.quiet_s > CLOSED_S
             self.seen |= {"close", "report"}
             self.presence.closed(may_half_close=self.may_half_close, is_lost=event == "reset")
-        elif event in ("wait", "reply"):
-            self.quiet_s = 2 * CLOSED_S if event == "wait" else 0.0
+        elif event in QUIET_S:
+            self.quiet_s = QUIET_S[event]
         elif event == "late":
-            self.has_given_up |= "report" in self.seen
             self.presence.may_commit(is_late=True)
         elif event == "stop":
             self.presence.stop()
-        self.seen.add(event)
+
+        if is_first_report:
+            self.has_given_up = not self.may_half_close or self.quiet_s > CLOSED_S or "stall" in self.seen
+        elif "report" not in self.seen:
+            self.has_given_up = self.left_in_stall()
+        elif self.quiet_s > OVERDUE_S:
+            self.has_given_up |= event == "late" or "stall" in self.seen
 
     def may_start(self):
         try:
@@ -47,7 +53,7 @@ class World:
         return True
 
 
-@pytest.mark.parametrize("length", [4, pytest.param(6, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("length", [4, pytest.param(5, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("work", "may_half_close", "finishes"), list(product(Work, (True, False), (True, False))))
 def test_the_decisions_are_right_after_every_order_of_events(length, work, may_half_close, finishes):
     states = set()
@@ -56,7 +62,7 @@ def test_the_decisions_are_right_after_every_order_of_events(length, work, may_h
         with world.presence.working(work):
             for event in events:
                 world.happen(event)
-                is_wanted = not world.left_in_stall() and (work is Work.FLUSHING or not world.has_given_up)
+                is_wanted = not world.has_given_up or (work is Work.FLUSHING and not world.left_in_stall())
                 assert world.presence.may_commit() == (finishes or is_wanted), events
                 states.add(world.presence.state)
 

@@ -197,10 +197,10 @@ class Transactions:
                     job.result.set_result(replies)
 
         def fence(*, is_late: bool) -> None:
-            for job, _replies in results:
-                if not job.session.presence.may_commit(is_late=is_late):
+            if abandoned := [job for job, _replies in results if not job.session.presence.may_commit(is_late=is_late)]:
+                for job in abandoned:
                     job.fail(ConnectionError("the client has given up"))
-                    raise _SeparateError
+                raise _SeparateError
 
         async def attempt(tx: AsyncTxn) -> None:
             nonlocal store

@@ -3,8 +3,8 @@ may repeat all commands of the pipeline. So if a repetition would do harm, a pip
 never both.
 
 The protocol does not mark the end of a pipeline. It has ended when all its requests have replies, unless it is so long
-that the library or the network may have divided it. Then the next requests may be its next part, or new work. They wait
-for the cluster instead of failing early, which is right in both cases.
+that the library or the network may have divided it. Then the next requests count as its next part: a needless error
+does less harm than a write that is applied twice.
 """
 
 from collections.abc import Sequence
@@ -20,9 +20,20 @@ READS: Final = 1
 WRITES: Final = 2
 HARMFUL: Final = READS | WRITES
 """Requests with both effects would read their own writes if their client repeated them."""
-PART_BYTES_MIN: Final = 512
-"""Fewer bytes fit into any TCP segment, and into the send buffer of any library."""
+AWAITED: Final = 4
+"""The request is harmless to repeat, but its client gets signs of life all the same."""
+PART_GAP_S_MAX: Final = 30.0
+"""After a longer silence, requests begin a new pipeline."""
+PART_BYTES_MIN: Final = 1024
+"""Fewer bytes fit into one TCP segment, and into the send buffer of a library."""
 _REPEATABLE: Final = frozenset({b"SETEX", b"PSETEX", b"MSET", b"FLUSHDB", b"FLUSHALL"})
+_EXPIRIES: Final = frozenset({b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT"})
+_EFFECTS: Final = {
+    **{name: READS for name, info in COMMAND_INFO.items() if "readonly" in info.flags},
+    **{name: HARMFUL for name, info in COMMAND_INFO.items() if "write" in info.flags},
+    **dict.fromkeys((b"EVAL", b"EVALSHA", b"PUBLISH"), HARMFUL),
+    **dict.fromkeys(_REPEATABLE, WRITES),
+}
 
 
 class Stage(Enum):
@@ -41,37 +52,45 @@ class Pipeline:
         self.stage = Stage.UNAPPLIED
         self.effects = 0
         """The `effects_of` all its received requests."""
-        self.received_bytes = 0
+        self._received_bytes = 0
         self._commands = 0
         """The answered commands. A MULTI block counts as one."""
 
+    @property
+    def needs_signs(self) -> bool:
+        """Whether the client should be kept from timing out."""
+        return self.effects == HARMFUL or bool(self.effects & AWAITED)
+
+    def received(self, size_bytes: int, quiet_s: float) -> None:
+        """Record that bytes have arrived after a silence."""
+        self._received_bytes += size_bytes
+        if quiet_s > PART_GAP_S_MAX and self.stage is Stage.CONTINUED:
+            self.stage = Stage.UNAPPLIED
+
     def refuses(self, requests: Sequence[Request]) -> bool:
         """Whether requests must not start, because the client will repeat them."""
-        return self.stage is Stage.INVITED and self._do_harm(requests)
+        return self.effects & HARMFUL == HARMFUL and self.stage is Stage.INVITED and _has_write(requests)
 
     def answered(self, requests: Sequence[Request], replies: Sequence[Reply]) -> Sequence[Reply]:
         """Record the replies of requests that have run together, and return the replies to send."""
         self._commands += len(replies)
-        if ClusterError in map(type, replies) and any(map(invites_repetition, replies)):
+        if isinstance(replies[0], ClusterError) and invites_repetition(replies[0]):  # they fail together
             if self.stage in (Stage.APPLIED, Stage.CONTINUED):
                 return list(map(_without_invitation, replies))
             self.stage = Stage.INVITED
-        elif self.stage is not Stage.APPLIED and self._do_harm(requests):
+        elif self.effects & HARMFUL == HARMFUL and _has_write(requests):
             self.stage = Stage.APPLIED
         return replies
 
     def drained(self, *, is_watching: bool) -> None:
         """Record that all received requests have their replies. A client repeats all steps from its WATCH on."""
-        may_continue = self.received_bytes >= PART_BYTES_MIN and self._commands > 1
+        may_continue = self._received_bytes >= PART_BYTES_MIN and self._commands > 1
         self.stage = (
             Stage.CONTINUED if may_continue and self.stage in (Stage.APPLIED, Stage.CONTINUED) else Stage.UNAPPLIED
         )
         self.effects = READS if is_watching else 0
-        self.received_bytes = 0
+        self._received_bytes = 0
         self._commands = 0
-
-    def _do_harm(self, requests: Sequence[Request]) -> bool:
-        return self.effects == HARMFUL and any(effects_of(request) & WRITES for request in requests)
 
 
 def invites_repetition(reply: Reply) -> bool:
@@ -79,9 +98,14 @@ def invites_repetition(reply: Reply) -> bool:
     return isinstance(reply, ClusterError) and reply.startswith(("TRYAGAIN", "CLUSTERDOWN"))
 
 
+def _has_write(requests: Sequence[Request]) -> bool:
+    for request in requests:  # noqa: SIM110 - every command passes here, and any() takes three times as long
+        if _EFFECTS.get(request[0].upper(), 0) & WRITES:
+            return True
+    return False
+
+
 def _without_invitation(reply: Reply) -> Reply:
-    if not invites_repetition(reply):
-        return reply
     cause = str(reply).partition(" ")[2]
     return ClusterError(f"ERR {cause} (do not repeat the pipeline: its earlier commands may have been applied)")
 
@@ -95,9 +119,10 @@ def can_repeat(request: Request) -> bool:
 
 
 def effects_of(request: Request) -> int:
-    """READS, WRITES, both or 0."""
+    """A combination of READS, WRITES and AWAITED."""
     name = request[0].upper()
-    flags = COMMAND_INFO[name].flags if name in COMMAND_INFO else ()
-    if "write" in flags or name in (b"EVAL", b"EVALSHA", b"PUBLISH"):
-        return WRITES if can_repeat(request) else HARMFUL
-    return READS if "readonly" in flags else 0
+    if name == b"SET":
+        return WRITES if len(request) == 3 or can_repeat(request) else HARMFUL
+    if name in _EXPIRIES and len(request) == 3:
+        return WRITES | AWAITED
+    return _EFFECTS.get(name, 0)

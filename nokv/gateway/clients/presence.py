@@ -19,6 +19,8 @@ from typing import Final
 
 CLOSED_S: Final = 0.25
 """The longest silence before and after a half close."""
+OVERDUE_S: Final = 3.0
+"""For this long after a half close, the running command outlasts a stall or a late commit, such as in an election."""
 
 
 class State(Enum):
@@ -54,8 +56,7 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
 """The next state after each event. Other events leave the state as it is."""
 
 CONNECTED: Final = (State.OPEN, State.STOPPING)
-MAY_START: Final = (*CONNECTED, State.HALF_CLOSED)
-MAY_COMMIT: Final = (*MAY_START, State.LOST)
+MAY_COMMIT: Final = (*CONNECTED, State.HALF_CLOSED, State.LOST)
 DISCONNECTED: Final = (State.LOST, State.GONE)
 
 
@@ -96,7 +97,8 @@ class Presence:
 
     def closed(self, *, may_half_close: bool = False, is_lost: bool = False) -> None:
         """Record the end of the client's data. `is_lost`: no reply can be sent either."""
-        self._move(Event.HALF_CLOSE if may_half_close and self._quiet_s() <= CLOSED_S else Event.CLOSE)
+        is_half = may_half_close and self._quiet_s() <= CLOSED_S and not self._left_in_stall()
+        self._move(Event.HALF_CLOSE if is_half else Event.CLOSE)
         if is_lost:
             self._move(Event.DISCONNECT)
         self._notify()
@@ -131,10 +133,12 @@ class Presence:
         """Raises ConnectionError unless the next command, or the next attempt of a command, may start."""
         if self._work is Work.BLOCKING:
             may_start = self.state is State.OPEN and not self._left_in_stall()
-        elif self.state in CONNECTED or self.finishes_abandoned or self._work is Work.FLUSHING:
+        elif self.state in CONNECTED:  # only a commit has an effect, and it asks the kernel
+            return
+        elif self.finishes_abandoned or self._work is Work.FLUSHING:
             may_start = self.may_commit()
         else:
-            may_start = self.may_commit(is_late=self._quiet_s() > CLOSED_S) and self.state in MAY_START
+            may_start = self.state is State.HALF_CLOSED and self._quiet_s() <= CLOSED_S
         if not may_start:
             raise ConnectionError("the client has disconnected, or the gateway stops")
 
@@ -142,13 +146,12 @@ class Presence:
         """Whether the current command may take effect. `is_late`: the command has waited for long."""
         if self.finishes_abandoned:
             return True
-        if self._left_in_stall():
+        has_stalled = self._left_in_stall()
+        if has_stalled:
             self._move(Event.CLOSE)
+        if (has_stalled or is_late) and self._quiet_s() > OVERDUE_S:
             self._move(Event.DELAY)
-            return False
-        if is_late:
-            self._move(Event.DELAY)
-        return self.state in MAY_COMMIT or self._work is Work.FLUSHING
+        return self.state in MAY_COMMIT or (self._work is Work.FLUSHING and not has_stalled)
 
     def fence(self, *, is_late: bool) -> None:
         """The fence of a commit that has only this client's command. Raises ConnectionError."""

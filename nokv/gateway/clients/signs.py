@@ -19,7 +19,7 @@ class Signs:
     def __init__(self) -> None:
         self.held: Final[list[Reply]] = []
         self.quiet_ticks = 0
-        """How often SIGN_S has ended since bytes were last received, or sent other than as a sign."""
+        """How often SIGN_S has ended since bytes were last received, or a reply was sent."""
         self._push_end = b""
 
     def release(self, kept: int) -> list[Reply]:
@@ -30,6 +30,7 @@ class Signs:
 
     def before_reply(self) -> bytes:
         """The bytes that must precede the next reply."""
+        self.quiet_ticks = 0
         end = self._push_end
         self._push_end = b""
         return end

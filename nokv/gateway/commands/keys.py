@@ -255,6 +255,7 @@ async def _delete_page(call: Call, page: list[Listed]) -> None:
     if call.keyspace is not None:
         await call.services.run(call, [b"DEL", *(one.name for one in page)])
         return
+    call.session.presence.check_start()
     call.session.timer.resumed()
     if collections := [one.name for one in page if one.key != one.name]:
         await call.services.execute(call.session, [b"DEL", *collections])

@@ -31,7 +31,7 @@ def connect() -> Any:
     sentinel = import_module(f"{api}.sentinel").Sentinel(addresses, socket_timeout=PLAN["timeout_s"])
     return sentinel.master_for(
         "mymaster",
-        retry=import_module(f"{api}.retry").Retry(backoff, 20),
+        retry=import_module(f"{api}.retry").Retry(backoff, 20, supported_errors=()),
         retry_on_error=[errors.TryAgainError, errors.ClusterDownError],
     )
 

@@ -51,7 +51,7 @@ from nokv.proto.replication.link import (
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
 from nokv.settings.values import with_overrides
-from nokv.storage.engine import Engine
+from nokv.storage.engine import CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission, mvcc_limits
@@ -194,6 +194,11 @@ class Worker:
     def stop(self, now_ms: int) -> None:
         """Stop at once after SIGTERM. The manifest has drained this worker before."""
         self.stopped = True
+
+    def damage_found(self, error: CorruptionError) -> None:
+        """Handle a failed check of this worker's files, which has changed nothing. May raise `error`, which ends the
+        process."""
+        raise error
 
     def hello_to(self, store_id: StoreId) -> bytes:
         """The first frame of each message to another store. The frame identifies the sending store."""

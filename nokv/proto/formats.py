@@ -9,6 +9,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
     commits that name their secondaries (kv.Secondaries), and holds with a user and a purpose
 6   version 0.6.0 and later: claims of items in another region (kv.Claim.listed_ts), closed locks
     (kv.TxnHeartbeatRequest), and the placeholders of large Redis strings
+7   version 0.7.0 and later: the scrub and its messages
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -33,7 +34,8 @@ LISTED_CLAIM_FORMAT: Final = 6
 LONG_TXN_FORMAT: Final = 6
 """Transactions renew reservations of any size, and readers pass their locks until they close them."""
 PLACEHOLDER_FORMAT: Final = 6
-NEWEST_FORMAT: Final = 6
+SCRUB_FORMAT: Final = 7
+NEWEST_FORMAT: Final = 7
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"
 RAISE_COMMAND: Final = "nokv-node ctl data-format --raise"

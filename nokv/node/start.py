@@ -349,6 +349,7 @@ class _Node:
             random=SystemRandom(),
             missing_data=partial(preflight.missing_data, data),
             status=status,
+            on_crash=partial(preflight.count_crash, data),
             manager=self._service_manager(),
             hanging_routers=self._hanging_routers(),
             code_changes=self._code_changes,

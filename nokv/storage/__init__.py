@@ -22,6 +22,7 @@ Files:
 - `wal/`             the log that all groups of a worker share
 - `raft_log`         the log of one group
 - `snapshot`         reads a region's state in chunks, and installs received chunks
+- `crashes`          counts native crashes, which start a check of the data file
 - `datadir`          the data directory: lock, format version, owner
 - `damage`           records damage that ends a process, to prevent a restart loop
 
@@ -30,6 +31,6 @@ Damaged data raise CorruptionError, which names the place and the remedy; they a
 raises StorageError, and the log or engine refuses further work, because the state of the disk is unknown.
 
 Not guaranteed: the log alone cannot detect that its end was cut off, because a crash leaves the same state.
-`RaftLog.check_applied` detects the loss if the engine has applied entries that the log lacks. If a bit flips in a key
-of the engine, a read of that key reports it as missing. A scan detects the damage.
+`RaftLog.check_applied` detects the loss if the engine has applied entries that the log lacks. A read cannot notice
+that whole records have left the engine's tree. `Engine.check_file` does.
 """

@@ -53,6 +53,7 @@ from nokv.proto.formats import FIRST_FORMAT, NEWEST_FORMAT
 from nokv.proto.ids import ClusterId, StoreId, WorkerId
 from nokv.proto.region import Region
 from nokv.proto.stores import StoreInfo, StoreStart
+from nokv.storage.crashes import forget_crashes
 from nokv.storage.damage import forget_damage, lasting_damage
 from nokv.storage.disk import raise_os_error, replace_file, sync_directory
 from nokv.storage.engine import REJOIN_REMEDY, OutOfSpaceError, StorageError
@@ -211,6 +212,7 @@ class DataDir:
             if holds is DirectoryKind.NODE:
                 for part in where.iterdir():
                     forget_damage(part / "lmdb")
+                    forget_crashes(part / "lmdb")
             return cls(where, handle, stamp)
         except BaseException:
             os.close(handle)

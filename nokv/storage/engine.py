@@ -12,7 +12,7 @@ checkpoints. After a crash the Raft log replays what the transaction has lost.
   while the checkpoint is being synced.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from enum import IntEnum
 from typing import Final, Protocol, TypeVar
 
@@ -48,6 +48,11 @@ class StorageError(Exception):
 
 class CorruptionError(StorageError):
     """Stored bytes have a wrong checksum or format. The text names the file or key."""
+
+    def __init__(self, *args: object, key: bytes = b"") -> None:
+        super().__init__(*args)
+        self.key: Final = key
+        """The engine key of a record that fails its checksum, as it was read; b"" for other damage."""
 
 
 class OtherVersionError(StorageError):
@@ -98,7 +103,7 @@ class Reader(Protocol):
         ...
 
     def seek_key(self, cf: ColumnFamily, key: bytes) -> bytes | None:
-        """The first key >= `key`, or None. Cheaper than `seek`, because it does not read the value."""
+        """The first key >= `key`, or None. Unlike `seek`, it reads no long value."""
         ...
 
     def seek_back(self, cf: ColumnFamily, key: bytes) -> tuple[bytes, bytes] | None:
@@ -326,6 +331,15 @@ class Engine(Reader, Protocol):
     def snapshot(self) -> "Snapshot":
         """A stable view of the last written checkpoint, which the caller must close. After `resume`, that checkpoint
         may not be durable yet."""
+        ...
+
+    def check_file(self) -> Generator[None]:
+        """Check the structure and all checksums on the disk, without using the page cache. Each step takes about a
+        millisecond, and counts as a call on the engine. Checkpoints and compactions may happen between steps.
+
+        Raises:
+            CorruptionError: the first finding.
+        """
         ...
 
     def statistics(self) -> EngineStatistics:

@@ -4,7 +4,7 @@ engine. So does the simulator, which must lose exactly what a power failure lose
 `crash` restores exactly the last durable checkpoint; no other call loses a write. There are no checksums.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NoReturn
 
@@ -389,6 +389,10 @@ class MemoryEngine(_Tables):
             else:
                 tables[cf][key] = value
         return MemorySnapshot(tables)
+
+    def check_file(self) -> Generator[None]:
+        """There is no file."""
+        yield from ()
 
     def statistics(self) -> EngineStatistics:
         """Sizes by the estimates above."""

@@ -39,12 +39,13 @@ from nokv.storage.wal.segments import segment_name, segment_number
 
 LOCKS_MAX: Final = 1_000
 """Maximum number of locks that are returned. Further locks are only counted."""
+_ALWAYS_READ: Final = (ColumnFamily.LOCK, ColumnFamily.META)
 _APPLY_STATE: Final = Layout(">QQ")
 _READ_ERRORS: Final = (StorageError, DataDirRefusedError, UnknownFormatError)
 
 
 def data_facts(path: Path, *, deep: bool) -> DataFacts:
-    """Collect the facts of one directory. `deep`: read every record of every worker."""
+    """Collect the facts of one directory. `deep`: check every page and record of every worker."""
     now_ms = clocks.wall_ms()
     stamp = None
     try:
@@ -122,7 +123,7 @@ def _slots(path: Path, own: set[int]) -> tuple[SlotFacts, ...]:
 
 def _stopped(path: Path, now_ms: int, *, deep: bool) -> DataFacts:
     read_start(path)  # a node whose file START is damaged does not start
-    with LmdbReader(path / "manifest" / "lmdb") as reader:
+    with LmdbReader(path / "manifest" / "lmdb", check=tuple(ColumnFamily)) as reader:
         catalog = read_offline(reader)
     if catalog is None:
         return DataFacts(str(path), now_ms, error="no store was ever started here")
@@ -153,7 +154,7 @@ def _part(place: Path, worker_id: int, regions: list[Region], *, deep: bool) -> 
         if stamp is None:
             return PartFacts(name, exists=False, worker_id=worker_id)
         wal, stale = open_log(place / "wal")
-        with LmdbReader(place / "lmdb") as reader:
+        with LmdbReader(place / "lmdb", check=tuple(ColumnFamily) if deep else _ALWAYS_READ) as reader:
             locks, more = _locks(reader, regions) if is_worker else ((), 0)
             records, bad = bad_records(reader) if deep else (0, ())
             use = reader.map_use()

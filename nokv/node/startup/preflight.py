@@ -32,6 +32,7 @@ from nokv.router.curve import read_key_file
 from nokv.runtime import clocks, ports
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE
 from nokv.runtime.process import ProcessRefused
+from nokv.storage.crashes import record_crash
 from nokv.storage.datadir import (
     MANIFEST_PART,
     DataDir,
@@ -241,6 +242,12 @@ def refuse_missing(data: DataDir, children: Iterable[ChildSpec]) -> None:
         lacks = missing_data(data, child)
         if lacks:
             raise MissingDataError(data.path / child.part, lacks)
+
+
+def count_crash(data: DataDir, child: ChildSpec) -> None:
+    """Record a crash, so that repeated ones start a check of the process's data file."""
+    if child.part:
+        record_crash(data.path / child.part / "lmdb")
 
 
 def missing_data(data: DataDir, child: ChildSpec) -> str:

@@ -52,6 +52,7 @@ STOP_MS: Final = 3000
 GATEWAY_SHARE: Final = 0.3
 """Share of the time for a stop in which the other children wait for the gateway. The manifest needs up to 0.6."""
 
+_CRASHES: Final = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
 _WATCHED: Final = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 
@@ -84,6 +85,7 @@ class Supervisor:
         hanging_routers: HangingRouters | None = None,
         missing_data: Callable[[ChildSpec], str] = lambda _spec: "",
         code_changes: CodeChanges | None = None,
+        on_crash: Callable[[ChildSpec], None] = lambda _spec: None,
     ) -> None:
         """Connect the supervisor with the node that it runs.
 
@@ -96,6 +98,7 @@ class Supervisor:
             hanging_routers: None if the node has only one router.
             missing_data: why a child would not find its data; "" if it would.
             code_changes: None if the children do not run the code of NoKV.
+            on_crash: called when a child has crashed in native code.
         """
         self._why_not_ready = why_not_ready
         self._on_ready = on_ready
@@ -111,6 +114,7 @@ class Supervisor:
         self._hanging_routers = hanging_routers
         self._missing_data = missing_data
         self._code_changes = code_changes
+        self._on_crash = on_crash
 
         self.phase = Phase.STARTING
         self._exit_code = EXIT_FINE
@@ -286,6 +290,8 @@ class Supervisor:
 
     def _on_end(self, slot: ChildSlot, code: int) -> None:
         how = signal.Signals(-code).name if code < 0 else f"code {code}"
+        if -code in _CRASHES:
+            self._on_crash(slot.spec)
         self._decide_on_end(slot, code, how)
         if self._status is not None:
             self._status.child_ended(slot, how, expected=self.phase in (Phase.DRAINING, Phase.LEAVING))

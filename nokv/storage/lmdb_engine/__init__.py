@@ -6,8 +6,10 @@
 - `head`        undoes a commit that a crash has left incomplete
 - `holes`       lends free pages to the file system, so that a compaction fits on a full disk
 - `page_bound`  bounds the disk space that a commit needs
+- `pages`       reads and validates single pages without LMDB
 - `read_ahead`  lets the kernel read ahead for scans, but not for point reads
-- `reads`       reads of a transaction, and checksums of values
+- `reads`       reads of a transaction that prove their answers, and checksums of values
 - `reader`      reads the environment of a stopped node, without changing it
+- `tree_check`  checks all pages of a file, at rest or in use
 - `tree_sample` estimates the sizes of key ranges from a few pages of the file, and prefetches long values
 """

@@ -32,9 +32,9 @@ import lmdb
 from nokv.runtime.fault_sites import site
 from nokv.storage.disk import free_bytes, raise_os_error, sync_directory
 from nokv.storage.engine import ColumnFamily, OutOfSpaceError, StorageError
-from nokv.storage.keys import ENGINE_KEY_BYTES_MAX
 from nokv.storage.lmdb_engine.head import LOCK_FILE
 from nokv.storage.lmdb_engine.page_bound import PageBound, bound_of
+from nokv.storage.lmdb_engine.reads import ABOVE_ALL_KEYS
 
 MIB: Final = 1 << 20
 COPY_PREFIX: Final = "compaction-"
@@ -52,7 +52,6 @@ SYNC_BYTES: Final = 4 * MIB
 FREE_STEP_BYTES: Final = 16 * MIB
 """A file is freed in steps of this size, because other syncs wait while a file system frees blocks."""
 
-_ALL_KEYS: Final = b"\xff" * (ENGINE_KEY_BYTES_MAX + 1)
 _LOCK_SUFFIX: Final = "-lock"
 _numbers: Final = count(1)
 
@@ -153,7 +152,7 @@ class FileCopy:
         if self._sync is None or self._sync.done():
             return False
         is_ahead = self._unsynced_bytes >= SYNC_BYTES and self._owed_bytes < COMMIT_BYTES
-        return is_ahead or self._uncopied[-1] == _ALL_KEYS
+        return is_ahead or self._uncopied[-1] == ABOVE_ALL_KEYS
 
     @property
     def is_ready(self) -> bool:
@@ -170,7 +169,7 @@ class FileCopy:
                 self._sync = None
             if not self.is_waiting:
                 self._copy_next(cursors)
-            begins_last_sync = self._uncopied[-1] == _ALL_KEYS and not self._is_last_sync and self._sync is None
+            begins_last_sync = self._uncopied[-1] == ABOVE_ALL_KEYS and not self._is_last_sync and self._sync is None
             if begins_last_sync or self._bound.estimate() * self.page_bytes >= COMMIT_BYTES:
                 self._commit()
                 self._txn = self.env.begin(write=True, buffers=False)
@@ -187,9 +186,9 @@ class FileCopy:
         left_bytes = STEP_BYTES + min(self._owed_bytes, CATCH_UP_BYTES_MAX)
         self._owed_bytes = 0
         for cf in ColumnFamily:
-            if self._uncopied[cf] == _ALL_KEYS:
+            if self._uncopied[cf] == ABOVE_ALL_KEYS:
                 continue
-            cursor, following = cursors[cf], _ALL_KEYS
+            cursor, following = cursors[cf], ABOVE_ALL_KEYS
             pairs: list[tuple[bytes, bytes]] = []
             sizes: list[int] = []
             for pair in cursor.iternext() if cursor.set_range(self._uncopied[cf]) else ():
@@ -197,7 +196,7 @@ class FileCopy:
                 sizes.append(len(pair[0]) + len(pair[1]))
                 left_bytes -= sizes[-1] + RECORD_COST_BYTES
                 if left_bytes <= 0:
-                    following = cursor.key() if cursor.next() else _ALL_KEYS
+                    following = cursor.key() if cursor.next() else ABOVE_ALL_KEYS
                     break
             if pairs:
                 _consumed, added = self._txn.cursor(self.dbs[cf]).putmulti(pairs, append=True)

@@ -9,7 +9,8 @@ properties of LMDB determine its design:
 3. The map may grow only while the process has no open transaction. So it grows between two transactions, early enough
    that a bounded transaction always fits. While snapshots are open, a reserve of address space is used instead. Only
    when the reserve is used up are the snapshots ended.
-4. LMDB does not notice flipped bits in data. So every value ends with a checksum (reads.py).
+4. LMDB does not notice flipped bits in data. So every value ends with a checksum, and reads prove their answers
+   (reads.py).
 5. A commit that LMDB syncs takes ten times as long as one that it only writes. So LMDB only writes, and the engine's
    thread syncs, while the owner may already use the next transaction. head.py undoes a commit that a crash has left
    incomplete.
@@ -22,7 +23,7 @@ transaction is unchanged. Any other failure of a checkpoint closes the engine.
 
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
@@ -34,6 +35,7 @@ from typing import Any, ClassVar, Final
 import lmdb
 
 from nokv.runtime.fault_sites import site
+from nokv.storage.crashes import forget_crashes, has_crashed_repeatedly
 from nokv.storage.damage import record_damage
 from nokv.storage.disk import free_bytes, raise_os_error
 from nokv.storage.engine import (
@@ -57,7 +59,8 @@ from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.holes import HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
-from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, seal, seal_all, translate
+from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, database_name, seal, seal_all, translate
+from nokv.storage.lmdb_engine.tree_check import check_at_rest, check_in_use
 from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, prefetch_value, sample_tree
 
 MIB: Final = 1 << 20
@@ -114,7 +117,7 @@ class LmdbSnapshot(LmdbReads):
     def _end(self, error: Exception) -> None:
         self._take(error).abort()
 
-    def _failed(self, error: lmdb.Error | CorruptionError) -> Exception:
+    def _failed(self, error: lmdb.Error | StorageError) -> Exception:
         return SnapshotExpiredError(_EXPIRED) if self._expired else self._engine._failed(error)
 
 
@@ -261,7 +264,7 @@ class LmdbEngine(LmdbReads):
             self._release()
             raise
 
-    def _failed(self, error: lmdb.Error | CorruptionError) -> Exception:
+    def _failed(self, error: lmdb.Error | StorageError) -> Exception:
         """Record damage that ends the process, so that the supervisor does not restart it in a loop."""
         failure = super()._failed(error)
         if isinstance(failure, CorruptionError):
@@ -271,7 +274,7 @@ class LmdbEngine(LmdbReads):
     def _prefetch(self, cf: ColumnFamily, key: bytes) -> None:
         self._ahead.check()
         if self._txn.stat(self._dbs[cf])["overflow_pages"] and self._cursors[cf].set_key(key):
-            prefetch_value(self._data_fd, self._txn.get(_database_name(cf)), self._page_bytes, key)
+            prefetch_value(self._data_fd, self._txn.get(database_name(cf)), self._page_bytes, key)
 
     # ---- writes ----
 
@@ -297,7 +300,7 @@ class LmdbEngine(LmdbReads):
                     self.put(cf, key, value)
                     return
         except lmdb.Error as error:
-            raise translate(error, "writing") from error
+            raise self._failed(translate(error, "writing")) from error
         self._bound.note(cf, size_bytes)
         if self.copy is not None:
             self.copy.put(cf, key, stored)
@@ -313,7 +316,7 @@ class LmdbEngine(LmdbReads):
                 self._txn.delete(key, b"", self._dbs[cf]) if tally is None else self._delete_counted(cf, key, tally)
             )
         except lmdb.Error as error:
-            raise translate(error, "deleting") from error
+            raise self._failed(translate(error, "deleting")) from error
         if found:
             self._bound.note(cf, 0)
             if self.copy is not None:
@@ -365,7 +368,7 @@ class LmdbEngine(LmdbReads):
         try:
             self._cursors[cf].putmulti(pairs)
         except lmdb.Error as error:
-            raise translate(error, "writing") from error
+            raise self._failed(translate(error, "writing")) from error
         self._bound.note_new_run(cf, sizes)
         if self.copy is not None:
             for key, stored in pairs:
@@ -393,7 +396,7 @@ class LmdbEngine(LmdbReads):
                 keys.append(key)
             freed = {name: max(0, before[name] - now) for name, now in self._txn.stat(self._dbs[cf]).items()}
         except lmdb.Error as error:
-            raise translate(error, "deleting") from error
+            raise self._failed(translate(error, "deleting")) from error
         if not keys:
             return 0
         self._bound.note_deleted_run(cf, freed["leaf_pages"] + freed["branch_pages"])
@@ -494,7 +497,7 @@ class LmdbEngine(LmdbReads):
     def estimate(self, cf: ColumnFamily) -> list[Bucket]:
         """Estimated buckets of the last checkpoint."""
         try:
-            return sample_tree(self._data_fd, self._txn.get(_database_name(cf)), self._page_bytes)
+            return sample_tree(self._data_fd, self._txn.get(database_name(cf)), self._page_bytes)
         except OSError as error:
             raise_os_error(error, f"reading {self._path / DATA_FILE}")
         except lmdb.Error as error:
@@ -724,6 +727,9 @@ class LmdbEngine(LmdbReads):
             self._path.mkdir(exist_ok=True)
             existing = self._path / DATA_FILE
             restore_head(self._path, existing)
+            if has_crashed_repeatedly(self._path) and existing.exists():
+                check_at_rest(existing)
+                forget_crashes(self._path)
             remove_copies(self._path)
             file_bytes = existing.stat().st_size if existing.exists() else 0
             map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
@@ -775,7 +781,7 @@ class LmdbEngine(LmdbReads):
             **engine,
         )
         try:
-            return env, tuple(env.open_db(_database_name(cf)) for cf in ColumnFamily)
+            return env, tuple(env.open_db(database_name(cf)) for cf in ColumnFamily)
         except lmdb.Error:
             env.close()
             raise
@@ -884,6 +890,10 @@ class LmdbEngine(LmdbReads):
         else:
             self._snapshots.remove(snapshot)
 
+    def check_file(self) -> Generator[None]:
+        """Check the file in short steps (tree_check.py)."""
+        return check_in_use(self._path / DATA_FILE, lambda: (self._data_fd, (self._env, self._txn.id())))
+
     def statistics(self) -> EngineStatistics:
         """Sizes of the file at the last checkpoint, and the current number of entries."""
         self._assert_open()
@@ -939,10 +949,6 @@ class _NotCommittedError(Exception):
         super().__init__(str(reason))
         self.txn = txn
         self.reason = reason
-
-
-def _database_name(cf: ColumnFamily) -> bytes:
-    return cf.name.lower().encode()
 
 
 def _allocated_bytes(handle: int) -> int:

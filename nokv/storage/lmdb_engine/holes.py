@@ -8,11 +8,10 @@ durable, and that nothing is written to the file during a step.
 A commit into a hole needs disk space. So holes last only until the compaction ends: the file is then deleted, or
 `fill_holes` allocates them again.
 
-The list of free pages is a B+tree like the others (tree_sample.py), whose root is in the meta page (file_check.py)::
+The list of free pages is a B+tree like the others (pages.py), whose root is in the meta page (file_check.py)::
 
     key      := u64(the transaction that has freed the pages, or an earlier one)
     value    := u64(count) u64(page)*         descending; in the leaf, or in overflow pages if the node has flag 1
-    overflow := u64(number) u16 u16(flags) u32(pages) value
 """
 
 import os
@@ -25,6 +24,7 @@ from typing import Final
 from nokv.storage.disk import fallocate
 from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.file_check import MAGIC
+from nokv.storage.lmdb_engine.pages import BRANCH, IN_OVERFLOW, LEAF, OVERFLOW, PAGE
 
 STEP_S: Final = 0.001
 """Time after which a step ends."""
@@ -33,12 +33,7 @@ CHUNK_BYTES: Final = 4 << 20
 
 _META: Final = struct.Struct("<16xII16x6xH32xQ48xQQ")
 """Magic, version, depth and root of the list of free pages, last page, transaction."""
-_PAGE: Final = struct.Struct("<Q2xHH2x")
 _NODE: Final = struct.Struct("<IHHQ")
-_BRANCH: Final = 1
-_LEAF: Final = 2
-_OVERFLOW: Final = 4
-_IN_OVERFLOW: Final = 1
 _KEEP_SIZE_AND_PUNCH: Final = 3
 _END: Final = 1 << 64
 
@@ -81,9 +76,9 @@ class FreePages:
     def _records(self, number: int, height: int, key_max: int) -> Iterator[tuple[int, tuple[int, ...]]]:
         if not height:
             return
-        page = self._read(number, _LEAF if height == 1 else _BRANCH, self._page_bytes)
-        nodes = (_PAGE.unpack_from(page)[2] - _PAGE.size) // 2
-        offsets: tuple[int, ...] = struct.unpack_from(f"<{nodes}H", page, _PAGE.size)
+        page = self._read(number, LEAF if height == 1 else BRANCH, self._page_bytes)
+        nodes = (PAGE.unpack_from(page)[2] - PAGE.size) // 2
+        offsets: tuple[int, ...] = struct.unpack_from(f"<{nodes}H", page, PAGE.size)
         for offset in reversed(offsets):
             low, high, key_bytes, key = _NODE.unpack_from(page + bytes(8), offset)
             if height > 1:
@@ -93,13 +88,13 @@ class FreePages:
                 raise ValueError(f"page {number} is not a page of the list of free pages")
             elif key <= key_max:
                 value = page[offset + _NODE.size :]
-                if high & _IN_OVERFLOW:
-                    value = self._read(int.from_bytes(value[:8], "little"), _OVERFLOW, _PAGE.size + low)[_PAGE.size :]
+                if high & IN_OVERFLOW:
+                    value = self._read(int.from_bytes(value[:8], "little"), OVERFLOW, PAGE.size + low)[PAGE.size :]
                 yield key, struct.unpack_from(f"<{int.from_bytes(value[:8], 'little')}Q", value[:low], 8)
 
     def _read(self, number: int, flag: int, size_bytes: int) -> bytes:
         data = os.pread(self._fd, size_bytes, number * self._page_bytes) if number <= self.last_page else b""
-        found, flags, _end = _PAGE.unpack_from(data)
+        found, flags, _end = PAGE.unpack_from(data)
         if found != number or not flags & flag:
             raise ValueError(f"page {number} is not a page of the list of free pages")
         return data

@@ -14,7 +14,7 @@ import errno
 import os
 import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -27,7 +27,8 @@ from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.file_check import check_file
 from nokv.storage.lmdb_engine.head import head_to_restore
 from nokv.storage.lmdb_engine.read_ahead import ReadAhead
-from nokv.storage.lmdb_engine.reads import LmdbReads, translate
+from nokv.storage.lmdb_engine.reads import LmdbReads, database_name, translate
+from nokv.storage.lmdb_engine.tree_check import check_at_rest
 
 _SLOT: Final = re.compile(r"^\s*(\d+)\s+[0-9a-f]+\s+(-|\d+)\s*$")
 
@@ -50,6 +51,10 @@ class ReaderSlot(NamedTuple):
 class LmdbReader(LmdbReads):
     """A snapshot of an environment to which no process writes. Close it, or use it as a context manager.
 
+    Args:
+        path: the environment's directory.
+        check: column families whose pages are checked first, so that reading them cannot crash the process.
+
     Raises:
         StorageError: it does not exist, cannot be opened, or lacks a column family.
         CorruptionError: its structure is damaged.
@@ -58,7 +63,7 @@ class LmdbReader(LmdbReads):
 
     __slots__ = ("_env", "_file_bytes", "_resources")
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    def __init__(self, path: str | os.PathLike[str], *, check: Sequence[ColumnFamily] = ()) -> None:
         super().__init__((), ReadAhead())
         where = Path(path)
         data_file = where / DATA_FILE
@@ -70,6 +75,8 @@ class LmdbReader(LmdbReads):
                 if head:
                     copy = stack.enter_context(_copy_with_head(data_file, head, used_bytes))
                     data_file = Path(f"/proc/self/fd/{copy.fileno()}")
+                if check:
+                    check_at_rest(where / DATA_FILE, check, source=data_file)
                 self._env: Any = lmdb.open(
                     os.fsencode(data_file),
                     max_dbs=len(ColumnFamily),
@@ -80,7 +87,7 @@ class LmdbReader(LmdbReads):
                     map_size=0,
                 )
                 stack.callback(self._env.close)
-                self._dbs = tuple(self._env.open_db(cf.name.lower().encode(), create=False) for cf in ColumnFamily)
+                self._dbs = tuple(self._env.open_db(database_name(cf), create=False) for cf in ColumnFamily)
                 self._use(self._env.begin(write=False, buffers=False))
             except OSError as error:
                 raise_os_error(error, f"opening {where}")

@@ -1,6 +1,11 @@
 """Reads of one LMDB transaction, and the stored format of values. The engine, its snapshots and tools use them.
 
-Every value is checked against its checksum. After `_take` has removed the transaction, every read raises an error.
+Every value is checked against its checksum. But LMDB's pages have none, and a damaged key sends a search to the wrong
+place. So a read also proves what it has not found: the records on both sides of that place must match their checksums,
+and the wanted key must lie between them. Values in DEFAULT can be long, so `get` and `seek_key` check only the order
+there.
+
+After `_take` has removed the transaction, every read raises an error.
 
 Stored value = value u32(crc32c of u8(column family) u16(length of key) key value), integers little-endian.
 """
@@ -17,6 +22,7 @@ from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_BYTES, ReadAhead
 
 CHECKSUM_BYTES: Final = 4
+ABOVE_ALL_KEYS: Final = b"\xff" * (ENGINE_KEY_BYTES_MAX + 1)
 UNREAD_RECORD_BYTES: Final = 512
 """What a record adds to a run of reads if only its key is read."""
 
@@ -31,6 +37,11 @@ _RESIDUE: Final = extend(0, bytes(CHECKSUM_BYTES))
 """The CRC of any bytes that are followed by their own CRC, such as no bytes followed by four zeros."""
 _PACK_CHECKSUM: Final = Layout("<I").pack
 _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError)
+
+
+def database_name(cf: ColumnFamily) -> bytes:
+    """The name of a column family in LMDB's main database."""
+    return cf.name.lower().encode()
 
 
 def seal(cf: ColumnFamily, key: bytes, value: bytes) -> bytes:
@@ -50,9 +61,12 @@ def seal_all(cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -
 def unseal(cf: ColumnFamily, key: bytes, stored: bytes) -> bytes:
     """Extract the value from its stored form. Raises CorruptionError if the checksum does not match this key and
     value."""
-    if extend(extend(_SEEDS[cf][len(key)], key), stored) != _RESIDUE or len(stored) < CHECKSUM_BYTES:
-        raise CorruptionError(f"value of {cf.name} key {key.hex()} fails its checksum; {REJOIN_REMEDY}")
-    return stored[:-CHECKSUM_BYTES]
+    try:
+        if extend(extend(_SEEDS[cf][len(key)], key), stored) == _RESIDUE and len(stored) >= CHECKSUM_BYTES:
+            return stored[:-CHECKSUM_BYTES]
+    except IndexError:
+        raise CorruptionError(f"a key of {cf.name} is damaged: it has {len(key):,} bytes; {REJOIN_REMEDY}") from None
+    raise CorruptionError(f"value of {cf.name} key {key.hex()} fails its checksum; {REJOIN_REMEDY}", key=key)
 
 
 def translate(error: lmdb.Error, doing: str) -> StorageError:
@@ -103,9 +117,9 @@ class LmdbReads:
         self._cursors = [self._txn for _ in ColumnFamily]
         return txn
 
-    def _failed(self, error: lmdb.Error | CorruptionError) -> Exception:
+    def _failed(self, error: lmdb.Error | StorageError) -> Exception:
         """The exception to raise for a failed read."""
-        return error if isinstance(error, CorruptionError) else translate(error, "reading")
+        return error if isinstance(error, StorageError) else translate(error, "reading")
 
     def _prefetch(self, cf: ColumnFamily, key: bytes) -> None:
         """Request all pages of a value from the disk at once. Only the engine does so, because other readers scan."""
@@ -123,11 +137,15 @@ class LmdbReads:
             if cf is not _LOCK and ahead.cold_checks and not ahead.is_on:
                 self._prefetch(cf, key)
             stored = self._txn.get(key, None, self._dbs[cf])
-            if stored is not None and cf is not _LOCK:
+            if stored is None:
+                if _find_key(cf, self._cursors[cf], key) == key:
+                    raise _misplaced(cf, key)
+                return None
+            if cf is not _LOCK:
                 ahead.bytes_left -= (size_bytes := len(stored))
                 if size_bytes >= LONG_VALUE_BYTES:
                     ahead.check()
-            return None if stored is None else unseal(cf, key, stored)
+            return unseal(cf, key, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
 
@@ -139,34 +157,30 @@ class LmdbReads:
         if ahead.bytes_left < 0:
             ahead.step()
         try:
-            cursor = self._cursors[cf]
-            if not cursor.set_range(key):
-                return None
-            found, stored = cursor.item()
-            ahead.bytes_left -= len(found) + len(stored)
-            return found, unseal(cf, found, stored)
+            found = _find(cf, self._cursors[cf], key)
+            if found is not None:
+                ahead.bytes_left -= len(found[0]) + len(found[1])
+            return found
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
 
     def seek_key(self, cf: ColumnFamily, key: bytes) -> bytes | None:
-        """The first key >= `key`, or None; its value is not checked."""
+        """The first key >= `key`, or None. No long value is read."""
         if self._empty[cf]:
             return None
         try:
-            cursor = self._cursors[cf]
-            if not cursor.set_range(key):
-                return None
-            found: bytes = cursor.key()
-            self._ahead.bytes_left -= UNREAD_RECORD_BYTES
-        except lmdb.Error as error:
+            found = _find_key(cf, self._cursors[cf], key)
+        except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
+        if found is not None:
+            self._ahead.bytes_left -= UNREAD_RECORD_BYTES
         return found
 
     def seek_back(self, cf: ColumnFamily, key: bytes) -> tuple[bytes, bytes] | None:
         """The last pair whose key is < `key` (b"" = the last pair of all), or None."""
         try:
             cursor = self._cursors[cf]
-            if not _place_before(cursor, key):
+            if not _place_before(cf, cursor, key):
                 return None
             found, stored = cursor.item()
             self._ahead.last_key = found
@@ -193,24 +207,73 @@ class LmdbReads:
             return
         try:
             cursor = self._txn.cursor(self._dbs[cf])
-            if not (_place_before(cursor, end) if reverse else cursor.set_range(start)):
+            if not (
+                _place_before(cf, cursor, end) if reverse else _find(cf, cursor, start) and cursor.set_range(start)
+            ):
                 return
+            last = ABOVE_ALL_KEYS if reverse else b""
             for key, stored in cursor.iterprev() if reverse else cursor.iternext():
+                value = unseal(cf, key, stored)
+                if key >= last if reverse else key <= last:
+                    raise _misplaced(cf, key)
                 if key < start if reverse else end and key >= end:
                     return
-                ahead.last_key = key
+                ahead.last_key = last = key
                 ahead.bytes_left -= len(key) + len(stored)
                 if ahead.bytes_left < 0:
                     ahead.step()
-                yield key, unseal(cf, key, stored)
+                yield key, value
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
 
 
-def _place_before(cursor: Any, key: bytes) -> bool:
-    """Put the cursor on the last key < `key` (b"": the last of all). False if there is none."""
+def _find(cf: ColumnFamily, cursor: Any, key: bytes) -> tuple[bytes, bytes] | None:
+    """The first pair whose key is >= `key`, or None, proved by the record before it."""
+    if cursor.set_range(key):
+        above, stored = cursor.item()
+        found = above, unseal(cf, above, stored)
+        if above < key:
+            raise _misplaced(cf, key)
+        if above == key or not cursor.prev():
+            return found
+    elif cursor.last():
+        found = None
+    else:
+        return None
+    below, stored = cursor.item()
+    unseal(cf, below, stored)
+    if below >= key:
+        raise _misplaced(cf, key)
+    return found
+
+
+def _find_key(cf: ColumnFamily, cursor: Any, key: bytes) -> bytes | None:
+    """The key of `_find`, without a read of long values."""
+    if cf is not _DEFAULT:
+        found = _find(cf, cursor, key)
+        return None if found is None else found[0]
+    above: bytes | None = cursor.key() if cursor.set_range(key) else None
+    has_below = cursor.last() if above is None else cursor.prev()
+    if (above is not None and above < key) or (has_below and cursor.key() >= key):
+        raise _misplaced(cf, key)
+    return above
+
+
+def _place_before(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
+    """Put the cursor on the last key < `key` (b"": the last of all), proved by the record after it. False if there is
+    none."""
     if key and cursor.set_range(key):
+        above, stored = cursor.item()
+        unseal(cf, above, stored)
+        if above < key:
+            raise _misplaced(cf, key)
         placed: bool = cursor.prev()
     else:
         placed = cursor.last()
+    if placed and key and cursor.key() >= key:
+        raise _misplaced(cf, key)
     return placed
+
+
+def _misplaced(cf: ColumnFamily, key: bytes) -> CorruptionError:
+    return CorruptionError(f"the tree of {cf.name} is damaged: keys near {key.hex()} are out of order; {REJOIN_REMEDY}")

@@ -4,13 +4,7 @@ LMDB has no call for this, and a scan of a large database takes minutes. Nor doe
 All subtrees of one level have about the same number of leaves, whatever the keys look like. So the nodes of a level are
 divided into groups, and the path from one node of each group to a leaf gives the size of the group.
 
-The file is only read, and the result is only an estimate. Its format in LMDB 0.9, on a machine with 64 bits and
-little-endian integers::
-
-    tree := u32 u16(flags) u16(depth) u64(branch pages) u64(leaf pages) u64(overflow pages) u64(records) u64(root)
-    page := u64(number) u16 u16(flags) u16(end of offsets) u16 u16(offset of node)* ... node*
-    node := u48(child page) u16(length of key) key                           in a branch; the first key is not valid
-          | u32(length of value) u16(flags) u16(length of key) key value     in a leaf; a long value is u64(its page)
+The file is only read, and the result is only an estimate. See pages.py for its format.
 """
 
 import os
@@ -22,17 +16,12 @@ from typing import Final, NamedTuple
 from nokv.storage.engine import ESTIMATE_BUCKETS_MAX, Bucket
 from nokv.storage.keys import TS_BYTES
 from nokv.storage.lmdb_engine.file_check import MAGIC
+from nokv.storage.lmdb_engine.pages import BRANCH, IN_OVERFLOW, LEAF, NODE, PAGE, TREE
 from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES
 
 PAGE_FILL: Final = 0.6
 """Typical share of a page that keys and values take."""
 
-_TREE: Final = struct.Struct("<6xH8xQQQQ")
-_PAGE: Final = struct.Struct("<Q2xHH2x")
-_NODE: Final = struct.Struct("<IHH")
-_BRANCH: Final = 1
-_LEAF: Final = 2
-_IN_OVERFLOW: Final = 1
 _ADVICE_BYTES: Final = 128 << 10  # the kernel may shorten a longer request
 
 
@@ -50,7 +39,7 @@ def sample_tree(fd: int, tree: bytes, page_bytes: int) -> list[Bucket]:
 
     For a file of another format or with a damaged page, the result is one bucket with the size of the whole database.
     """
-    depth, leaf_pages, overflow_pages, records, root = _TREE.unpack(tree)
+    _flags, depth, _branches, leaf_pages, overflow_pages, records, root = TREE.unpack(tree)
     if not records:
         return []
     try:
@@ -63,19 +52,19 @@ def prefetch_value(fd: int, tree: bytes, page_bytes: int, key: bytes) -> None:
     """Begin to read the pages of a long value of the last checkpoint. LMDB would wait for one page after the other."""
 
     def key_at(offset: int) -> bytes:
-        return page[offset + _NODE.size : offset + _NODE.size + _NODE.unpack_from(page, offset)[2]]
+        return page[offset + NODE.size : offset + NODE.size + NODE.unpack_from(page, offset)[2]]
 
     with suppress(OSError, IndexError, OverflowError, struct.error):  # LMDB's own read reports damage
-        depth, _leaves, _overflows, _records, number = _TREE.unpack(tree)
+        _flags, depth, *_counts, number = TREE.unpack(tree)
         for height in range(depth, 0, -1):
             page = os.pread(fd, page_bytes, number * page_bytes)
-            offsets = struct.unpack_from(f"<{(_PAGE.unpack_from(page)[2] - _PAGE.size) // 2}H", page, _PAGE.size)
+            offsets = struct.unpack_from(f"<{(PAGE.unpack_from(page)[2] - PAGE.size) // 2}H", page, PAGE.size)
             offset = offsets[bisect_right(offsets, key, 1, key=key_at) - 1]
-            low, high, key_bytes = _NODE.unpack_from(page, offset)
+            low, high, key_bytes = NODE.unpack_from(page, offset)
             number = high << 32 | low
-            if height == 1 and high & _IN_OVERFLOW and key_at(offset) == key:
-                start = struct.unpack_from("<Q", page, offset + _NODE.size + key_bytes)[0] * page_bytes
-                for at in range(start, end := start + _PAGE.size + low, _ADVICE_BYTES):
+            if height == 1 and high & IN_OVERFLOW and key_at(offset) == key:
+                start = struct.unpack_from("<Q", page, offset + NODE.size + key_bytes)[0] * page_bytes
+                for at in range(start, end := start + PAGE.size + low, _ADVICE_BYTES):
                     os.posix_fadvise(fd, at, min(end - at, _ADVICE_BYTES), os.POSIX_FADV_WILLNEED)
 
 
@@ -85,7 +74,7 @@ class _Tree:
     def __init__(self, fd: int, page_bytes: int) -> None:
         self._fd: Final = fd
         self._page_bytes: Final = page_bytes
-        if int.from_bytes(os.pread(fd, 4, _PAGE.size), "little") != MAGIC:
+        if int.from_bytes(os.pread(fd, 4, PAGE.size), "little") != MAGIC:
             raise ValueError("the file does not have the format of LMDB 0.9")
 
     def sample(self, root: int, height: int) -> list[Bucket]:
@@ -106,13 +95,13 @@ class _Tree:
 
     def _children(self, parent: _Node, height: int) -> list[_Node]:
         page = os.pread(self._fd, self._page_bytes, parent.number * self._page_bytes)
-        number, flags, end = _PAGE.unpack_from(page)
-        if number != parent.number or not flags & (_LEAF if height == 1 else _BRANCH) or end < _PAGE.size + 2:
+        number, flags, end = PAGE.unpack_from(page)
+        if number != parent.number or not flags & (LEAF if height == 1 else BRANCH) or end < PAGE.size + 2:
             raise ValueError(f"page {parent.number} is not a page of the tree")
         nodes: list[_Node] = []
-        for offset in struct.unpack_from(f"<{(end - _PAGE.size) // 2}H", page, _PAGE.size):
-            low, high, key_bytes = _NODE.unpack_from(page, offset)
-            key = page[offset + _NODE.size : offset + _NODE.size + key_bytes]
+        for offset in struct.unpack_from(f"<{(end - PAGE.size) // 2}H", page, PAGE.size):
+            low, high, key_bytes = NODE.unpack_from(page, offset)
+            key = page[offset + NODE.size : offset + NODE.size + key_bytes]
             if height > 1:
                 nodes.append(_Node(key if nodes else parent.key, high << 32 | low))
             else:

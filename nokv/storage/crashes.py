@@ -1,0 +1,33 @@
+"""Counts the crashes of a process in native code, so that its successor checks the data file before it maps the file.
+
+A damaged page can crash LMDB. But a crash proves nothing: a bug or a memory limit can crash all replicas alike. Only
+the findings of the check count as damage. Counting is best effort, and the count is the length of a file.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+CRASHES_FILE: Final = "crashes"
+CRASHES_MAX: Final = 2
+"""The check reads the whole file while the worker is down, so a single crash is left to the scrub."""
+
+
+def record_crash(directory: Path) -> None:
+    """Count a crash of the process whose engine is in `directory`."""
+    with suppress(OSError), open(directory / CRASHES_FILE, "ab") as file:
+        file.truncate(file.tell() + 1)  # needs no space on a full disk
+
+
+def has_crashed_repeatedly(directory: Path) -> bool:
+    """Whether the data file must be checked."""
+    try:
+        return (directory / CRASHES_FILE).stat().st_size >= CRASHES_MAX
+    except OSError:
+        return False
+
+
+def forget_crashes(directory: Path) -> None:
+    """Begin to count again."""
+    with suppress(OSError):
+        (directory / CRASHES_FILE).unlink(missing_ok=True)

@@ -1,0 +1,173 @@
+"""The pages of an LMDB file, read without LMDB. LMDB trusts its file, so a damaged page can crash the process.
+
+The format of LMDB 0.9, on a machine with 64 bits and little-endian integers (meta pages: file_check.py)::
+
+    tree     := u32 u16(flags) u16(depth) u64(branch pages) u64(leaf pages) u64(overflow pages) u64(records) u64(root)
+    page     := u64(number) u16 u16(flags) u16(end of offsets) u16(start of nodes) u16(offset of node)* ... node*
+    node     := u48(child page) u16(length of key) key                         in a branch; the first key is not valid
+              | u32(length of value) u16(flags) u16(length of key) key value   in a leaf; a long value is u64(its page)
+    overflow := u64(number) u16 u16(flags) u32(pages) value
+
+Nodes are padded to an even length, and fill the end of their page without gaps. A meta page has two trees: the list of
+free pages (holes.py), and the main database, whose values are the trees of the column families.
+"""
+
+import errno
+import mmap
+import os
+import struct
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from nokv.storage.disk import raise_os_error
+from nokv.storage.engine import REJOIN_REMEDY, CorruptionError
+from nokv.storage.lmdb_engine.file_check import MAGIC
+
+PAGE: Final = struct.Struct("<Q2xHH2x")
+NODE: Final = struct.Struct("<IHH")
+TREE: Final = struct.Struct("<4xHHQQQQQ")
+BRANCH: Final = 1
+LEAF: Final = 2
+OVERFLOW: Final = 4
+IN_OVERFLOW: Final = 1
+"""The flag of a node whose value is in overflow pages."""
+META_PAGES: Final = 2
+
+_OVERFLOW: Final = struct.Struct("<Q2xHI")
+_META: Final = struct.Struct(f"<16xII16x{TREE.size}s{TREE.size}sQQ")
+_BLOCK_BYTES: Final = 4096
+
+
+class Tree(NamedTuple):
+    """The description of a B+tree."""
+
+    flags: int
+    depth: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    records: int
+    root: int
+
+
+Record = tuple[bytes, int, int, bytes]
+"""A node of a leaf: its key, its flags, the length of its value, and the value or its page."""
+
+
+class OtherLayoutError(Exception):
+    """The file does not have the format of LMDB 0.9."""
+
+
+class PageFile:
+    """The newest commit of a file. Reads bypass the page cache where the file system allows it: they see what the disk
+    has, and displace nothing. Close it after use.
+
+    Args:
+        path: the name of the file in messages.
+        fd: the open file.
+
+    Raises:
+        OtherLayoutError: the file cannot be read with this class.
+        CorruptionError: a page is not well formed. So do the methods.
+        StorageError: the file system failed. So do the methods.
+    """
+
+    def __init__(self, path: Path, fd: int) -> None:
+        self._path: Final = path
+        self._fd: Final = _reopen_uncached(fd)
+        try:
+            magic, version, free, *_rest = _META.unpack_from(self._read(0, _BLOCK_BYTES))
+            if (magic, version) != (MAGIC, 1):
+                raise OtherLayoutError
+            self.page_bytes: Final = int.from_bytes(free[:4], "little")
+            metas = [_META.unpack_from(self._read(at, _BLOCK_BYTES)) for at in (0, self.page_bytes)]
+            _magic, _version, free, main, last_page, _transaction = max(metas, key=lambda meta: meta[-1])
+            if metas[1][0] != MAGIC or last_page * self.page_bytes >= os.fstat(fd).st_size:
+                raise self.damage("the meta pages are wrong")
+        except BaseException:
+            self.close()
+            raise
+        self.free: Final = Tree(*TREE.unpack(free))
+        self.main: Final = Tree(*TREE.unpack(main))
+        self.last_page: Final[int] = last_page
+
+    def close(self) -> None:
+        """Release the file."""
+        os.close(self._fd)
+
+    def damage(self, finding: str) -> CorruptionError:
+        """The error for a finding in this file."""
+        return CorruptionError(f"{self._path} is damaged: {finding}; {REJOIN_REMEDY}")
+
+    def branch(self, number: int) -> list[tuple[bytes, int]]:
+        """The lowest key and the page of each child."""
+        return [(key, high << 32 | low) for key, high, low, _value in self._nodes(number, BRANCH)]
+
+    def leaf(self, number: int) -> list[Record]:
+        """The records of a leaf."""
+        return self._nodes(number, LEAF)
+
+    def overflow_pages(self, number: int, value_bytes: int) -> range:
+        """The pages of the long value that begins in a page."""
+        count = _OVERFLOW.unpack_from(self._page(number, OVERFLOW))[2]
+        if _OVERFLOW.size + value_bytes > count * self.page_bytes or number + count > self.last_page + 1:
+            raise self.damage(f"the long value in page {number} has a wrong length")
+        return range(number, number + count)
+
+    def long_value(self, pages: range, value_bytes: int) -> bytes:
+        """The value in the result of `overflow_pages`."""
+        data = self._read(pages.start * self.page_bytes, len(pages) * self.page_bytes)
+        return data[_OVERFLOW.size : _OVERFLOW.size + value_bytes]
+
+    def _nodes(self, number: int, kind: int) -> list[Record]:
+        page = self._page(number, kind)
+        offsets_end, nodes_start = struct.unpack_from("<HH", page, PAGE.size - 4)
+        if not PAGE.size < offsets_end <= nodes_start or offsets_end % 2:
+            raise self.damage(f"page {number} has a wrong number of keys")
+        nodes, ends = [], [nodes_start]
+        try:
+            offsets = struct.unpack_from(f"<{(offsets_end - PAGE.size) // 2}H", page, PAGE.size)
+            for offset in offsets:
+                low, high, key_bytes = NODE.unpack_from(page, offset)
+                key_end = offset + NODE.size + key_bytes
+                end = key_end if kind == BRANCH else key_end + (8 if high & IN_OVERFLOW else low)
+                nodes.append((page[offset + NODE.size : key_end], high, low, page[key_end:end]))
+                ends.append(end + end % 2)
+        except struct.error:
+            raise self.damage(f"page {number} has a key beyond its end") from None
+        if sorted(ends) != [*sorted(offsets), self.page_bytes]:
+            raise self.damage(f"the keys of page {number} overlap, or some are missing")
+        return nodes
+
+    def _page(self, number: int, kind: int) -> bytes:
+        if not META_PAGES <= number <= self.last_page:
+            raise self.damage(f"a tree refers to page {number}, which does not exist")
+        page = self._read(number * self.page_bytes, self.page_bytes)
+        if PAGE.unpack_from(page)[:2] != (number, kind):
+            raise self.damage(f"page {number} {'has a wrong header' if any(page) else 'contains only zeros'}")
+        return page
+
+    def _read(self, offset: int, size_bytes: int) -> bytes:
+        with mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE) as aligned:
+            try:
+                os.preadv(self._fd, [aligned], offset)  # zeros remain beyond the end of the file
+            except OSError as error:
+                if error.errno == errno.EIO:
+                    raise self.damage(f"the disk cannot read byte {offset:,}") from error
+                raise_os_error(error, f"reading {self._path}")
+            return aligned[:]
+
+
+def _reopen_uncached(fd: int) -> int:
+    """Another descriptor of a file, with O_DIRECT if the file system can read single pages with it."""
+    try:
+        direct = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_DIRECT)
+    except OSError:
+        return os.dup(fd)
+    try:
+        with mmap.mmap(-1, _BLOCK_BYTES, mmap.MAP_PRIVATE) as aligned:
+            os.preadv(direct, [aligned], _BLOCK_BYTES)
+    except OSError:
+        os.close(direct)
+        return os.dup(fd)
+    return direct

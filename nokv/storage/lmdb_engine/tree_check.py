@@ -1,0 +1,182 @@
+"""Checks the trees of an LMDB file page by page, also while the file is in use.
+
+Each page must be well formed (pages.py), its keys must ascend between the bounds that its parent gives, and each record
+must match its checksum. A snapshot for the whole check would prevent the reuse of pages for hours. So after a commit,
+the check continues from its last key in the new state.
+
+Two checks need one state, and are made as far as no commit interrupts them: a tree has as many records as it says, and
+no page is used twice, or both used and free.
+"""
+
+import struct
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, suppress
+from importlib import import_module
+from itertools import pairwise
+from pathlib import Path
+from time import monotonic
+from typing import Final
+
+from nokv.storage.disk import raise_os_error
+from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError
+from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, META_PAGES, TREE, OtherLayoutError, PageFile, Record, Tree
+from nokv.storage.lmdb_engine.reads import ABOVE_ALL_KEYS, database_name, unseal
+
+STEP_S: Final = 0.0005
+"""Time after which a step ends."""
+DEPTH_MAX: Final = 32
+
+_IS_TREE: Final = 2  # the flag of a node in the main database
+
+
+def check_in_use(path: Path, state: Callable[[], tuple[int, object]]) -> Generator[None]:
+    """See Engine.check_file. `state` returns the open file, and something that changes with each commit."""
+    positions: dict[ColumnFamily | None, bytes] = dict.fromkeys([None, *ColumnFamily], b"")
+    with suppress(OtherLayoutError):  # the comparison of the replicas still reads all records
+        while positions:
+            fd, _commit = seen = state()
+            with closing(PageFile(path, fd)) as file:
+                until = monotonic() + STEP_S
+                for _ in _Walk(file, checksums=True).trees(positions):
+                    if monotonic() >= until:
+                        yield
+                        if state() != seen:
+                            break
+                        until = monotonic() + STEP_S
+
+
+def check_at_rest(
+    path: Path, families: Sequence[ColumnFamily] = tuple(ColumnFamily), *, source: Path | None = None
+) -> None:
+    """Check that LMDB can safely read a file to which nobody writes. The checksums of records are left to the reads.
+
+    Args:
+        path: the data file. Its newest commit must be complete (head.py).
+        families: the trees to check. With all of them, the list of free pages is checked too.
+        source: a copy of the file, which is read in its place.
+
+    Raises:
+        CorruptionError: the structure is damaged.
+        StorageError: the file cannot be read.
+    """
+    is_whole = len(families) == len(ColumnFamily)
+    positions: dict[ColumnFamily | None, bytes] = dict.fromkeys([None, *families] if is_whole else families, b"")
+    try:
+        with (
+            open(source or path, "rb") as opened,
+            suppress(OtherLayoutError),
+            closing(PageFile(path, opened.fileno())) as file,
+        ):
+            for _ in _Walk(file, checksums=False).trees(positions):
+                pass
+        findings = _findings_of_binding(source or path) if is_whole else []
+    except OSError as error:
+        raise_os_error(error, f"reading {path}")
+    if findings:
+        raise CorruptionError(f"{path} is damaged: {findings[0]}; {REJOIN_REMEDY}")
+
+
+def _findings_of_binding(path: Path) -> list[str]:
+    """The findings of py-lmdb's own check, which exists since its version 3 and also knows the format of LMDB 1.0."""
+    try:
+        verifier = import_module("lmdb.verify")
+    except ImportError:
+        return []
+    try:
+        return list(verifier.verify(str(path), subdir=False))
+    except (verifier.VerifyError, struct.error) as error:
+        return [str(error)]
+
+
+class _Walk:
+    """The check of one commit. None stands for the list of free pages, in place of a column family."""
+
+    def __init__(self, file: PageFile, *, checksums: bool) -> None:
+        self._file: Final = file
+        self._checksums: Final = checksums
+        self._is_seen: Final = bytearray(file.last_page // 8 + 1)
+
+    def trees(self, positions: dict[ColumnFamily | None, bytes]) -> Iterator[None]:
+        """Check each tree above its key in `positions`, in short steps. The keys advance, and finished trees leave."""
+        trees = self._descriptions()
+        for cf, after in list(positions.items()):
+            if (tree := trees.get(cf)) is not None:
+                records = 0
+                for leaf in self._leaves(tree, after, has_numbers=cf is None):
+                    records += len(leaf)
+                    for record in leaf:
+                        if record[0] > after:
+                            self._check_record(cf, record)
+                            if record[1] & IN_OVERFLOW or record is leaf[-1]:
+                                positions[cf] = record[0]
+                                yield
+                if not after and records != tree.records:
+                    name = "the list of free pages" if cf is None else cf.name
+                    raise self._file.damage(f"{name} has {records:,} records instead of {tree.records:,}")
+            del positions[cf]
+
+    def _descriptions(self) -> dict[ColumnFamily | None, Tree]:
+        """The trees of the file. A file that was never used lacks some."""
+        families = {database_name(cf): cf for cf in ColumnFamily}
+        trees: dict[ColumnFamily | None, Tree] = {None: self._file.free}
+        for leaf in self._leaves(self._file.main, b"", has_numbers=False):
+            for name, flags, value_bytes, value in leaf:
+                if name not in families or (flags, value_bytes) != (_IS_TREE, TREE.size) or TREE.unpack(value)[0]:
+                    raise self._file.damage(f"the description of the database {name!r} is wrong")
+                trees[families[name]] = Tree(*TREE.unpack(value))
+        return trees
+
+    def _leaves(self, tree: Tree, after: bytes, *, has_numbers: bool) -> Iterator[list[Record]]:
+        """The leaves that may have keys above `after`. `has_numbers`: the keys are integers. Their bytes are then
+        reversed, so that they compare like other keys."""
+        if tree.depth > DEPTH_MAX:
+            raise self._file.damage(f"a tree has {tree.depth} levels")
+        waiting = [(tree.root, tree.depth, b"", ABOVE_ALL_KEYS)] if tree.depth else []
+        while waiting:
+            number, height, low, high = waiting.pop()
+            self._claim(number)
+            if height == 1:
+                leaf = self._file.leaf(number)
+                if has_numbers:
+                    leaf = [(key[::-1], flags, value_bytes, value) for key, flags, value_bytes, value in leaf]
+                self._check_order(number, low, [record[0] for record in leaf], high)
+                yield leaf
+            else:
+                children = self._file.branch(number)
+                keys = [key[::-1] if has_numbers else key for key, _child in children[1:]]
+                self._check_order(number, low, keys, high)
+                parts = zip(children, pairwise([low, *keys, high]), strict=True)
+                waiting += reversed([(child, height - 1, *span) for (_key, child), span in parts if span[1] > after])
+
+    def _check_order(self, number: int, low: bytes, keys: list[bytes], high: bytes) -> None:
+        if keys and (keys[0] < low or any(key >= following for key, following in pairwise([*keys, high]))):
+            raise self._file.damage(f"the keys of page {number} are out of order, or do not belong there")
+
+    def _check_record(self, cf: ColumnFamily | None, record: Record) -> None:
+        key, flags, value_bytes, value = record
+        if flags & ~IN_OVERFLOW:
+            raise self._file.damage(f"the record of key {key.hex()} has wrong flags")
+        if flags:
+            pages = self._file.overflow_pages(int.from_bytes(value, "little"), value_bytes)
+            for number in pages:
+                self._claim(number)
+            if cf is None or self._checksums:
+                value = self._file.long_value(pages, value_bytes)
+        if cf is None:
+            self._check_free(value)
+        elif self._checksums:
+            unseal(cf, key, value)
+
+    def _check_free(self, value: bytes) -> None:
+        count = int.from_bytes(value[:8], "little")
+        if 8 * (count + 1) > len(value):
+            raise self._file.damage("a record of the list of free pages has a wrong length")
+        for number in struct.unpack_from(f"<{count}Q", value, 8):
+            self._claim(number)
+
+    def _claim(self, number: int) -> None:
+        if not META_PAGES <= number <= self._file.last_page:
+            raise self._file.damage(f"a tree refers to page {number}, which does not exist")
+        if self._is_seen[number // 8] & 1 << number % 8:
+            raise self._file.damage(f"page {number} is used twice, or both used and free")
+        self._is_seen[number // 8] |= 1 << number % 8

@@ -29,9 +29,10 @@ def connect() -> Any:
     addresses = [("127.0.0.1", port) for port in PLAN["sentinels"]]
     backoff = import_module(f"{PACKAGE}.backoff").ExponentialBackoff(cap=1, base=0.05)
     sentinel = import_module(f"{api}.sentinel").Sentinel(addresses, socket_timeout=PLAN["timeout_s"])
+    no_timeouts = {"supported_errors": ()} if PACKAGE == "redis" and import_module(PACKAGE).VERSION[0] >= 8 else {}
     return sentinel.master_for(
         "mymaster",
-        retry=import_module(f"{api}.retry").Retry(backoff, 20, supported_errors=()),
+        retry=import_module(f"{api}.retry").Retry(backoff, 20, **no_timeouts),
         retry_on_error=[errors.TryAgainError, errors.ClusterDownError],
     )
 

@@ -228,22 +228,26 @@ class LmdbReads:
 
 
 def _find(cf: ColumnFamily, cursor: Any, key: bytes) -> tuple[bytes, bytes] | None:
-    """The first pair whose key is >= `key`, or None, proved by the record before it."""
-    if cursor.set_range(key):
-        above, stored = cursor.item()
-        found = above, unseal(cf, above, stored)
-        if above < key:
-            raise _misplaced(cf, key)
-        if above == key or not cursor.prev():
-            return found
-    elif cursor.last():
-        found = None
-    else:
-        return None
-    below, stored = cursor.item()
-    unseal(cf, below, stored)
-    if below >= key:
-        raise _misplaced(cf, key)
+    """The first pair whose key is >= `key`, or None, proved by the record before it. Every read of a key passes here,
+    so `unseal` is inlined."""
+    seeds = _SEEDS[cf]
+    try:
+        if cursor.set_range(key):
+            near, stored = cursor.item()
+            if extend(seeds[len(near)], near + stored) != _RESIDUE or near < key:
+                _refuse(cf, near, stored)
+            found = near, stored[:-CHECKSUM_BYTES]
+            if near == key or not cursor.prev():
+                return found
+        elif cursor.last():
+            found = None
+        else:
+            return None
+        near, stored = cursor.item()
+        if extend(seeds[len(near)], near + stored) != _RESIDUE or near >= key:
+            _refuse(cf, near, stored)
+    except IndexError:
+        _refuse(cf, near, stored)
     return found
 
 
@@ -273,6 +277,12 @@ def _place_before(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
     if placed and key and cursor.key() >= key:
         raise _misplaced(cf, key)
     return placed
+
+
+def _refuse(cf: ColumnFamily, key: bytes, stored: bytes) -> NoReturn:
+    """Raise the error for a record that is damaged, or else in the wrong place."""
+    unseal(cf, key, stored)
+    raise _misplaced(cf, key)
 
 
 def _misplaced(cf: ColumnFamily, key: bytes) -> CorruptionError:

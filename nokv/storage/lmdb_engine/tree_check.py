@@ -100,20 +100,28 @@ class _Walk:
         """Check each tree above its key in `positions`, in short steps. The keys advance, and finished trees leave."""
         trees = self._descriptions()
         for cf, after in list(positions.items()):
-            if (tree := trees.get(cf)) is not None:
-                records = 0
-                for leaf in self._leaves(tree, after, has_numbers=cf is None):
-                    records += len(leaf)
-                    for record in leaf:
-                        if record[0] > after:
-                            self._check_record(cf, record)
-                            if record[1] & IN_OVERFLOW or record is leaf[-1]:
-                                positions[cf] = record[0]
-                                yield
-                if not after and records != tree.records:
-                    name = "the list of free pages" if cf is None else cf.name
-                    raise self._file.damage(f"{name} has {records:,} records instead of {tree.records:,}")
+            if cf in trees:
+                for key in self._tree(cf, trees[cf], after):
+                    positions[cf] = key
+                    yield
             del positions[cf]
+
+    def _tree(self, cf: ColumnFamily | None, tree: Tree, after: bytes) -> Iterator[bytes]:
+        """Yields the last checked key before each leaf and long value. It never pauses at the end of the tree, where
+        each commit may append a record."""
+        records, checked = 0, after
+        for leaf in self._leaves(tree, after, has_numbers=cf is None):
+            records += len(leaf)
+            for record in leaf:
+                key, flags, _value_bytes, _value = record
+                if key > after:
+                    if checked > after and (record is leaf[0] or (flags and cf is not None)):
+                        yield checked
+                    self._check_record(cf, record)
+                    checked = key
+        if not after and records != tree.records:
+            name = "the list of free pages" if cf is None else cf.name
+            raise self._file.damage(f"{name} has {records:,} records instead of {tree.records:,}")
 
     def _descriptions(self) -> dict[ColumnFamily | None, Tree]:
         """The trees of the file. A file that was never used lacks some."""

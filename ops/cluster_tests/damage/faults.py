@@ -1,0 +1,69 @@
+"""Damages a page that is in use, as a faulty disk would. Most bytes of a small data file are free or preallocated, so a
+random offset would rarely matter."""
+
+import os
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, TREE, PageFile, Tree
+
+PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
+TREE_PLACES: Final = ("leaf", "inner", "overflow", "free list")
+PLACES: Final = (*TREE_PLACES, "log")
+WAYS: Final = ("bit", "header bit", "zeros", "stale")
+"""A stale page has an earlier content, as after a write that the disk has lost."""
+HEADER_BYTES: Final = 24
+"""The header of a page, and its first offsets."""
+
+
+def used_pages(data_file: Path) -> dict[str, list[int]]:
+    """The pages of the newest commit in each of TREE_PLACES. Raises CorruptionError."""
+    found: dict[str, list[int]] = {place: [] for place in TREE_PLACES}
+
+    def visit(number: int, height: int, place: str = "") -> None:
+        if height > 1:
+            found[place or "inner"].append(number)
+            for _key, child in file.branch(number):
+                visit(child, height - 1, place)
+        elif height:
+            found[place or "leaf"].append(number)
+            for _key, flags, value_bytes, value in file.leaf(number):
+                if flags & IN_OVERFLOW:
+                    found[place or "overflow"] += file.overflow_pages(int.from_bytes(value, "little"), value_bytes)
+                elif flags:
+                    tree = Tree(*TREE.unpack(value))
+                    visit(tree.root, tree.depth)
+
+    with open(data_file, "rb") as opened, closing(PageFile(data_file, opened.fileno())) as file:
+        visit(file.main.root, file.main.depth)
+        visit(file.free.root, file.free.depth, "free list")
+    return found
+
+
+def damage_page(path: Path, pages: list[int], way: str, earlier: bytes, random: Random) -> str:
+    """Damage one of these pages in one of WAYS, and describe the place. `earlier`: an earlier content of the file."""
+    content = path.read_bytes()
+    if way == "stale":  # a page that was new has had zeros, which is another way
+        changed = [one for one in pages if _page(earlier, one) not in (_page(content, one), bytes(PAGE_BYTES), b"")]
+        pages = changed or pages
+    number = random.choice(pages)
+    page, place = bytearray(_page(content, number)), f"page {number}"
+    if way == "zeros":
+        page[:] = bytes(len(page))
+    elif way == "stale":
+        page[:] = _page(earlier, number).ljust(len(page), b"\0")
+    else:
+        written = [at for at in range(len(page)) if any(page[max(at - 4, 0) : at + 4])]
+        at = random.choice(range(min(HEADER_BYTES, len(page))) if way == "header bit" or not written else written)
+        page[at] ^= 1 << random.randrange(8)
+        place += f", byte {at}"
+    with open(path, "r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), page, number * PAGE_BYTES)
+        os.fdatasync(file.fileno())
+    return place
+
+
+def _page(content: bytes, number: int) -> bytes:
+    return content[number * PAGE_BYTES : (number + 1) * PAGE_BYTES]

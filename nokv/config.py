@@ -517,6 +517,9 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     `schedule.balance_leaders` looks at load."""
     repair: bool = True
     """Replace the replicas of nodes that are gone, and move those of nodes that leave."""
+    repair_damage: bool = True
+    """Replace the replicas of a worker whose files have failed a check, if the other replicas are an intact majority.
+    It needs `schedule.repair`."""
     store_gone_s: float = 1800.0
     """Silence after which a node counts as gone. It should be longer than any restart, or data is copied for
     nothing."""

@@ -20,6 +20,7 @@ from msgspec import Struct
 from nokv.control.work import Work
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.labels import NO_LABELS, Labels
+from nokv.proto.placement.repairs import NO_NEEDS, RepairNeeds
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.region import PeerRole, Region
 from nokv.region.structures import Structure
@@ -74,6 +75,7 @@ class StoreView(Struct, frozen=True, dict=True):
     labels: Labels = NO_LABELS
     up_ms: int = INFINITE_MS
     """Time since the node started. 0 while one of its workers does not serve."""
+    repairs: RepairNeeds = NO_NEEDS
 
     @cached_property
     def worker_costs(self) -> Mapping[WorkerId, float]:
@@ -204,6 +206,11 @@ class ClusterView(Struct, frozen=True, dict=True):
         first = bisect_right(ordered, start, key=start_of)
         first -= first > 0 and ordered[first - 1].description.covers(start)
         return ordered[first : bisect_left(ordered, end, key=start_of) if end else None]
+
+    def given_up(self, region: RegionView) -> list[StoreId]:
+        """The stores that ask for the removal of their present replica of a region."""
+        peers = (peer for peer in region.description.peers if peer.store_id in self.stores)
+        return [one.store_id for one in peers if self.stores[one.store_id].repairs.given_up.get(region.id) == one.id]
 
     def has_border(self, key: bytes) -> bool:
         """Whether a region begins at a key."""

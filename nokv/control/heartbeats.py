@@ -85,11 +85,12 @@ class Heartbeats:
         return same_clock and heartbeat.sent_us < known.sent_us
 
     def degraded_disks(self) -> tuple[StoreId, ...]:
-        """Stores whose last heartbeat reports a disk that is slow or nearly full, or a lossy network."""
+        """Stores whose last heartbeat reports a disk that is slow or nearly full, damage, or a lossy network."""
         return tuple(
             store_id
             for store_id, seen in sorted(self._stores.items())
-            if any(
+            if seen.heartbeat.repairs.damaged_workers
+            or any(
                 one.state == "disk_full" or one.stats.slow_disk or one.stats.lossy_network
                 for one in seen.heartbeat.node.workers
             )

@@ -72,6 +72,8 @@ class OperationPlan(Struct, frozen=True):
     steps: tuple[Step, ...]
     scheduler: str
     why: str
+    is_urgent: bool = False
+    """Whether the operation begins without a cooldown."""
 
 
 class Operation:
@@ -321,4 +323,4 @@ class OperationQueue:
     def _cooldown_left_ms(self, operation: Operation, now_ms: int) -> int:
         """The remaining time until the next operation of this kind may begin on the region."""
         last_ms = self._last_ms.get(operation.key)
-        return 0 if last_ms is None else last_ms + self._cooldown_ms - now_ms
+        return 0 if last_ms is None or operation.plan.is_urgent else last_ms + self._cooldown_ms - now_ms

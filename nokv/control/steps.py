@@ -58,9 +58,10 @@ class GiveVotes(Struct, frozen=True):
 
 
 class RemovePeer(Struct, frozen=True):
-    """The region has no replica on `store`."""
+    """The region has no replica on `store`. With `on_request`, the step ends if the store withdraws its request."""
 
     store: StoreId
+    on_request: bool = False
 
 
 class MergeInto(Struct, frozen=True):
@@ -124,6 +125,9 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
     region = view.regions.get(region_id)
     if region is None:
         return f"region {region_id} is gone"
+    given_up = view.given_up(region)
+    if given_up and not isinstance(step, RemovePeer):
+        return f"the replica on store {given_up[0]} must be removed first"
     match step:
         case TransferLeader():
             if step.to_store not in region.voters:
@@ -145,7 +149,8 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
                 if peer.role is PeerRole.LEARNER and _leaves(store_id, view):
                     return f"store {store_id} is leaving, so its replica cannot become a voter"
         case RemovePeer():
-            pass
+            if step.on_request and step.store not in given_up:
+                return f"store {step.store} keeps its replica"
         case MergeInto():
             if step.target not in view.regions:
                 return f"region {step.target} is gone"

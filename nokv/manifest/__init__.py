@@ -24,6 +24,7 @@ Modules
 `bootstrap`         Founds, joins or reopens the store; `identity` records its ids and number of workers.
 `processes`         Communicates with workers and routers; `status` builds the node's status from their reports.
 `catalog`           The replicas on this store; `reconciliation` compares them with group 0's directory.
+`repairs`           Decides what a worker with damaged files does, and asks for new replicas.
 `group_zero`        The replica of group 0, the work of its leader, and requests of region leaders.
 `stores`            The addresses and runs of other stores, and how stores found the cluster, join and leave.
 `moves`             Replicas that move between the workers of this node.

@@ -35,6 +35,7 @@ from nokv.manifest.group_zero.settings import SettingsDriver
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.moves.worker_moves import WorkerMoves
 from nokv.manifest.processes import Processes
+from nokv.manifest.repairs import Repairs
 from nokv.manifest.role_usage import UsageBoard
 from nokv.manifest.status import GroupZeroStatus, NodeStatusBoard
 from nokv.manifest.stores.addresses import TRY_MS, Addresses, authenticated
@@ -49,6 +50,7 @@ from nokv.proto.ids import GROUP_ZERO, Incarnation, StoreId, WorkerId, physical_
 from nokv.proto.labels import Layout
 from nokv.proto.notes import NoteRequest, NoteStore
 from nokv.proto.placement import compaction, moves, scheduling
+from nokv.proto.placement.repairs import decode_damage_report
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
 from nokv.proto.replication.link import (
     FROM_CLIENT,
@@ -232,6 +234,7 @@ class ManifestCore:
         self._access: Final = AccessDriver(
             state, replica, self.heartbeats, has_curve=bool(config.curve.dir), is_allowed_client=is_allowed_client
         )
+        self.repairs: Final = Repairs(config, state, replica, catalog, self.heartbeats, clock_ms())
         self._notes: Final = NoteStore()
         self._usage: Final = UsageBoard(state, self.heartbeats)
 
@@ -260,7 +263,9 @@ class ManifestCore:
 
     @property
     def wants_checkpoint(self) -> bool:
-        """Whether a received snapshot, a move between workers or the founding waits for a checkpoint."""
+        """Whether a received snapshot, a move between workers, a repair or the founding waits for a checkpoint."""
+        if self.repairs.wants_checkpoint:
+            return True
         return self.host.jobs.wants_checkpoint or self.moves.wants_checkpoint or self.founders.wants_checkpoint
 
     @property
@@ -297,6 +302,7 @@ class ManifestCore:
         self.host.apply_settings(config)
         self._safe_point.apply_settings(config.gc)
         self._scheduler.settings = self._store_lifecycle.settings = config.schedule
+        self.repairs.settings = config.schedule
         self.processes.set_settings(self._settings.current, self.host.effects)
 
     def stop(self, now_ms: int) -> None:
@@ -440,6 +446,9 @@ class ManifestCore:
         """See Core. Also propose deferred commands, and tell workers and other stores about changes."""
         if self.founders.is_waiting and not self.host.checkpoint.blocks_engine:
             self.founders.advance(now_ms)
+        if self._has_control_work and not self.host.checkpoint.blocks_engine:
+            self._has_news |= self.repairs.decide(self._format.formats.directory, self.host.effects, now_ms)
+            self._status.set_problems("repairs", self.repairs.problems)
         if self._has_news and now_ms - self._heartbeat_ms >= HEARTBEAT_MS_MIN:
             self._send_heartbeat(now_ms)  # clients and other stores need to know about a new region at once
         if self._reconcile_due and not self.host.checkpoint.blocks_engine:
@@ -778,6 +787,7 @@ class ManifestCore:
             access_revision=self._access.revision,
             founding=self.founders.report(self.processes.stores, now_ms),
             role_rates=self._usage.own_rates(now_ms),
+            repairs=self.repairs.needs,
         )
         body = encode_body(self._heartbeat_delta.outgoing(heartbeat, now_ms))
         frame = encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, body)
@@ -876,6 +886,7 @@ class ManifestCore:
     def _worker_frame(self, frame: Frame, now_ms: int) -> None:
         if frame.kind == Kind.WORKER_HEARTBEAT:
             heartbeat = _worker_heartbeat.decode(frame.body)
+            self.repairs.heartbeat(heartbeat)
             if self.host.checkpoint.blocks_engine:
                 self._deferred_heartbeats.append(heartbeat)
             self._worker_heartbeat(heartbeat, now_ms)
@@ -889,6 +900,10 @@ class ManifestCore:
             # A worker repeats its request until it gets its regions.
             if not self.founders.is_waiting and self.moves.registered(register.worker_id, self.host.effects, now_ms):
                 self.processes.register(register, self.host.effects)
+        elif frame.kind == Kind.DAMAGE:
+            damage = decode_damage_report(frame.body)
+            if self.moves.registered(damage.worker_id, self.host.effects, now_ms):
+                self.repairs.report(damage)
         elif frame.kind == Kind.MOVE:
             report = moves.decode_progress(frame.body)
             self.moves.report(report, self.host.effects, now_ms, writable=not self.host.checkpoint.blocks_engine)

@@ -35,7 +35,7 @@ from nokv.mvcc.records import (
 from nokv.proto.errors import KeyIsLocked, WriteConflict
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import MutationOp
-from nokv.storage.engine import ColumnFamily, CorruptionError, Reader
+from nokv.storage.engine import ColumnFamily, InconsistentDataError, Reader
 from nokv.storage.keys import TS_BYTES, decode_ts, encode_key, encode_ts
 
 _LOCK: Final = ColumnFamily.LOCK
@@ -242,5 +242,5 @@ def read_value(reader: Reader, encoded: bytes, record: CommitRecord) -> bytes | 
     assert record.kind is not WriteKind.LOCK
     txn_record = read_txn_record(reader, encoded, record.start_ts)
     if txn_record is None or txn_record.value is None:
-        raise CorruptionError(f"value of {encoded.hex()} written by {record.start_ts} is missing")
+        raise InconsistentDataError(f"value of {encoded.hex()} written by {record.start_ts} is missing")
     return txn_record.value

@@ -14,6 +14,7 @@ from nokv.proto.formats import FIRST_FORMAT, RaiseFormat
 from nokv.proto.ids import ClusterId, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts, WorkerId
 from nokv.proto.kv import ValueLease
 from nokv.proto.labels import NO_LABELS, Labels, Layout
+from nokv.proto.placement.repairs import NO_NEEDS, RepairNeeds
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
 from nokv.proto.replication.cluster_records import ChangeRecords, ClusterRecords
@@ -454,6 +455,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     founding: FoundingReport = FoundingReport(is_founded=True)
     role_rates: tuple[tuple[str, int, float], ...] = ()
     """(role, index of a router, requests per second) for the roles whose rate is limited."""
+    repairs: RepairNeeds = NO_NEEDS
 
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"
@@ -604,6 +606,8 @@ class WorkerHeartbeat(Struct, array_like=True, frozen=True):
     """Whether the worker has lately served requests."""
     known_format: int = FIRST_FORMAT
     """The highest data format that the worker's program knows."""
+    is_damaged: bool = False
+    """Whether the worker serves files that have failed a check."""
 
 
 class RouterReport(Struct, array_like=True, frozen=True):

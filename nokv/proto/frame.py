@@ -191,6 +191,8 @@ class Kind(IntEnum):
     """A worker tells the router which regions it has just split off (region_changes.NewRegions)."""
     MOVE = 122
     """Moves a replica between workers of the node (moves.py)."""
+    DAMAGE = 124
+    """The report of a worker with damaged files, or the manifest's order to it (repairs.py)."""
     LOCK_MET = 125
     """A router tells a region's leader that a lock blocks a user who cannot resolve its transaction. It has no body."""
     COMPACTION = 126

@@ -358,7 +358,7 @@ def _is_consequence(problem: Problem, by: int, up_ms: Mapping[int, int]) -> bool
 def _has_reported_cause(problem: ProblemRow, reports: Sequence[ProblemRow]) -> bool:
     """Whether a reported problem is the reason why the node has sent no status, or why its workers do not start."""
     if problem.kind == "process-down":
-        return any(one.kind == AWAITS_FOUNDERS and problem.store_id in one.told_by for one in reports)
+        return any(one.kind in (AWAITS_FOUNDERS, "damaged-data") and problem.store_id in one.told_by for one in reports)
     return problem.kind in (NOT_ASKED, KEY_REFUSED) and any(
         (one.kind, one.store_id) == (REFUSES, problem.store_id) for one in reports if problem.store_id
     )

@@ -215,6 +215,9 @@ class NodeCollector(Collector):
         yield _gauge("nokv_regions_total_by_state", "Replicas of this node by state.", "state", rows)
         rows = [] if self._cluster is None else [(self._cluster.own.node.regions_without_leader,)]
         yield _gauge("nokv_regions_without_leader", "Replicas of this node that know no leader.", "", rows)
+        problems = () if self._cluster is None else self._cluster.own.node.problems
+        rows = [(sum(problem.kind == "damaged-data" for problem in problems),)]
+        yield _gauge("nokv_damaged_workers", "Workers of this node whose files have failed a check.", "", rows)
         yield _gauge(
             "nokv_survivable_losses",
             "Zones, racks, hosts or nodes that can fail now while the control plane and all regions keep a majority.",

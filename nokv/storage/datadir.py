@@ -11,7 +11,7 @@ Layout of a node's directory (each part is created when it is first needed):
     JOIN          how the store joined a running cluster, if it did (`JoinRecord`)
     RECOVERY      the plan of the last recovery, if there was one, beside the reports (nokv.recovery.procedure)
     before-recovery-TS/   a copy of this directory from before a recovery (nokv.recovery.kept_copy)
-    worker-00/    worker 0: LOCK VERSION wal/ lmdb/
+    worker-00/    worker 0: LOCK VERSION wal/ lmdb/; after damage also CONDITION damaged/ (worker_files.py)
     worker-01/    ...
     worker-02.gone/   directory of a removed worker, being deleted
 
@@ -300,7 +300,7 @@ class DataDir:
         """The first stamp that names a store, from this directory or one of its parts. None: no store yet.
 
         Raises:
-            DataDirRefusedError: a part belongs to something else, or its database is damaged.
+            DataDirRefusedError: a part belongs to something else, or the database of the manifest is damaged.
             StorageError: the file system failed.
         """
         parts = [
@@ -308,9 +308,9 @@ class DataDir:
             *((worker_directory(id_), DirectoryKind.WORKER) for id_ in self.workers()),
         ]
         stamps = [self.stamp, *(inspect(self.path / name, holds) for name, holds in parts)]
-        for (name, _holds), stamp in zip(parts, stamps[1:], strict=True):
-            if stamp is not None and stamp.cluster_id and (fault := database_fault(self.path / name)):
-                raise DamagedDataError(self.path / name, fault)
+        manifest = stamps[1]
+        if manifest is not None and manifest.cluster_id and (fault := database_fault(self.path / MANIFEST_PART)):
+            raise DamagedDataError(self.path / MANIFEST_PART, fault)
         return next((stamp for stamp in stamps if stamp is not None and stamp.cluster_id), None)
 
     def close(self) -> None:
@@ -325,6 +325,23 @@ class DataDir:
 def missing_files(part: Path, *, read_only: bool = False) -> str:
     """Why the files of a part that belongs to a store cannot be used, "" if they can. A part gets its engine and log
     before it is assigned to a store. If either is missing, the replicas have lost votes or acknowledged entries."""
+    if read_condition(part).is_replacing:
+        return "its damaged files are being replaced: start the node with the same number of workers to complete this"
+    return absent_files(part, read_only=read_only) or database_fault(part) or lasting_damage(part / "lmdb")
+
+
+def start_obstacle(part: Path) -> str:
+    """Why the process of a worker must not start, "" if it may. A worker handles damaged files itself."""
+    condition = read_condition(part)
+    if condition.is_replacing:
+        return ""
+    if condition.finding:
+        return absent_files(part)
+    return absent_files(part) or lasting_damage(part / "lmdb")
+
+
+def absent_files(part: Path, *, read_only: bool = False) -> str:
+    """Like `missing_files`, whatever the files contain."""
     if not (part / "lmdb" / DATA_FILE).exists():
         return missing_text(f"the records in {part / 'lmdb' / DATA_FILE}")
     log_files = part / "wal"
@@ -336,7 +353,7 @@ def missing_files(part: Path, *, read_only: bool = False) -> str:
     for path in (part / "lmdb" / DATA_FILE, *segments):
         if path.exists() and not os.access(path, os.R_OK if read_only else os.R_OK | os.W_OK):
             return f"{path} cannot be {'read' if read_only else 'read and written'} by this user: {ACCESS_REMEDY}"
-    return database_fault(part) or lasting_damage(part / "lmdb")
+    return ""
 
 
 def database_fault(part: Path) -> str:
@@ -623,6 +640,36 @@ def _overwrite(path: Path, record: bytes) -> None:
             os.fdatasync(file.fileno())
     except OSError as error:
         raise_os_error(error, f"writing {path}")
+
+
+CONDITION_FILE: Final = "CONDITION"
+
+
+class Condition(Struct, frozen=True):
+    """What a worker knows about damage in its files. Without a CONDITION file, it has never found any."""
+
+    finding: str = ""
+    """The check that the files have failed. "": they count as intact."""
+    run: int = 0
+    ends: int = 0
+    """How often known damage has ended the worker in the run of the node with the number `run`."""
+    abandoned: dict[int, int] = {}
+    """Incarnation of a proposer -> the sequence number from which its writes have no effect (nokv.workers.damage)."""
+    is_replacing: bool = False
+    """Whether the files are being put aside, so that they must not be opened."""
+    replacements: int = 0
+    """How often the files were replaced."""
+
+
+def read_condition(part: Path) -> Condition:
+    """The record in the directory of a worker. Raises DamagedDataError, StorageError."""
+    remedy = f"restore the file; if you cannot, {REJOIN_REMEDY}"
+    return _read_record(part / CONDITION_FILE, Condition, remedy) or Condition()
+
+
+def write_condition(part: Path, condition: Condition) -> None:
+    """Replace the record durably. Raises StorageError."""
+    replace_file(part / CONDITION_FILE, msgspec.json.encode(condition) + b"\n")
 
 
 JOIN_FILE: Final = "JOIN"

@@ -55,6 +55,11 @@ class CorruptionError(StorageError):
         """The engine key of a record that fails its checksum, as it was read; b"" for other damage."""
 
 
+class InconsistentDataError(CorruptionError):
+    """Records have valid checksums, but cannot be decoded or contradict each other. This does not prove that a file is
+    damaged: all replicas may have the same records, or the directory may be the wrong one."""
+
+
 class OtherVersionError(StorageError):
     """The stored data are valid, but another version of the program is needed to read them."""
 
@@ -88,7 +93,7 @@ def decode_stored(raw: bytes, kind: type[T], what: str) -> T:
     try:
         return msgpack.decode(raw, type=kind)
     except DecodeError as error:
-        raise CorruptionError(f"{what}: {error}") from error
+        raise InconsistentDataError(f"{what}: {error}") from error
 
 
 class Reader(Protocol):

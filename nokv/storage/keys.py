@@ -44,7 +44,7 @@ User keys have any length and are followed by a timestamp. With plain concatenat
 those of "a\\x00...". The encoding keeps the byte order, and no encoded key is a prefix of another one.
 
 - enc(a) < enc(b) if and only if a < b.
-- Decoding is strict: bytes that no encoder wrote raise CorruptionError.
+- Decoding is strict: bytes that no encoder wrote raise InconsistentDataError.
 - Every key fits into LMDB's limit of 511 bytes, because user keys have at most KEY_BYTES_MAX bytes.
 """
 
@@ -53,7 +53,7 @@ from typing import Final
 
 from nokv.proto.ids import U64_MAX, RegionId, StoreId, Ts
 from nokv.proto.region import KEY_BYTES_MAX
-from nokv.storage.engine import CorruptionError
+from nokv.storage.engine import InconsistentDataError
 
 ENGINE_KEY_BYTES_MAX: Final = 511
 """LMDB's compiled-in limit (MDB_MAXKEYSIZE)."""
@@ -99,7 +99,9 @@ def decode_key(encoded: bytes) -> bytes:
     decoding = _DECODINGS.get((len(encoded), encoded[-1:]))
     if decoding is not None and _MORE.join(groups := decoding[0](encoded)) + decoding[1] == encoded:
         return b"".join(groups)
-    raise CorruptionError(f"stored key {encoded.hex()} has an invalid length, a wrong marker or bytes in its padding")
+    raise InconsistentDataError(
+        f"stored key {encoded.hex()} has an invalid length, a wrong marker or bytes in its padding"
+    )
 
 
 def decode_own_key(encoded: bytes) -> bytes:
@@ -150,7 +152,7 @@ def decode_versioned_key(stored: bytes) -> tuple[bytes, Ts]:
         CorruptionError: no encoder wrote these bytes.
     """
     if len(stored) <= TS_BYTES:
-        raise CorruptionError(f"stored key {stored.hex()} is too short for a timestamp")
+        raise InconsistentDataError(f"stored key {stored.hex()} is too short for a timestamp")
     return decode_key(stored[:-TS_BYTES]), decode_ts(stored)
 
 
@@ -247,7 +249,7 @@ def decode_region_id(meta_key: bytes) -> RegionId:
         CorruptionError: no encoder wrote these bytes.
     """
     if len(meta_key) != 9 or meta_key[:1] not in (REGION_STATE_PREFIX, APPLY_STATE_PREFIX):
-        raise CorruptionError(f"meta key {meta_key.hex()} is not the key of a region or apply state")
+        raise InconsistentDataError(f"meta key {meta_key.hex()} is not the key of a region or apply state")
     return RegionId(_UNPACK_U64(meta_key[1:])[0])
 
 
@@ -269,14 +271,14 @@ def empty_ranges_key(number: int) -> bytes:
 def decode_empty_ranges_key(key: bytes) -> int:
     """The number in the key of a page of the range index. Raises CorruptionError."""
     if len(key) != len(EMPTY_RANGES_KEY) + 4:
-        raise CorruptionError(f"meta key {key.hex()} is not the key of a page of the range index")
+        raise InconsistentDataError(f"meta key {key.hex()} is not the key of a page of the range index")
     return int.from_bytes(key[len(EMPTY_RANGES_KEY) :])
 
 
 def decode_move_record_key(key: bytes) -> RegionId:
     """The region in the key of a moving replica. Raises CorruptionError."""
     if len(key) != 9 or key[:1] != MOVE_RECORD_PREFIX:
-        raise CorruptionError(f"{key.hex()} is not the key of a moving replica")
+        raise InconsistentDataError(f"{key.hex()} is not the key of a moving replica")
     return RegionId(_UNPACK_U64(key[1:])[0])
 
 
@@ -320,7 +322,7 @@ def decode_store_state_key(key: bytes) -> StoreId:
         CorruptionError: no encoder wrote these bytes.
     """
     if len(key) != len(CONTROL_STORE_STATE_PREFIX) + 8:
-        raise CorruptionError(f"meta key {key.hex()} is not the key of a store's state")
+        raise InconsistentDataError(f"meta key {key.hex()} is not the key of a store's state")
     return StoreId(_UNPACK_U64(key[len(CONTROL_STORE_STATE_PREFIX) :])[0])
 
 

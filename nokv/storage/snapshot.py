@@ -39,7 +39,7 @@ from nokv.proto.raft import SnapshotHead
 from nokv.proto.region import Region
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader, decode_stored
+from nokv.storage.engine import ColumnFamily, Engine, InconsistentDataError, Reader, decode_stored
 
 FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.LOCK, ColumnFamily.WRITE)
 """Column families with a region's records, in the order in which they are sent."""
@@ -256,7 +256,7 @@ class SnapshotInstaller:
         key = keys.staged_chunk_key(self._region_id, number)
         data = self._engine.get(_META, key)
         if data is None:
-            raise CorruptionError(f"chunk {number} of the staged snapshot of region {self._region_id} is missing")
+            raise InconsistentDataError(f"chunk {number} of the staged snapshot of region {self._region_id} is missing")
         put_runs(self._engine, runs_of(data))
         self._engine.delete(_META, key)
         self.step_bytes += len(data)

@@ -21,6 +21,8 @@ from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
 from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
+from nokv.workers.damage.findings import Findings
+from nokv.workers.damage.process import AsideFiles, load_findings, settle_damage
 from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor
@@ -44,23 +46,35 @@ def main() -> int:
     arguments = parser.parse_args()
     try:
         config = process.start(f"nokv: worker {arguments.worker}", arguments.config)
-        run(config, WorkerId(arguments.worker))
+        return run(config, WorkerId(arguments.worker))
     except process.ProcessRefused as refused:
         print(f"nokv worker: {refused}", file=sys.stderr)
         return refused.exit_code
-    except (DataDirRefusedError, CorruptionError, OtherVersionError) as error:
-        if isinstance(error, CorruptionError):
-            part = Path(config.node.data_dir) / worker_directory(WorkerId(arguments.worker))
-            record_damage(part / "lmdb", str(error))
+    except (DataDirRefusedError, OtherVersionError) as error:
         log.critical("%s", error)
         return exit_codes.EXIT_DATA_DIR
     except StorageError as error:
         log.critical("the disk failed, stopping: %s", error)
         return exit_codes.EXIT_UNEXPECTED
+
+
+def run(config: NodeConfig, worker_id: WorkerId) -> int:
+    """Serve the files of the worker unless they must be repaired first, and record damage. Returns the exit code."""
+    part = Path(config.node.data_dir) / worker_directory(worker_id)
+    order = settle_damage(config, worker_id, part)
+    findings = load_findings(part)
+    try:
+        _serve(config, worker_id, findings)
+    except CorruptionError as error:
+        log.critical("%s", error)
+        record_damage(part / "lmdb", str(error))
+        return findings.process_ends(error, order)
+    finally:
+        findings.close()
     return exit_codes.EXIT_FINE
 
 
-def run(config: NodeConfig, worker_id: WorkerId) -> None:
+def _serve(config: NodeConfig, worker_id: WorkerId, findings: Findings) -> None:
     """Open the data directory of the worker and run until it is stopped."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     entropy = SystemRandom()
@@ -76,6 +90,7 @@ def run(config: NodeConfig, worker_id: WorkerId) -> None:
         clock_ms=boot_ms,
         rng=Random(entropy.getrandbits(64)),
         claim=opened.directory.claim,
+        findings=findings,
     )
     context = open_context()
     link = ProcessLinks(config, worker_id)
@@ -84,7 +99,10 @@ def run(config: NodeConfig, worker_id: WorkerId) -> None:
     publish = publisher(
         config, worker_name(worker_id), core.host.meter, core.metrics.report, serves=lambda: core.assigned
     )
-    compactor = Compactor(core, opened.engine, Turn(Path(config.node.run_dir)), opened.free_bytes)
+    aside = AsideFiles(config, opened.directory.path)
+    compactor = Compactor(
+        core, opened.engine, Turn(Path(config.node.run_dir)), lambda: aside.observe(opened.free_bytes())
+    )
     loop = Loop(core, config, link, transport, compactor.free_bytes, publish=publish, compactor=compactor)
     loop.install_signals()
     process.on_reload(loop.apply_settings)

@@ -15,7 +15,15 @@ from nokv.config import NodeConfig
 from nokv.runtime.clocks import boot_ms, wall_ms
 from nokv.status.process_status import ProcessMetrics, ProcessStatus
 from nokv.status.status_file import StatusFileError, StatusFileWriter
-from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind, MissingDataError, missing_files
+from nokv.storage.datadir import (
+    ENDING_S,
+    DataDir,
+    DirectoryKind,
+    MissingDataError,
+    absent_files,
+    missing_files,
+    read_condition,
+)
 from nokv.storage.disk import RealDisk
 from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
@@ -69,7 +77,10 @@ def open_part(config: NodeConfig, name: str, holds: DirectoryKind, *, make: bool
     """
     storage = config.storage
     directory = DataDir.open(Path(config.node.data_dir) / name, holds, wait_s=ENDING_S, make=make)
-    if directory.stamp.cluster_id and (lacks := missing_files(directory.path)):
+    # The engine raises CorruptionError for a damaged file, which begins the repair of a worker.
+    is_repairable = holds is DirectoryKind.WORKER and not read_condition(directory.path).is_replacing
+    find_fault = absent_files if is_repairable else missing_files
+    if directory.stamp.cluster_id and (lacks := find_fault(directory.path)):
         raise MissingDataError(directory.path, lacks)
     engine = LmdbEngine(
         directory.part("lmdb"),

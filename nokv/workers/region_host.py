@@ -24,6 +24,7 @@ from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.change_tracker import Change
+from nokv.workers.damage.findings import Findings
 from nokv.workers.hibernation.hibernation import Hibernation
 from nokv.workers.issued_timestamps import IssuedTimestamps
 from nokv.workers.oracle_clock import OracleClock
@@ -52,9 +53,11 @@ class RegionHost(ReplicaHost):
         wal: Wal,
         clock_ms: Callable[[], int],
         rng: Random,
+        findings: Findings | None = None,
     ) -> None:
         super().__init__(config, engine, incarnation, clock_ms, neighbours=self, group_heartbeats=True)
         self.durable_position = wal.durable_position
+        self.findings: Final = findings or Findings.unrecorded()
         self._limits = limits
         self._wal: Final = wal
         self._rng: Final = rng
@@ -95,9 +98,11 @@ class RegionHost(ReplicaHost):
         region = stored_region(self._engine, region_id)
         assert region is not None
         log = RaftLog(self._wal, region_id)
-        machine = RegionStateMachine(self._engine, region, self._limits, self.meter.txns, self, self.undecided)
         # Each start has its own incarnation, because a move can start the same region in this worker again.
         incarnation, rng = Incarnation(self._rng.getrandbits(63)), Random(self._rng.getrandbits(64))
+        machine = RegionStateMachine(
+            self._engine, region, self._limits, self.meter.txns, self, self.undecided, self.findings, incarnation
+        )
         replica = self.start(
             machine, log, incarnation, rng, now_ms, fresh=fresh, first_leader=first_leader, activity=activity
         )
@@ -114,6 +119,10 @@ class RegionHost(ReplicaHost):
             self.hibernation.wake_others(replica)
         self.changes.merges.remove(region_id)
         return replica
+
+    def begin_snapshot(self, replica: Replica, message: Message) -> bool:
+        """See ReplicaHost. Damaged files are not copied."""
+        return not self.findings.is_damaged and super().begin_snapshot(replica, message)
 
     def read_at_once(self, replica: Replica, read: ReadRequest, began_ms: int) -> object:
         """See Replica.read_at_once. The replica needs no visit, so most regions of a large cluster have no other work.

@@ -33,12 +33,13 @@ from nokv.proto.control import (
     Stores,
     WorkerHeartbeat,
 )
-from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, UnknownKind, encode_error
+from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, ServerIsBusy, UnknownKind, encode_error
 from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
 from nokv.proto.placement.compaction import decode_request
+from nokv.proto.placement.repairs import Action, decode_damage_order
 from nokv.proto.replication.link import (
     FROM_CLIENT,
     FROM_MANIFEST,
@@ -56,6 +57,7 @@ from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission, mvcc_limits
 from nokv.workers.compaction.commands import CompactionCommands
+from nokv.workers.damage.findings import Findings
 from nokv.workers.effects import Effects
 from nokv.workers.fairness.arrivals import Arrivals
 from nokv.workers.fairness.costs import REQUEST_KEYS, SMALL_COST_MAX, known_cost
@@ -106,6 +108,7 @@ class Worker:
         clock_ms: Callable[[], int],
         rng: Random,
         claim: Callable[[ClusterId, StoreId], None],
+        findings: Findings | None = None,
     ) -> None:
         """`claim` binds the data directory to its cluster and store. `claim` raises an error if the directory belongs
         to another cluster or store (DataDir.claim)."""
@@ -122,8 +125,9 @@ class Worker:
         self.wal: Final = wal
         self._log_opened: Final = wal.durable_position
 
-        host = RegionHost(config, limits, worker_id, incarnation, engine, wal, clock_ms, rng)
+        host = RegionHost(config, limits, worker_id, incarnation, engine, wal, clock_ms, rng, findings)
         self.host: Final = host
+        self.findings: Final = host.findings
         self._changes: Final = host.changes
         self.users: Final = LimitedUsers()
         self.wait_queues: Final = WaitQueues(engine, host.replicas, self.users)
@@ -198,7 +202,7 @@ class Worker:
     def damage_found(self, error: CorruptionError) -> None:
         """Handle a failed check of this worker's files, which has changed nothing. May raise `error`, which ends the
         process."""
-        raise error
+        self.findings.found(error)
 
     def hello_to(self, store_id: StoreId) -> bytes:
         """The first frame of each message to another store. The frame identifies the sending store."""
@@ -244,8 +248,9 @@ class Worker:
         """Use the result of the loop's check of the disk. While the disk is `full`, writes that need space are
         refused."""
         self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
-        self.host.leader_eviction.disk_full = full
-        self.host.snapshot_receiver.disk_full = self._changes.moves.disk_full = full
+        is_unfit = full or self.findings.is_damaged  # damaged files get no leaderships and no copies either
+        self.host.leader_eviction.disk_full = is_unfit
+        self.host.snapshot_receiver.disk_full = self._changes.moves.disk_full = is_unfit
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
@@ -299,9 +304,12 @@ class Worker:
         self._large.expire(now_ms)
         self._held_leases.tick(now_ms)
         self._granted_leases.tick(now_ms)
-        self.gc.tick()
-        self.host.jobs.add_at(self.sizes, self.sizes.next_step_ms)
-        self._counts_sizes = self.sizes.counting
+        if not self.findings.is_damaged:
+            self.gc.tick()
+            self.host.jobs.add_at(self.sizes, self.sizes.next_step_ms)
+            self._counts_sizes = self.sizes.counting
+        elif self.assigned and not self.host.checkpoint.blocks_engine:
+            self.findings.check_again(self.engine)
         if not self.assigned:
             self._register(now_ms)
             return
@@ -412,12 +420,24 @@ class Worker:
         if frame.kind == Kind.KV_LEASED_WRITE:
             self._held_leases.for_write(address, frame, footprint, arrived_ms, now_ms)
             return
+        if self.findings.is_damaged and (refusal := self._refusal_for_damage(frame, footprint)) is not None:
+            self._refuse(address, frame, refusal)
+            return
         host = self.host
         replica = self.admission.admit(address, frame, footprint, host.effects, arrived_ms, now_ms)
         if replica is None:
             return
         if frame.kind in READ_KINDS or replica.proposals.has_gathered or replica.hibernating:
             host.touch(replica)  # otherwise the replica has nothing to do until the timestamp of the write arrives
+
+    def _refusal_for_damage(self, frame: Frame, footprint: Footprint) -> ErrorDetail | None:
+        replica = self.host.replicas.get(RegionId(frame.region_id))
+        if frame.kind in READ_KINDS or replica is None or not replica.leads:
+            return None
+        if self.host.checkpoint.blocks_engine:
+            return ServerIsBusy("checkpoint")
+        keys = (key for key in footprint.keys if len(key) <= self.admission.limits.key_bytes_max)
+        return self.findings.write_refusal(self.engine, keys, replica.region)
 
     def _refuse(self, address: bytes, frame: Frame, detail: ErrorDetail) -> None:
         self.admission.refuse(address, frame, detail, self.host.effects)
@@ -440,12 +460,24 @@ class Worker:
         elif kind == Kind.CHANGE_PEERS:
             return self._changes.membership.request(address, frame, host.effects, now_ms, host.meter.now_us)
         elif kind == Kind.REPLICA_HASH:
-            return answer_replica_hash(host, self.engine, address, frame, host.effects)
+            return self._answer_hash(address, frame)
         else:
             return self._refuse(address, frame, UnknownKind(kind))
         if replica is not None:
             host.touch(replica)
         return None
+
+    def _answer_hash(self, address: bytes, frame: Frame) -> None:
+        try:
+            answer_replica_hash(self.host, self.engine, address, frame, self.host.effects)
+        except CorruptionError as error:
+            region = self.host.replicas[RegionId(frame.region_id)].region
+            self._refuse(address, frame, self.findings.refusal(error, region))
+
+    def _receive_removal(self, frame: Frame) -> bool:
+        """Handle PeerRemoved. A deletion in a damaged tree could hit other replicas, so the data stay until the files
+        are replaced."""
+        return not self.findings.is_damaged and self._changes.removals.receive(frame)
 
     def _peer_frame(self, frame: Frame, now_ms: int) -> None:
         if frame.kind == Kind.RAFT or not self._take_for_worker(frame, now_ms):
@@ -464,7 +496,7 @@ class Worker:
             if request is not None:
                 self._other_request(*request, now_ms)
         elif frame.kind == Kind.PEER_REMOVED:
-            taken = self._changes.removals.receive(frame)
+            taken = self._receive_removal(frame)
         elif frame.kind == Kind.PEER_IDS_GRANT and self._changes.membership.receive_grant(frame, effects, now_ms):
             taken = True
         elif frame.kind == Kind.GROUP_HEARTBEATS:
@@ -513,7 +545,11 @@ class Worker:
             self.admission.old_versions.collect(self.gc.safe_points.collect_ts)
             self._reports.manifest_heard(self.gc.safe_points.incarnation)
         elif frame.kind == Kind.PEER_REMOVED:
-            self._changes.removals.receive(frame)
+            self._receive_removal(frame)
+        elif frame.kind == Kind.DAMAGE:
+            order = decode_damage_order(frame.body)
+            if order.incarnation == self._incarnation and order.action is Action.WAIT and self.findings.is_damaged:
+                self.stopped = True  # the next process keeps the files closed
         elif frame.kind == Kind.COMPACTION:
             report = self.compactions.receive(decode_request(frame.body))
             self.host.effects.local.append((TO_MANIFEST, encode(Kind.COMPACTION, 0, 0, encode_body(report))))
@@ -605,10 +641,11 @@ class Worker:
             tuple(map(self._status, replicas)),
             self.metrics.stats(),
             tombstones,
-            self._loads.changed_loads(now_ms, full=full),
+            () if self.findings.is_damaged else self._loads.changed_loads(now_ms, full=full),
             full=full,
             serving=self.host.pacer.serving,
             known_format=NEWEST_FORMAT,
+            is_damaged=self.findings.is_damaged,
         )
         self.host.effects.local.append((TO_MANIFEST, encode(Kind.WORKER_HEARTBEAT, 0, 0, encode_body(heartbeat))))
 

@@ -85,6 +85,8 @@ def accepts_replicas(store: StoreView) -> bool:
 
     A store that has joined but has never sent a heartbeat is left out, because it may never start.
     """
+    if store.repairs.damaged_workers:
+        return False
     return store.seen and is_fresh(store) and not (store.leaving or store.disk_full or had_copy_timeout(store))
 
 

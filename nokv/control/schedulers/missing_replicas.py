@@ -114,6 +114,7 @@ def _refusal(store: StoreView, region: RegionView) -> str:
     checks = (
         (store.leaving, "is leaving"),
         (not store.seen or not is_fresh(store), "sends no heartbeats"),
+        (bool(store.repairs.damaged_workers), "has damaged files"),
         (store.disk_full, "has a full disk"),
         (had_copy_timeout(store), "has failed to create a replica in time within the last hour"),
         (not has_room(store, region), f"has less free space than twice the region plus {ROOM_BYTES >> 30} GiB"),

@@ -1,4 +1,4 @@
-"""Replaces replicas on stores that are gone or leaving.
+"""Replaces replicas on stores that are gone or leaving, and replicas that their stores have given up.
 
 If one of three replicas is lost, the next failure stops the region, so the replica is replaced without waiting for an
 administrator.
@@ -12,6 +12,8 @@ administrator.
   removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
   even begun to copy in time, and another store accepts a replica, the learner is removed.
 - A learner that a scheduler has added is removed if its operation was lost and the region has all its voters.
+- A replica that its store has given up is removed first, as on a store that was rolled back. When the store asks for
+  the region again, it gets a learner with a new peer id (nokv.manifest.repairs). Neither step has a cooldown.
 """
 
 from collections.abc import Mapping, Set
@@ -33,11 +35,12 @@ from nokv.control.schedulers.common import (
     stores_to_vacate,
     voters_possible,
 )
-from nokv.control.steps import AddLearner, RemovePeer, Replace
+from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace
 from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
-from nokv.proto.region import PeerRole
+from nokv.proto.region import PeerRole, Region
+from nokv.region.membership import quorum_fault
 from nokv.region.spread import Spread
 
 ABANDONED_MS: Final = 10_000
@@ -57,12 +60,18 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
     plans: list[OperationPlan] = []
     for region in impaired:
         yield
-        if len(plans) >= min(room, BATCH):
+        if len(plans) >= BATCH:
             break
         if not can_change(region, view) or region.description.joint:
             continue
         has_learner = len(region.voters) < len(region.stores)
-        if has_learner:
+        if given_up := view.given_up(region):
+            plan = _removal_plan(region, given_up[0], stores)
+        elif len(plans) >= room:
+            continue
+        elif returning := _returning_stores(region, stores):
+            plan = _return_plan(region, returning[0], stores)
+        elif has_learner:
             plan = _learner_plan(region, bad, stores) or _cleanup_plan(region, bad, voters_possible(view, settings))
         else:
             plan = _replacement_plan(region, bad, stores, weights, spread)
@@ -72,9 +81,39 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
 
 
 def impaired_regions(view: ClusterView, bad: Mapping[StoreId, str]) -> Work[list[RegionView]]:
-    """Regions that have a learner or a replica on a store of `bad`; usually none."""
+    """Regions that have a learner or a replica on a store of `bad`, or that a store asks about; usually none."""
     sound = view.stores.keys() - bad.keys()
-    return select(view.regions.values(), lambda region: not _is_sound(region, sound))
+    asked = {id_ for store in view.stores.values() for id_ in (*store.repairs.given_up, *store.repairs.wanted)}
+    return select(view.regions.values(), lambda region: region.id in asked or not _is_sound(region, sound))
+
+
+def _removal_plan(region: RegionView, store_id: StoreId, stores: Mapping[StoreId, StoreView]) -> OperationPlan | None:
+    """Remove a replica that its store has given up. None if the other replicas are no intact majority."""
+    intact = {id_ for id_, store in stores.items() if id_ != store_id and region.id not in store.repairs.damaged}
+    if not is_majority(region.description, intact):
+        return None
+    steps = (RemovePeer(store_id, on_request=True),)
+    why = f"store {store_id} cannot use its replica"
+    return OperationPlan(OperationKind.REMOVE_PEER, region.id, steps, "repair", why, is_urgent=True)
+
+
+def is_majority(region: Region, store_ids: Set[StoreId]) -> bool:
+    """Whether the replicas on these stores can commit entries without the other replicas."""
+    return quorum_fault(region, {peer.id for peer in region.peers if peer.store_id in store_ids}) is None
+
+
+def _returning_stores(region: RegionView, stores: Mapping[StoreId, StoreView]) -> list[StoreId]:
+    """The stores that want their vote in a region back, and can take a replica."""
+    asking = [one for one in stores.values() if region.id in one.repairs.wanted and one.id not in region.voters]
+    return [one.id for one in asking if accepts_replicas(one) and (one.id in region.stores or has_room(one, region))]
+
+
+def _return_plan(region: RegionView, store_id: StoreId, stores: dict[StoreId, StoreView]) -> OperationPlan:
+    """Give a store a new voter. Updates `stores`."""
+    stores[store_id] = after_copy(stores[store_id], region)
+    steps = (AddLearner(store_id), GiveVotes((store_id,)))
+    why = f"store {store_id} gets its replica again"
+    return OperationPlan(OperationKind.ADD_PEER, region.id, steps, "repair", why, is_urgent=True)
 
 
 def _is_sound(region: RegionView, sound: Set[StoreId]) -> bool:

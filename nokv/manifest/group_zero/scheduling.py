@@ -263,6 +263,8 @@ class SchedulerDriver:
         new = [one.loads for one in fresh if not self._changes.unchanged(one.store.id, one.loads)]
         if not same or now_ms >= self._skip_until_ms or queue.pending() or len(fresh) < len(stores):
             return False
+        if any(one.repairs.given_up or one.repairs.wanted for one in fresh):
+            return False
         records = (self._state.store_record(info.id) for info in stores)
         are_up = all(one is None or (one.state is StoreState.UP and not one.disk_reverted) for one in records)
         return are_up and not (yield from select(new, lambda loads: needs_attention(loads, settings)))
@@ -397,6 +399,7 @@ class SchedulerDriver:
             other_version=seen.heartbeat.node.version != __version__,
             labels=seen.heartbeat.labels,
             up_ms=seen.heartbeat.node.uptime_ms if all(one.state == "up" for one in workers) else 0,
+            repairs=seen.heartbeat.repairs,
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:

@@ -33,7 +33,7 @@ from typing import Final
 
 from nokv.mvcc.records.types import NO_TS, CommitRecord, LockRecord, TxnRecord, TxnRecordTag, WriteKind
 from nokv.proto.ids import Ts
-from nokv.storage.engine import CorruptionError
+from nokv.storage.engine import InconsistentDataError
 from nokv.storage.keys import TS_BYTES
 
 _KIND_MASK: Final = 0x03
@@ -88,17 +88,17 @@ def decode_lock(raw: bytes) -> LockRecord:
         CorruptionError: no encoder wrote these bytes.
     """
     if len(raw) < _LOCK.size:
-        raise CorruptionError(f"lock record {raw[:64].hex()} is cut short")
+        raise InconsistentDataError(f"lock record {raw[:64].hex()} is cut short")
     kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes = _LOCK.unpack_from(raw)
     primary_end = _LOCK.size + primary_bytes
     inline, expires = flags & _INLINE, flags & _EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
     known = kind < len(_KINDS) and not flags & ~(_CLOSED | (_PUT_LOCK_BITS if kind == _PUT else 0))
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
-        raise CorruptionError(f"lock record {raw[:64].hex()} has an unknown format")
+        raise InconsistentDataError(f"lock record {raw[:64].hex()} has an unknown format")
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
     if flags & (_EXPIRES | _FIXED) and not value_ttl_ms:
-        raise CorruptionError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
+        raise InconsistentDataError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
     primary, value = raw[_LOCK.size : primary_end], raw[value_at:] if inline else None
     value_ttl_ms, expire_ms = (0, value_ttl_ms) if flags & _FIXED else (value_ttl_ms, 0)
     raised, is_update = bool(flags & _RAISED), bool(flags & _UPDATE)
@@ -155,22 +155,22 @@ def decode_commit(raw: bytes) -> CommitRecord:
         CorruptionError: no encoder wrote these bytes.
     """
     if len(raw) < _COMMIT_BYTES:
-        raise CorruptionError(f"commit record {raw[:64].hex()} is cut short")
+        raise InconsistentDataError(f"commit record {raw[:64].hex()} is cut short")
     head, start_ts = _COMMIT.unpack_from(raw)
     kind, inline, raised = head & _KIND_MASK, head & _INLINE, bool(head & _RAISED)
     expires = head & _EXPIRES
     tail = raw[_COMMIT_BYTES:]
     if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != _PUT):
-        raise CorruptionError(f"commit record {raw[:64].hex()} has an unknown header")
+        raise InconsistentDataError(f"commit record {raw[:64].hex()} has an unknown header")
     expire_ms = 0
     if expires:
         expire_ms, tail = int.from_bytes(tail[: _U64.size]), tail[_U64.size :]
         if not expire_ms or len(raw) < _COMMIT_BYTES + _U64.size:
-            raise CorruptionError(f"commit record {raw[:64].hex()} lacks its expiry")
+            raise InconsistentDataError(f"commit record {raw[:64].hex()} lacks its expiry")
     if inline:
         return CommitRecord(_KINDS[kind], start_ts, tail, NO_TS, raised, expire_ms)
     if len(tail) != (_U64.size if kind == _LOCKED else 0):
-        raise CorruptionError(f"commit record {raw[:64].hex()} has a wrong length")
+        raise InconsistentDataError(f"commit record {raw[:64].hex()} has a wrong length")
     last_change = _U64.unpack(tail)[0] if tail else NO_TS
     return CommitRecord(_KINDS[kind], start_ts, None, last_change, raised, expire_ms)
 
@@ -255,4 +255,4 @@ def decode_txn_record(raw: bytes) -> TxnRecord:
         return TxnRecord(TxnRecordTag.REFUSED, Ts(_U64.unpack_from(raw, 1)[0]))
     if tag == TxnRecordTag.RAISED and size >= _RAISED_HEAD_BYTES:
         return TxnRecord(TxnRecordTag.RAISED, Ts(_U64.unpack_from(raw, 1)[0]), raw[_RAISED_HEAD_BYTES:])
-    raise CorruptionError(f"transaction record {raw[:64].hex()} has an unknown format")
+    raise InconsistentDataError(f"transaction record {raw[:64].hex()} has an unknown format")

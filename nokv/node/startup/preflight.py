@@ -42,6 +42,7 @@ from nokv.storage.datadir import (
     inspect,
     missing_files,
     missing_text,
+    start_obstacle,
 )
 from nokv.storage.engine import StorageError
 
@@ -261,6 +262,8 @@ def missing_data(data: DataDir, child: ChildSpec) -> str:
         stamp = inspect(path, DirectoryKind(child.kind))
         if stamp is None:
             return missing_text(f"the data in {path}")
-        return missing_files(path) if stamp.cluster_id else ""
+        if not stamp.cluster_id:
+            return ""
+        return start_obstacle(path) if stamp.holds is DirectoryKind.WORKER else missing_files(path)
     except (DataDirRefusedError, StorageError) as error:
         return str(error)

@@ -34,7 +34,7 @@ from google_crc32c import extend
 
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.raft import ConfState, Entry, EntryType, HardState
-from nokv.storage.engine import CorruptionError
+from nokv.storage.engine import CorruptionError, InconsistentDataError
 
 HEAD_BYTES: Final = 25
 CHECK_BYTES: Final = 4
@@ -224,4 +224,4 @@ def decode_segment_number(payload: bytes) -> int:
 
 
 def _malformed(kind: str, payload: bytes) -> CorruptionError:
-    return CorruptionError(f"log record {kind} has a valid checksum but an invalid format: {payload[:64].hex()}")
+    return InconsistentDataError(f"log record {kind} has a valid checksum but an invalid format: {payload[:64].hex()}")

@@ -154,7 +154,7 @@ class Compactor(Job):
         run = self._run
         is_busy = run is not None or self._commands.open or self._worker.admission.disk_full
         self._next_check_ms = now_ms + (BUSY_CHECK_MS if is_busy else CHECK_MS)
-        if not self._worker.assigned:
+        if not self._worker.assigned or (self._worker.findings.is_damaged and run is None and not self._commands.open):
             return
         self._measure(now_ms)
         if run is not None:

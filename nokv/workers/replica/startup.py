@@ -21,7 +21,7 @@ from nokv.raft import Config, RawNode
 from nokv.region.membership import conf_state_of
 from nokv.region.split import FIRST_INDEX, FIRST_TERM
 from nokv.runtime.fault_sites import site
-from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine
+from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine, InconsistentDataError
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import SnapshotInstaller, Staged, read_staged
 from nokv.storage.wal.log import Wal
@@ -133,7 +133,7 @@ def prepare_assigned(engine: Engine, wal: Wal, assign: Assign, checkpoint_bytes:
     )
     missing = [seed for seed in assign.regions if stored_region(engine, seed.region.id) is None]
     if lost := [seed.region.id for seed in missing if not seed.fresh]:
-        raise CorruptionError(
+        raise InconsistentDataError(
             f"regions {lost} were served here before, but are missing in this worker's data directory: "
             f"restore the directory; if you cannot, {REJOIN_REMEDY}"
         )

@@ -30,7 +30,7 @@ from nokv.proto.errors import (
     UnknownKind,
 )
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode_body
-from nokv.proto.ids import LATEST, RegionId, Ts
+from nokv.proto.ids import LATEST, Incarnation, RegionId, Ts
 from nokv.proto.kv import (
     WRITE_DECODERS,
     ChangesRequest,
@@ -60,9 +60,10 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.merge import Merging, cancelled
 from nokv.region.split import FIRST_INDEX, FIRST_TERM, split, split_fault, with_fixed_start
 from nokv.runtime.fault_sites import site
-from nokv.storage.engine import Engine, Reader
+from nokv.storage.engine import CorruptionError, Engine, Reader
 from nokv.storage.keys import encode_bounds
 from nokv.storage.overlay_engine import OverlayEngine
+from nokv.workers.damage.findings import Findings
 from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.metrics.meter import TxnStatistics, ends_primary
 from nokv.workers.region_changes import merge_entries
@@ -145,7 +146,12 @@ class RegionStateMachine:
         txns: TxnStatistics,
         leaders: Leaders | None = None,
         undecided: UndecidedTxns | None = None,
+        findings: Findings | None = None,
+        proposer: Incarnation | None = None,
     ) -> None:
+        """`proposer`: the incarnation of the replica that runs this state machine."""
+        self._findings: Final = findings or Findings.unrecorded()
+        self._proposer: Final = proposer
         self._leaders: Final = leaders
         self._undecided: Final = undecided or UndecidedTxns(engine)
         self._engine: Final = engine
@@ -188,7 +194,7 @@ class RegionStateMachine:
             return [(_ERROR if type(outcome) in REMEDY else _OK, encode_body(outcome))] if answer else []
         if origin.marker != COMMANDS:
             raise EntryError(f"marker {origin.marker:#x} in the log of region {self.region.id}")
-        stale |= self.frozen
+        stale |= self.frozen or self._findings.is_abandoned(origin)
         self.issued_ts = max(self.issued_ts, origin.ts_limit)
         results: list[Result] = []
         for commit_ts, frame in commands_of(data):
@@ -196,7 +202,12 @@ class RegionStateMachine:
             if stale:
                 outcome = StaleCommand(self.region.id)
             else:
-                outcome = self._evaluate(frame, commit_ts, origin.ts_limit, answer=answer)
+                try:
+                    outcome = self._evaluate(frame, commit_ts, origin.ts_limit, answer=answer)
+                except CorruptionError:
+                    if origin.incarnation == self._proposer and len(self.region.peers) == 1:
+                        self._findings.abandoned[origin.incarnation] = origin.sequence
+                    raise
             if answer:
                 results.append((_ERROR if type(outcome) in REMEDY else _OK, encode_body(outcome)))
         return results
@@ -329,6 +340,12 @@ class RegionStateMachine:
     def read(self, request: object) -> msgspec.Struct | None:
         """See StateMachine. Only a lookup at LATEST may have no result."""
         assert isinstance(request, ReadRequest)
+        try:
+            return self._read(request)
+        except CorruptionError as error:
+            return self._findings.refusal(error, self.region)
+
+    def _read(self, request: ReadRequest) -> msgspec.Struct | None:
         if (
             request.epoch != self.region.epoch
         ):  # the region changed while the read waited, and another region may have newer versions of the keys

@@ -14,7 +14,7 @@ from nokv.proto.raft import HardState
 from nokv.proto.region import Region
 from nokv.region.membership import conf_state_of as conf_state_of
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.engine import ColumnFamily, Engine, InconsistentDataError, Reader
 from nokv.storage.raft_log import RaftLog
 
 APPLY_STATE: Final = Layout(">QQ")
@@ -44,7 +44,7 @@ def stored_applied(reader: Reader, region_id: RegionId) -> tuple[LogIndex, Term]
     """
     found = reader.get(ColumnFamily.META, keys.apply_state_key(region_id))
     if found is None:
-        raise CorruptionError(f"region {region_id} has a description but no apply state")
+        raise InconsistentDataError(f"region {region_id} has a description but no apply state")
     index, term = APPLY_STATE.unpack(found)
     return LogIndex(index), Term(term)
 

@@ -17,8 +17,8 @@ from tests.sim.options import MS, log_uniform
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
-SIMULATED_SITES = tuple(name for name in SITES if not name.startswith("compaction."))
-"""The engine of the simulator has no file to compact."""
+SIMULATED_SITES = tuple(name for name in SITES if not name.startswith(("compaction.", "repair.")))
+"""The engine of the simulator has no file to compact or to put aside."""
 
 
 @fault("site")

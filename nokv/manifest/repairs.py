@@ -1,0 +1,275 @@
+"""Decides what a worker with damaged files does, and asks the scheduler `repair` to replace the worker's replicas.
+
+The rule is that of a store that was rolled back: a replica may forget its votes and entries only after its region has
+removed it. Here the rule applies to one worker, so the rest of the node continues.
+
+1. The worker keeps its files closed. If each of its regions has an intact majority, the store gives the replicas up.
+   Otherwise the worker serves what it can prove, with its whole log, until these majorities exist.
+2. The regions commit the removals, and their leaders report them to the directory.
+3. When the directory shows that no region can rely on the worker, its replicas become tombstones in the catalog.
+4. When the tombstones are durable, the worker may replace its files.
+5. The store asks for its votes back, and gets learners with new peer ids.
+
+- Only step 3 protects data. It rests on committed descriptions, and not on heartbeats or times.
+- The catalog may lack a region that the worker has just split off. So step 3 waits until each replica of the store is
+  known to be on another worker.
+- Only the worker stores the damage, so a new manifest process begins at step 1. If it has missed step 3, the scheduler
+  `add-replicas` takes the place of step 5.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nokv.config import NodeConfig
+from nokv.control.cluster_view import FRESH_MS
+from nokv.control.heartbeats import Heartbeats
+from nokv.control.schedulers.repair import is_majority
+from nokv.control.state import ControlState
+from nokv.manifest.catalog import Catalog
+from nokv.proto.control import WorkerHeartbeat
+from nokv.proto.formats import SCRUB_FORMAT
+from nokv.proto.frame import Kind, encode, encode_body
+from nokv.proto.ids import Incarnation, PeerId, RegionId, StoreId, WorkerId
+from nokv.proto.placement.repairs import NO_NEEDS, Action, DamageOrder, DamageReport, RepairNeeds
+from nokv.proto.region import Region, RegionState
+from nokv.proto.replication.link import worker_address
+from nokv.proto.stats import Problem
+from nokv.region.membership import conf_state_of
+from nokv.runtime.fault_sites import site
+from nokv.workers.effects import Effects
+from nokv.workers.replica.replica import Replica
+
+DECIDE_MS: Final = 500
+"""Time between two decisions. Each looks at all regions."""
+RESTORE: Final = "restore the newest backup into a new data directory: nokv-node restore"
+KEEP_DATA: Final = (
+    "delete no data directory, and start the nodes that are down; if a majority is damaged, stop all nodes and run "
+    f"nokv-node recover with all data directories that it can read, which keeps the newest data, or {RESTORE}"
+)
+
+
+class _Obstacle(Struct, frozen=True):
+    """Why a worker is not repaired, and what it does instead."""
+
+    cause: str
+    remedy: str
+    action: Action = Action.SERVE
+
+
+class _DamagedWorker(Struct, frozen=True):
+    """The last report of a worker."""
+
+    incarnation: Incarnation
+    serves: bool
+    is_usable: bool = True
+
+
+class Repairs:
+    """The damaged workers of this node. Times are monotonic milliseconds."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        state: ControlState,
+        replica: Replica,
+        catalog: Catalog,
+        heartbeats: Heartbeats,
+        now_ms: int,
+    ) -> None:
+        """`replica`: that of group 0."""
+        self.settings = config.schedule
+        """Can be replaced while the node runs."""
+        self._store_id: Final = StoreId(config.node.store_id)
+        self._silent_ms: Final = config.manifest.down_after_ms
+        self._state: Final = state
+        self._replica: Final = replica
+        self._catalog: Final = catalog
+        self._heartbeats: Final = heartbeats
+        self._began_ms: Final = now_ms
+        self._opened_index: Final = replica.log.last_index()
+
+        self._damaged: Final[dict[WorkerId, _DamagedWorker]] = {}
+        self._former: dict[RegionId, Region] = {}
+        """The regions in which the store has given up a vote, as they were before."""
+        self._next_ms = 0
+        self.needs = NO_NEEDS
+        self.problems: list[Problem] = []
+
+    @property
+    def wants_checkpoint(self) -> bool:
+        """Whether a worker may be waiting for durable tombstones."""
+        return bool(self._damaged) and self._catalog.has_unsaved
+
+    def report(self, report: DamageReport) -> None:
+        """Handle the report of a worker that keeps its files closed."""
+        self._damaged[report.worker_id] = _DamagedWorker(report.incarnation, serves=False, is_usable=report.is_usable)
+
+    def heartbeat(self, heartbeat: WorkerHeartbeat) -> None:
+        """Handle the heartbeat of a worker that serves."""
+        if heartbeat.is_damaged:
+            self._damaged[heartbeat.worker_id] = _DamagedWorker(heartbeat.incarnation, serves=True)
+        else:
+            self._damaged.pop(heartbeat.worker_id, None)
+
+    def decide(self, directory_format: int, effects: Effects, now_ms: int) -> bool:
+        """Send each damaged worker its order. Returns whether `needs` has changed.
+
+        REQUIRES: the engine can be written.
+        """
+        if now_ms < self._next_ms or not (self._damaged or self._former or self.problems):
+            return False
+        self._next_ms = now_ms + DECIDE_MS
+        self.problems = []
+        damaged: dict[RegionId, PeerId] = {}
+        given_up: dict[RegionId, PeerId] = {}
+        for worker_id, worker in sorted(self._damaged.items()):
+            regions = self._regions_of(worker_id)
+            damaged |= self._own_peers(regions)
+            obstacle = self._lasting_obstacle(directory_format) or self._obstacle(regions, now_ms)
+            action = Action.WAIT if obstacle is None else obstacle.action
+            if obstacle is None and not worker.serves:
+                given_up |= self._own_peers(regions)
+                self._remember(regions)
+                if self.is_dispensable(worker_id):
+                    action = self._write_tombstones(worker_id)
+            order = encode_body(DamageOrder(worker.incarnation, action))
+            effects.local.append((worker_address(worker_id), encode(Kind.DAMAGE, 0, 0, order)))
+            self.problems.append(self._problem(worker_id, obstacle))
+        wanted = () if self._damaged else self._update_wanted()
+        if wanted:
+            cause = f"node {self._store_id} gets {len(wanted)} replicas again after damage"
+            self.problems.append(Problem("repairing", cause, "wait: nokv-node ctl operations", self._store_id))
+        before = self.needs
+        self.needs = RepairNeeds(tuple(sorted(self._damaged)), damaged, given_up, wanted)
+        return self.needs != before
+
+    def _problem(self, worker_id: WorkerId, obstacle: _Obstacle | None) -> Problem:
+        cause = f"node {self._store_id}: the data of worker {worker_id} are damaged"
+        if obstacle is None:
+            remedy = "the node's log names the damage: check the disk; nokv-node ctl operations shows the repair"
+            return Problem("damaged-data", f"{cause}, and the cluster replaces them", remedy, self._store_id)
+        effect = "serves what it can prove" if self._damaged[worker_id].is_usable else "serves nothing"
+        cause = f"{cause}, and {obstacle.cause}, so the worker {effect}"
+        return Problem("damaged-data", cause, f"the node's log names the damage; {obstacle.remedy}", self._store_id)
+
+    # ---- giving replicas up ----------------------------------------------------------------------------------------
+
+    def _catalogued(self, worker_id: WorkerId) -> list[Region]:
+        return [entry.region for entry in self._catalog.entries() if entry.exists and entry.worker_id == worker_id]
+
+    def _own_peers(self, regions: Iterable[Region]) -> dict[RegionId, PeerId]:
+        return {region.id: peer.id for region in regions if (peer := region.peer_on(self._store_id))}
+
+    def _regions_of(self, worker_id: WorkerId) -> list[Region]:
+        """The regions of the directory whose replica on this store needs the files of a worker, or may need them."""
+        directory = self._state.directory
+        outdated = [one for one in self._catalog.regions() if _has_other_range(one, directory.get(one.id))]
+        own_ids = {region.id for region in self._catalogued(worker_id)}
+        own = [region for region in outdated if region.id in own_ids]
+        other_parents = [region for region in outdated if region.id not in own_ids and region.id in directory]
+
+        def needs_worker(region: Region) -> bool:
+            entry = self._catalog.get(region.id)
+            if entry is None or not entry.exists:
+                return any(map(region.overlaps, own)) or not any(map(region.overlaps, other_parents))
+            sources = (one for one in own if one.overlaps(region) and one.epoch.version < region.epoch.version)
+            awaits_merge = any(not source.overlaps(entry.region) for source in sources)
+            return entry.worker_id == worker_id or awaits_merge
+
+        return [region for region in directory if region.peer_on(self._store_id) and needs_worker(region)]
+
+    def _lasting_obstacle(self, directory_format: int) -> _Obstacle | None:
+        if len(self._state.stores()) == 1:
+            return _Obstacle("no other node has replicas", RESTORE, Action.SERVE_OR_END)
+        if not (self.settings.repair and self.settings.repair_damage):
+            remedy = f"switch schedule.repair and schedule.repair_damage on, or {RESTORE}"
+            return _Obstacle("the repair is off", remedy, Action.SERVE_OR_END)
+        if self._state.data_format < SCRUB_FORMAT:  # older nodes do not report their own damage
+            action = Action.SERVE_OR_END if directory_format < SCRUB_FORMAT else Action.SERVE
+            remedy = f"complete the upgrade, replace the node, or {RESTORE}"
+            return _Obstacle(f"a repair needs data format {SCRUB_FORMAT}", remedy, action)
+        return None
+
+    def _obstacle(self, regions: Iterable[Region], now_ms: int) -> _Obstacle | None:
+        if now_ms - self._began_ms < self._silent_ms:
+            return _Obstacle("the node has just started", "wait for the reports of the other nodes", Action.WAIT)
+        intact = {info.id: self._intact_regions(info.id, now_ms) for info in self._state.stores()}
+        for region in regions:
+            if not is_majority(
+                region, {store_id for store_id, region_ids in intact.items() if region.id in region_ids}
+            ):
+                return _Obstacle(f"region {region.id} has no majority that is known to be intact", KEEP_DATA)
+            seen = self._heartbeats.region(region.id)
+            if now_ms - (self._began_ms if seen is None else seen.seen_ms) > FRESH_MS:
+                return _Obstacle(f"region {region.id} has no leader", KEEP_DATA)
+        return None
+
+    def _intact_regions(self, store_id: StoreId, now_ms: int) -> set[RegionId]:
+        """The regions of which another store runs a replica without known damage."""
+        seen = self._heartbeats.store(store_id)
+        if store_id == self._store_id or seen is None or now_ms - seen.seen_ms >= self._silent_ms:
+            return set()
+        return {load.region_id for load in seen.heartbeat.loads} - seen.heartbeat.repairs.damaged.keys()
+
+    # ---- replacing the files ---------------------------------------------------------------------------------------
+
+    def is_dispensable(self, worker_id: WorkerId) -> bool:
+        """Whether the directory proves that all replicas in the files of a worker were removed."""
+        directory = self._state.directory
+        if self._replica.applied < min(self._opened_index, self._replica.log.last_index()):
+            return False  # before a crash, a newer directory may have given the worker a replica
+        if directory.fault() is not None or self._regions_of(worker_id):
+            return False
+        elsewhere = {region_id for region_id, worker in self._catalog.placement() if worker != worker_id}
+        if not elsewhere.issuperset(self._own_peers(directory)):
+            return False
+        known = self._catalogued(worker_id)
+        return all(_succeeds(region, old) for old in known for region in directory if region.overlaps(old))
+
+    def _write_tombstones(self, worker_id: WorkerId) -> Action:
+        regions = self._catalogued(worker_id)
+        self._remember(regions)
+        for region in regions:
+            self._catalog.update(replace(region, state=RegionState.TOMBSTONE))
+            site("repair.tombstone")
+        return Action.WAIT if self._catalog.has_unsaved else Action.REPLACE
+
+    # ---- getting replicas again ------------------------------------------------------------------------------------
+
+    def _remember(self, regions: Iterable[Region]) -> None:
+        for region in filter(self._has_vote, regions):
+            self._former.setdefault(region.id, region)
+
+    def _has_vote(self, region: Region) -> bool:
+        peer = region.peer_on(self._store_id)
+        return peer is not None and peer.id in conf_state_of(region).voters
+
+    def _update_wanted(self) -> tuple[RegionId, ...]:
+        """Return the regions that have fewer voters than their keys had before, and forget the others."""
+        directory = self._state.directory
+        if directory.fault() is not None:
+            return self.needs.wanted
+        without_vote = [region for region in directory if not self._has_vote(region)]
+        wanted: set[RegionId] = set()
+        for former in tuple(self._former.values()):
+            lacking = [one.id for one in without_vote if one.overlaps(former) and _voters(one) < _voters(former)]
+            wanted.update(lacking)
+            if not lacking:
+                del self._former[former.id]
+        return tuple(sorted(wanted))
+
+
+def _voters(region: Region) -> int:
+    return len(conf_state_of(region).voters)
+
+
+def _has_other_range(region: Region, listed: Region | None) -> bool:
+    return listed is None or listed.epoch.version != region.epoch.version
+
+
+def _succeeds(region: Region, old: Region) -> bool:
+    """Whether a description is newer than another one with some of the same keys."""
+    return region.epoch > old.epoch if region.id == old.id else region.epoch.version > old.epoch.version

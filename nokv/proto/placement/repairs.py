@@ -1,0 +1,56 @@
+"""Messages about replicas that a store cannot use any more, and must get again. nokv.manifest.repairs has the rules."""
+
+from enum import IntEnum
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from nokv.proto.ids import Incarnation, PeerId, RegionId, WorkerId
+
+
+class RepairNeeds(Struct, array_like=True, frozen=True):
+    """The part of a store heartbeat for the scheduler `repair`. Older nodes ignore it."""
+
+    damaged_workers: tuple[WorkerId, ...] = ()
+    damaged: dict[RegionId, PeerId] = {}
+    """The replicas of these workers. They count for no intact majority."""
+    given_up: dict[RegionId, PeerId] = {}
+    """The replicas that their regions should remove."""
+    wanted: tuple[RegionId, ...] = ()
+    """The regions in which the store should get its vote back, with a new replica."""
+
+
+NO_NEEDS: Final = RepairNeeds()
+
+
+class DamageReport(Struct, array_like=True, frozen=True):
+    """A worker has not opened its damaged files, and asks for an order. `is_usable`: it could try to serve them."""
+
+    worker_id: WorkerId
+    incarnation: Incarnation
+    is_usable: bool
+
+
+class Action(IntEnum):
+    """What a worker does with its damaged files."""
+
+    WAIT = 0
+    """Keep them closed."""
+    SERVE = 1
+    """Serve what they can prove, until a repair is possible."""
+    SERVE_OR_END = 2
+    """Like SERVE, but no repair is to be expected. If the files are unusable, the start of the node fails."""
+    REPLACE = 3
+    """Put them aside, because no region relies on them."""
+
+
+class DamageOrder(Struct, array_like=True, frozen=True):
+    """The manifest's order to the worker process with this incarnation."""
+
+    incarnation: Incarnation
+    action: Action
+
+
+decode_damage_report: Final = msgspec.msgpack.Decoder(DamageReport).decode
+decode_damage_order: Final = msgspec.msgpack.Decoder(DamageOrder).decode

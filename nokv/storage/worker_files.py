@@ -1,0 +1,80 @@
+"""Puts the damaged files of a worker aside, and gives the worker an empty log and database. The worker's directory
+stays in its place, because it may be a mount point.
+
+- CONDITION records the beginning and the end of a replacement. After a crash in between, all steps are repeated.
+- `damaged/` has only the files of the last replacement, and is deleted when the disk runs short of space.
+"""
+
+import shutil
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.runtime.fault_sites import site
+from nokv.storage.datadir import Condition, read_condition, write_condition
+from nokv.storage.disk import Disk, RealDisk, raise_os_error, sync_directory
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.wal.segments import encode_header, segment_name
+
+ASIDE: Final = "damaged"
+RECORDS_PER_LOG: Final = 1 << 44
+"""Each new log begins at the next multiple of this position, which takes 5 years to reach at 100,000 records per
+second. Other stores take a log that has become shorter for a disk that was rolled back."""
+
+
+def replace_files(part: Path) -> None:
+    """Replace the files of a worker, or complete an interrupted replacement.
+
+    REQUIRES: no Raft group relies on the files, and they are not open.
+
+    Raises:
+        StorageError: the file system failed.
+    """
+    condition = read_condition(part)
+    if not condition.is_replacing:
+        delete_aside(part)
+        condition = replace(condition, is_replacing=True, replacements=condition.replacements + 1)
+        write_condition(part, condition)
+    try:
+        for name in ("lmdb", "wal"):
+            _put_aside(part / name, part / ASIDE / name)
+    except OSError as error:
+        raise_os_error(error, f"putting the files of {part} aside")
+    LmdbEngine(part / "lmdb").close()
+    disk = RealDisk(part / "wal")
+    begin_log(disk, condition.replacements)
+    disk.close()
+    site("repair.created")
+    write_condition(part, Condition(replacements=condition.replacements))
+
+
+def _put_aside(source: Path, target: Path) -> None:
+    target.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for path in sorted(filter(Path.is_file, source.iterdir())):
+        site("repair.aside")
+        if (target / path.name).exists():
+            path.unlink()  # an interrupted attempt has created it
+        else:
+            shutil.move(path, target)
+    for directory in (target, target.parent, source):
+        sync_directory(directory)
+
+
+def begin_log(disk: Disk, replacements: int) -> None:
+    """Create an empty log, whose positions are above those of all logs that it replaces."""
+    name = segment_name(1)
+    disk.create(name)
+    disk.append(name, encode_header(1, replacements * RECORDS_PER_LOG + 1))
+    disk.sync(name)
+    disk.sync_directory()
+
+
+def aside_bytes(part: Path) -> int:
+    """The disk space of the files that were put aside."""
+    return sum(path.stat().st_blocks * 512 for path in (part / ASIDE).glob("*/*"))
+
+
+def delete_aside(part: Path) -> None:
+    """Delete the files that were put aside, if there are any."""
+    shutil.rmtree(part / ASIDE, ignore_errors=True)

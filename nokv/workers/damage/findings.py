@@ -1,0 +1,121 @@
+"""Records that the files of a worker have failed a check, and limits the effects while the worker has to serve them.
+
+The first finding ends the process, so nothing that it has computed from damaged data is stored or sent. The next
+process opens the files only if no repair is possible. Then requests that meet the damage are refused, and background
+work that reads or deletes whole ranges is off.
+
+An entry that meets damage cannot be applied. If this process has proposed the entry for a region without other
+replicas, nobody has seen its effects or those of later entries. So these writes are *abandoned*: the next process
+refuses them, as after a change of the epoch. Any other such entry makes the files unusable.
+"""
+
+from collections.abc import Callable, Generator, Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.mvcc.key_state import newest_commit, read_lock
+from nokv.proto.errors import ServerFault, ServerIsBusy
+from nokv.proto.ids import LATEST
+from nokv.proto.placement.repairs import Action
+from nokv.proto.region import Region
+from nokv.proto.replication.command import Origin
+from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_UNEXPECTED
+from nokv.storage.damage import ENDS_MAX
+from nokv.storage.datadir import Condition
+from nokv.storage.engine import CorruptionError, Engine, InconsistentDataError, Reader
+from nokv.storage.keys import encode_key
+
+CHECK_STEPS: Final = 5
+"""Steps of the repeated check in each tick. A step takes about a millisecond."""
+RETRY_MS: Final = 200
+"""When a client asks again for data of a damaged leader, which is transferring its leadership."""
+
+
+class Findings:
+    """The known damage of one worker process."""
+
+    def __init__(self, condition: Condition, run: int, save: Callable[[Condition], None]) -> None:
+        """`run`: the number of the node's run. `save` stores the condition durably."""
+        self._condition = condition if condition.run == run else replace(condition, run=run, ends=0)
+        self._save: Final = save
+        self.is_damaged = bool(condition.finding)
+        self.abandoned: Final = dict(condition.abandoned)
+        """See Condition."""
+        self._is_confirmed = False
+        """Whether this process has met damage."""
+        self._check: Generator[None] | None = None
+
+    @classmethod
+    def unrecorded(cls) -> "Findings":
+        """The findings of a process that keeps no record."""
+        return cls(Condition(), 0, lambda _condition: None)
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether another attempt to serve the files may succeed."""
+        return self._condition.ends < ENDS_MAX
+
+    def process_ends(self, error: CorruptionError, order: Action | None) -> int:
+        """Record the error that ends this process, if the files are proven to be damaged. Returns the exit code:
+        EXIT_DATA_DIR stops a node that is starting. `order`: the order with which the process has opened its files."""
+        if isinstance(error, InconsistentDataError) and not self.is_damaged:
+            return EXIT_DATA_DIR
+        may_recur = self.is_damaged and self.abandoned == self._condition.abandoned
+        ends = self._condition.ends + may_recur
+        self._store(replace(self._condition, finding=str(error), ends=ends, abandoned=self.abandoned))
+        return EXIT_DATA_DIR if may_recur and order is Action.SERVE_OR_END else EXIT_UNEXPECTED
+
+    def _store(self, condition: Condition) -> None:
+        self._save(condition)
+        self._condition = condition
+        self.is_damaged = bool(condition.finding)
+
+    def found(self, error: CorruptionError) -> None:
+        """Handle damage that a read or a check has met. Raises `error` unless the files are known to be damaged."""
+        if not self.is_damaged:
+            raise error
+        self._is_confirmed = True
+
+    def refusal(self, error: CorruptionError, region: Region) -> ServerFault | ServerIsBusy:
+        """Like `found`, with the answer for the client. The error itself may name a key of another user."""
+        self.found(error)
+        text = f"the request needs damaged data of region {region.id}"
+        if len(region.peers) > 1:
+            return ServerIsBusy(f"{text}; see nokv-node status", RETRY_MS)
+        return ServerFault("damaged-data", f"{text}, which has no other replica: restore a backup")
+
+    def write_refusal(self, reader: Reader, keys: Iterable[bytes], region: Region) -> ServerFault | ServerIsBusy | None:
+        """The refusal of a write whose entry would meet damage at one of its keys, and so would end the process."""
+        try:
+            for key in keys:
+                read_lock(reader, key)
+                newest_commit(reader, encode_key(key), LATEST)
+        except CorruptionError as error:
+            return self.refusal(error, region)
+        return None
+
+    def is_abandoned(self, origin: Origin) -> bool:
+        """Whether the writes of an entry must have no effect."""
+        first = self.abandoned.get(origin.incarnation)
+        return first is not None and origin.sequence >= first
+
+    def check_again(self, engine: Engine) -> None:
+        """Continue a check of the whole file, and withdraw the finding if it passes. The operator may have restored
+        the file or replaced faulty memory. The log was checked when it was opened."""
+        if self._is_confirmed:
+            self.close()
+            return
+        self._check = self._check or engine.check_file()
+        try:
+            for _ in range(CHECK_STEPS):
+                next(self._check)
+        except CorruptionError as error:
+            self.found(error)
+        except StopIteration:
+            self._store(replace(self._condition, finding=""))
+
+    def close(self) -> None:
+        """Abandon the check."""
+        if self._check is not None:
+            self._check.close()

@@ -1,0 +1,88 @@
+"""The steps of a repair that use the files and links of a real worker process."""
+
+import logging
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+from threading import Thread
+from typing import Final
+
+from nokv.config import NodeConfig
+from nokv.control.schedulers.common import ROOM_BYTES
+from nokv.proto.ids import Incarnation, WorkerId
+from nokv.proto.placement.repairs import Action, DamageReport
+from nokv.runtime.clocks import boot_ms
+from nokv.storage import datadir
+from nokv.storage.damage import forget_damage
+from nokv.storage.worker_files import ASIDE, aside_bytes, delete_aside, replace_files
+from nokv.workers.damage.findings import Findings
+from nokv.workers.damage.quarantine import REPORT_MS, Quarantine
+from nokv.workers.transport.process_links import ProcessLinks
+
+log: Final = logging.getLogger("nokv.worker")
+
+
+def load_findings(part: Path) -> Findings:
+    """The findings in the directory of a worker."""
+    return Findings(datadir.read_condition(part), datadir.read_start(part.parent).count, partial(_save, part))
+
+
+def _save(part: Path, condition: datadir.Condition) -> None:
+    datadir.write_condition(part, condition)
+    forget_damage(part / "lmdb")
+
+
+def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action | None:
+    """Wait until the worker may open its files, and replace them first if the manifest says so. Returns the manifest's
+    order, or None if the files have no known damage.
+
+    Raises:
+        DataDirRefusedError: the directory belongs to another store.
+        StorageError: the file system failed.
+    """
+    condition = datadir.read_condition(part)
+    if not condition.finding:
+        return None
+    directory = datadir.DataDir.open(part, datadir.DirectoryKind.WORKER, wait_s=datadir.ENDING_S, make=False)
+    node = datadir.inspect(part.parent, datadir.DirectoryKind.NODE)
+    if node is not None and node.cluster_id:
+        directory.claim(node.cluster_id, node.store_id)
+    log.error("%s has damaged data, and stays closed until the repair is decided: %s", part, condition.finding)
+    action = Action.REPLACE if condition.is_replacing else _wait_for_order(config, worker_id, part)
+    if displaced := directory.displaced():
+        raise datadir.MissingDataError(part, displaced)
+    if action is Action.REPLACE:
+        replace_files(part)
+        log.warning("the regions have removed the damaged replicas: the old files are in %s", part / ASIDE)
+    else:
+        log.error("no repair is possible now: see nokv-node status; without other replicas, restore a backup")
+    directory.close()
+    return action
+
+
+def _wait_for_order(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action:
+    incarnation = Incarnation(SystemRandom().getrandbits(63))
+    link = ProcessLinks(config, worker_id)
+    quarantine = Quarantine(DamageReport(worker_id, incarnation, load_findings(part).is_usable), link)
+    while quarantine.action is Action.WAIT:
+        link.wait(REPORT_MS)
+        quarantine.run_once(boot_ms())
+    link.close()
+    return quarantine.action
+
+
+class AsideFiles:
+    """Deletes the files that a repair has put aside before they take space that replicas need."""
+
+    def __init__(self, config: NodeConfig, part: Path) -> None:
+        self._part: Final = part
+        self._reserve_bytes: Final = max(ROOM_BYTES, config.storage.free_bytes_resume)
+        self._bytes = aside_bytes(part)
+
+    def observe(self, free_bytes: int) -> int:
+        """Handle a measurement of the free space, and return it. A copy of a replica needs twice its size."""
+        if self._bytes and free_bytes < self._reserve_bytes + 2 * self._bytes:
+            self._bytes = 0
+            log.warning("deleting %s, because only %d bytes are free", self._part / ASIDE, free_bytes)
+            Thread(target=delete_aside, args=(self._part,), name="delete-aside", daemon=True).start()
+        return free_bytes

@@ -559,6 +559,9 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Move replicas of a region that share a zone, rack or host if other nodes allow a wider spread."""
     leader_zone: str = ""
     """The zone whose nodes should lead all regions and the control plane while they are healthy. "": none."""
+    scrub_interval_s: float = 604_800.0
+    """Time after which each worker checks its files again, and has its replicas compared. 0: only `nokv-node scrub`
+    begins a scrub, also after a crash."""
 
 
 class CurveSection(Struct, frozen=True, forbid_unknown_fields=True):

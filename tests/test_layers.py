@@ -237,7 +237,7 @@ PURE = [
     "workers.region_host",
     "workers.write_timestamps",
     "workers.snapshots.receiver",
-    "workers.snapshots.replica_hash",
+    "workers.scrub.replica_hash",
     "workers.snapshots.sender",
     "workers.transport.raft_sender",
     "workers.transport.stalls",

@@ -28,6 +28,7 @@ from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersReques
 from nokv.proto.region import prefix_end, printable
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 from nokv.proto.replication.region_changes import ChangePeersRequest, MergeRequest, SplitRequest
+from nokv.proto.replication.scrub import ScrubRequest
 from nokv.proto.settings import ChangeSettingsRequest
 from nokv.proto.stores import DecommissionRequest
 from nokv.proto.waiting.changes import AwaitChangeRequest
@@ -289,6 +290,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.MERGE_REGION: _change(MergeRequest),
     Kind.CHANGE_PEERS: _change(ChangePeersRequest),
     Kind.MOVE_WORKER: _change(MoveWorkerRequest),
+    Kind.SCRUB: _change(ScrubRequest),
     Kind.COMPACT: _change(CompactRequest),
     Kind.DECOMMISSION: _change(DecommissionRequest),
     Kind.CHANGE_ACCESS: ADMIN,

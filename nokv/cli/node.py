@@ -40,6 +40,10 @@ COMMANDS = {
         "Remove a node permanently: its replicas move to other nodes, then the node stops.",
     ),
     "compact": ("nokv.cli.cluster.compact:compact", "Return free disk space of nodes now, while they serve."),
+    "scrub": (
+        "nokv.cli.cluster.scrub:scrub",
+        "Check the files of all nodes and compare all replicas now, while they serve.",
+    ),
     "regions": (
         "nokv.cli.cluster.regions:regions",
         "List, split, merge and move regions. With --data-dir: list those of a stopped node.",

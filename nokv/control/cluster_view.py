@@ -112,6 +112,8 @@ class RegionView(Struct, frozen=True, gc=False):
     """The size that an announced region will have, once it is in its place."""
     follower_peak_us_per_s: float = 0.0
     """Like `peak_us_per_s`, for the busiest follower."""
+    differs: bool = False
+    """Whether its replicas differ. Any of them may be the only right one, so each stays where it is."""
 
     @property
     def id(self) -> RegionId:

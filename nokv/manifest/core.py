@@ -51,6 +51,7 @@ from nokv.proto.labels import Layout
 from nokv.proto.notes import NoteRequest, NoteStore
 from nokv.proto.placement import compaction, moves, scheduling
 from nokv.proto.placement.repairs import decode_damage_report
+from nokv.proto.replication import scrub
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT, ChangeRecords, RecordsChanged
 from nokv.proto.replication.link import (
     FROM_CLIENT,
@@ -61,6 +62,7 @@ from nokv.proto.replication.link import (
     FROM_ROUTER,
     FROM_STORE,
     FROM_WORKER,
+    worker_address,
 )
 from nokv.proto.settings import ChangeSettingsRequest, SettingsRequest
 from nokv.proto.stats import NodeStatus
@@ -88,6 +90,7 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.TRANSFER_LEADER: msgspec.msgpack.Decoder(control.TransferLeaderRequest),
     Kind.HOLD_SAFE_POINT: msgspec.msgpack.Decoder(control.HoldSafePointRequest),
     Kind.MOVE_WORKER: msgspec.msgpack.Decoder(moves.MoveWorkerRequest),
+    Kind.SCRUB: scrub.REQUEST_DECODER,
     Kind.COMPACT: msgspec.msgpack.Decoder(compaction.CompactRequest),
     Kind.OPERATIONS: msgspec.msgpack.Decoder(scheduling.OperationsRequest),
     Kind.SCHEDULERS: msgspec.msgpack.Decoder(scheduling.SchedulersRequest),
@@ -555,6 +558,10 @@ class ManifestCore:
                 self._answer(address, frame, self._settings.reply())
             case ChangeSettingsRequest():
                 self._change_records(address, frame, self._settings.changes(request, self._labels.zones()), now_ms)
+            case scrub.ScrubRequest():
+                for worker in range(self.host.config.node.workers):
+                    self.host.effects.local.append((worker_address(worker), frame.whole))
+                self._answer(address, frame, scrub.ScrubReply())
             case compaction.CompactRequest():
                 self._answer(address, frame, self._compactions.request(request, self.host.effects))
             case moves.MoveWorkerRequest():

@@ -297,7 +297,9 @@ class NodeStatusBoard:
         restarts = worker.restarts if child is None else child.restarts
         if heartbeat is None:
             return WorkerStatus(worker_id, pid, state, NEVER_MS, restarts, WorkerStats())
-        return WorkerStatus(worker_id, pid, state, max(0, now_ms - worker.seen_ms), restarts, heartbeat.stats)
+        return WorkerStatus(
+            worker_id, pid, state, max(0, now_ms - worker.seen_ms), restarts, heartbeat.stats, heartbeat.scrub
+        )
 
     def _worker_state(self, worker_id: WorkerId, now_ms: int) -> tuple[str, int]:
         """The state and pid of a worker. The supervisor's report counts if there is one, else the time since the last

@@ -18,6 +18,7 @@ from nokv.proto.placement.repairs import NO_NEEDS, RepairNeeds
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Region
 from nokv.proto.replication.cluster_records import ChangeRecords, ClusterRecords
+from nokv.proto.replication.scrub import ScrubStatus
 from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats
 from nokv.proto.stores import ChangeStore, FoundingReport, LogExtent, RegisterStore, StoreLocation, StoreStart
 from nokv.proto.stores import StoreInfo as StoreInfo
@@ -228,6 +229,7 @@ class ReplicaHashRequest(Struct, array_like=True, frozen=True):
     limit: int = 4096
     ts: Ts = Ts(0)
     version: int = 0
+    with_pairs: bool = False
 
 
 class ReplicaHashReply(Struct, array_like=True, frozen=True):
@@ -244,6 +246,9 @@ class ReplicaHashReply(Struct, array_like=True, frozen=True):
     records: int
     digest: bytes
     cursor: bytes
+    pairs: tuple[tuple[bytes, bytes], ...] = ()
+    """What was hashed, if the request has `with_pairs`. The key of a raw record has the form of a cursor. Nodes before
+    version 0.7 send none."""
 
 
 class ChaosRequest(Struct, array_like=True, frozen=True):
@@ -608,6 +613,7 @@ class WorkerHeartbeat(Struct, array_like=True, frozen=True):
     """The highest data format that the worker's program knows."""
     is_damaged: bool = False
     """Whether the worker serves files that have failed a check."""
+    scrub: ScrubStatus | None = None
 
 
 class RouterReport(Struct, array_like=True, frozen=True):

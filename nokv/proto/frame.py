@@ -115,6 +115,8 @@ class Kind(IntEnum):
     """Sent to the region's leader: adds, promotes or removes replicas."""
     MERGE_REGION = 58
     """Sent to the leader of the region that is merged into its neighbour."""
+    SCRUB = 62
+    """Sent to a store's manifest, which passes it on: makes the workers of the node begin a scrub."""
     COMPACT = 63
     """Sent to a store's manifest: makes the workers of the node return free disk space."""
 
@@ -146,7 +148,9 @@ class Kind(IntEnum):
     CHANGE_ACCESS = 77
     NOTE = 78
 
-    # -- peer plane: 96..111, one-way, never answered on the connection they came by
+    # -- peer plane: 95..111, one-way, never answered on the connection they came by
+    PEER_SCRUB = 95
+    """Compares the replicas of a region (replication/scrub.py)."""
     RAFT = 96
     PEER_TSO = 97
     """A region leader, or a manifest for it, requests a timestamp from group 0's leader."""
@@ -223,7 +227,7 @@ def plane_allows(plane: Plane, kind: int) -> bool:
     if plane is Plane.CLIENT:
         return kind == Kind.HELLO or kind == Kind.PING or 16 <= kind < 80
     if plane is Plane.PEER:
-        return kind == Kind.HELLO or 96 <= kind < 112
+        return kind == Kind.HELLO or 95 <= kind < 112
     return True
 
 

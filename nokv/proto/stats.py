@@ -11,6 +11,7 @@ from msgspec.structs import astuple
 
 from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, RegionId, StoreId, Ts, WorkerId
+from nokv.proto.replication.scrub import Difference, ScrubStatus
 
 SERVING: Final = frozenset({"up", "disk_full"})
 """States in which a worker serves at least reads and deletes."""
@@ -181,6 +182,7 @@ class WorkerStatus(Struct, array_like=True, frozen=True):
     age_ms: int
     restarts: int
     stats: WorkerStats
+    scrub: ScrubStatus | None = None
 
 
 class OracleStats(Struct, array_like=True, frozen=True, gc=False):
@@ -305,6 +307,11 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     router_pids: tuple[int, ...] = ()
     """Process id of each router, 0 if it is down. Empty if the node runs an older version, which has one router."""
     formats: NodeFormats = NodeFormats()
+
+    @property
+    def differences(self) -> list[Difference]:
+        """The differences that the replicas of this node know of."""
+        return [one for worker in self.workers if worker.scrub is not None for one in worker.scrub.differences]
 
 
 PROBLEMS_MAX: Final = 32

@@ -37,6 +37,7 @@ _RANGES: Final[Mapping[str, tuple[str, str]]] = {
     "schedule.interval_ms": ("100ms", "1h"),
     "schedule.cooldown_ms": ("500ms", "1h"),
     "schedule.worker_busy_min": ("0.01", "2"),
+    "schedule.scrub_interval_s": ("10min", "365d"),
     "schedule.store_gone_s": ("1min", "7d"),
     "schedule.split_bytes": ("1M", "64G"),
     "schedule.structure_bytes": ("1M", "64G"),

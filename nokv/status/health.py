@@ -32,6 +32,7 @@ from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, DISK_SLOW, PREVENTS_WRITES, REFUSES, UNHEARD, UNREACHABLE
+from nokv.status.scrub import ScrubAge, difference_problems, scrub_age
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
 
@@ -132,6 +133,7 @@ class ClusterHealth(Struct, frozen=True):
     """None if no node answers."""
     holds: tuple[str, ...] = ()
     """A sentence for each hold that keeps garbage collection from running."""
+    scrub: ScrubAge | None = None
 
 
 class UnhealthyRegions(Struct, frozen=True):
@@ -230,6 +232,7 @@ def assess_health(
         health,
         ready=health.ready and len(writing) == len(rows) and not is_raising,
         survives=survives,
+        scrub=scrub_age(reply.node for reply in statuses),
         data_format=format_state([reply.node for reply in statuses]),
         holds=tuple(map(described, blocking_holds(reply.node.gc for reply in statuses))),
     )
@@ -371,6 +374,7 @@ def _reports(stores: Sequence[StoreInfo], answers: Answers) -> list[tuple[int, P
     included = {0, *(store.id for store in stores), *(reply.node.store_id for reply in replies)}
     reports = [(reply.node.store_id, problem) for reply in replies for problem in reply.node.problems]
     reports += [(problem.store_id, problem) for problem in map(_gateway_problem, replies) if problem is not None]
+    reports[:0] = difference_problems([reply.node for reply in replies])
     return [(by, problem) for by, problem in reports if problem.store_id in included]
 
 

@@ -171,6 +171,16 @@ class Registry:
     disk_wait_us: int = counter("nokv_disk_wait_seconds", "Estimated time in which a worker waited for disk reads.")
     disk_wait_percent: int = 0
 
+    # The scrub
+    scrub_age_ms: int = gauge("nokv_scrub_age_seconds", "Age of a worker's oldest check, or of a worker without one.")
+    scrubbing: int = gauge("nokv_scrub_running", "1 while a worker is scrubbed.")
+    scrubs: int = counter("nokv_scrubs", "Completed scrubs of a worker.")
+    scrub_records: int = counter("nokv_scrub_records", "Records that were hashed to compare replicas.")
+    scrub_comparisons: int = counter("nokv_scrub_comparisons", "Completed comparisons of a worker's replicas.")
+    differing_replicas: int = gauge(
+        "nokv_differing_replicas", "Replicas whose data or log differ from another replica."
+    )
+
     # The loop. Maxima cover the time since the last heartbeat to the manifest.
     passes: int = 0
     loop_busy_us_total: int = 0

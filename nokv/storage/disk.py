@@ -11,6 +11,7 @@ full, while the log uses it like a real disk.
 
 import ctypes
 import errno
+import mmap
 import os
 import threading
 from contextlib import suppress
@@ -46,6 +47,10 @@ class Disk(Protocol):
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Up to `length` bytes from `offset`; fewer only at the end of the file."""
+        ...
+
+    def read_uncached(self, name: str, offset: int, length: int) -> bytes:
+        """Like `read`, but written pages come from the disk, and do not stay in the page cache."""
         ...
 
     def forget_cached(self, name: str) -> None:
@@ -166,6 +171,23 @@ class RealDisk:
             return os.stat(self.path / name).st_size
         except OSError as error:
             raise_os_error(error, f"looking at {self.path / name}")
+
+    def read_uncached(self, name: str, offset: int, length: int) -> bytes:
+        """See Disk."""
+        start = offset - offset % mmap.PAGESIZE
+        span_bytes = offset - start + length + mmap.PAGESIZE - 1  # the kernel drops only whole pages
+        try:
+            handle = os.open(self.path / name, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_RANDOM)
+                os.posix_fadvise(handle, start, span_bytes, os.POSIX_FADV_DONTNEED)
+                data = _read_fully(handle, offset, length)
+                os.posix_fadvise(handle, start, span_bytes, os.POSIX_FADV_DONTNEED)
+                return data
+            finally:
+                os.close(handle)
+        except OSError as error:
+            raise_os_error(error, f"reading {self.path / name}")
 
     def forget_cached(self, name: str) -> None:
         """Write the file's dirty pages, and drop its clean pages from the page cache.
@@ -359,6 +381,10 @@ class OverlayDisk:
                 return file.read(length)
         except OSError as error:
             raise_os_error(error, f"reading {name}")
+
+    def read_uncached(self, name: str, offset: int, length: int) -> bytes:
+        """See Disk."""
+        return self.read(name, offset, length)
 
     def forget_cached(self, name: str) -> None:
         """There is nothing to drop."""

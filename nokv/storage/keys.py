@@ -27,6 +27,8 @@ Grammar (column family: key):
               "S" u64(region_id)        a region's safe point and progress of garbage collection
               "S" u64(region_id) "m"    a frozen region: the target of its merge
               "S" u64(region_id) "a"    ids of regions that were merged into it
+              "S" u64(region_id) "d"    a difference between its replicas, as this replica knows it
+              "K"                       the time of the worker's last scrub (nokv.workers.scrub.scrubber)
               "V" u64(region_id)        a replica that is moving between workers (MoveRecord)
               "E"                       the transaction that the range index matches (nokv.mvcc.scan_index.range_index)
               "E" u32(number)           a page of that index
@@ -193,6 +195,7 @@ EMPTY_RANGES_KEY: Final = b"E"
 BUCKETS_KEY: Final = b"B"
 BUCKET_PAGE_PREFIX: Final = BUCKETS_KEY + b"p"
 GARBAGE_PREFIX: Final = b"G"
+SCRUB_KEY: Final = b"K"
 STAMP_KEYS: Final = (EMPTY_RANGES_KEY, BUCKETS_KEY)
 """The records that contain the number of a transaction. Derived data without its stamp is built again."""
 
@@ -230,6 +233,11 @@ def merge_target_key(region_id: RegionId) -> bytes:
 def merged_regions_key(region_id: RegionId) -> bytes:
     """Key of the ids of the regions that were merged into a region."""
     return REGION_RECORDS_PREFIX + _PACK_U64(region_id) + b"a"
+
+
+def difference_key(region_id: RegionId) -> bytes:
+    """Key of the record that the replicas of a region differ."""
+    return REGION_RECORDS_PREFIX + _PACK_U64(region_id) + b"d"
 
 
 def control_key(name: bytes) -> bytes:

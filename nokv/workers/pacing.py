@@ -32,6 +32,9 @@ COPY_PER_REQUEST_TIME: Final = 1 / 3
 """Guaranteed time for snapshots and deletions, relative to the time for requests: a quarter of a saturated worker."""
 MOVE_SHARE: Final = 0.5
 """Share of a saturated worker for a move to another worker. The move relieves this worker, so it is urgent."""
+SCRUB_SHARE: Final = 0.04
+"""Share of the time for a scrub while the node serves requests. No scrub is urgent (`python -m ops.bench.scrub`)."""
+SCRUB_SHARE_IDLE: Final = 0.5
 DISK_SHARE: Final = 0.5
 """Share of the time in which checkpoints with copied data may run while the node serves requests."""
 PAUSE_MS_MAX: Final = 250
@@ -107,6 +110,10 @@ class Pacer:
             return 1.0
         guaranteed = min(self.request_share * COPY_PER_REQUEST_TIME, SHARE_MAX)
         return max(SHARE_MAX * self._cpu_availability, SHARE_MIN, guaranteed)
+
+    def scrub_share(self) -> float:
+        """The share for checking files, and for comparing replicas."""
+        return SCRUB_SHARE if self.yields else SCRUB_SHARE_IDLE
 
     def move_source_share(self) -> float:
         """The share for sending a replica to another worker."""

@@ -34,12 +34,13 @@ from nokv.proto.control import (
     WorkerHeartbeat,
 )
 from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, ServerIsBusy, UnknownKind, encode_error
-from nokv.proto.formats import NEWEST_FORMAT
+from nokv.proto.formats import NEWEST_FORMAT, SCRUB_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
 from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
 from nokv.proto.placement.compaction import decode_request
 from nokv.proto.placement.repairs import Action, decode_damage_order
+from nokv.proto.replication import scrub
 from nokv.proto.replication.link import (
     FROM_CLIENT,
     FROM_MANIFEST,
@@ -77,8 +78,9 @@ from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import Activity
 from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica.wait_queues import WaitQueues
+from nokv.workers.scrub.replica_hash import answer_replica_hash
+from nokv.workers.scrub.scrubber import Scrubber
 from nokv.workers.secondaries import Secondaries
-from nokv.workers.snapshots.replica_hash import answer_replica_hash
 from nokv.workers.value_leases import GrantedLeases, HeldLeases
 
 _assign_decoder: Final = msgspec.msgpack.Decoder(Assign)
@@ -158,6 +160,7 @@ class Worker:
         self._arrivals: Final = Arrivals(self._client_frame, self.users.queue_of, self._refuse)
         self._large: Final = LargeRequests(self._admit, self.users.queue_of, self._refuse, clock_ms)
         self.compactions: Final = CompactionCommands(worker_id)
+        self.scrubber: Final = Scrubber(self.store_id, incarnation, host, engine, wal, self.damage_found)
         self._reports: Final = RegionReports(host)
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
         self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation))
@@ -315,6 +318,8 @@ class Worker:
             return
         if self._drain_until_ms:
             self._drain(now_ms)
+        else:
+            self.scrubber.tick(now_ms, wall_ms, has_format=self.admission.data_format >= SCRUB_FORMAT)
         if now_ms >= self._next_heartbeat_ms or self._reports.urgent:
             self._heartbeat(now_ms)
 
@@ -490,6 +495,8 @@ class Worker:
             taken = self._txn_status(frame, now_ms)
         elif frame.kind == Kind.PEER_MERGE:
             taken = self._changes.merges.requests.receive(frame)
+        elif frame.kind == Kind.PEER_SCRUB:
+            taken = self.scrubber.receive(frame)
         elif frame.kind == Kind.OPERATION_STEP:
             request = request_in(frame)
             taken = request is not None
@@ -553,9 +560,12 @@ class Worker:
         elif frame.kind == Kind.COMPACTION:
             report = self.compactions.receive(decode_request(frame.body))
             self.host.effects.local.append((TO_MANIFEST, encode(Kind.COMPACTION, 0, 0, encode_body(report))))
+        elif frame.kind == Kind.SCRUB:
+            self.scrubber.request(scrub.REQUEST_DECODER.decode(frame.body).id, now_ms)
         elif frame.kind == Kind.DRAIN and not self._drain_until_ms:
             self._drain_until_ms = now_ms + _drain_decoder.decode(frame.body).budget_ms
             self.admission.draining = self._changes.moves.draining = True
+            self.scrubber.stop()
         else:
             self._changes.moves.receive(address, frame, now_ms)
 
@@ -646,6 +656,7 @@ class Worker:
             serving=self.host.pacer.serving,
             known_format=NEWEST_FORMAT,
             is_damaged=self.findings.is_damaged,
+            scrub=self.scrubber.status(),
         )
         self.host.effects.local.append((TO_MANIFEST, encode(Kind.WORKER_HEARTBEAT, 0, 0, encode_body(heartbeat))))
 

@@ -158,7 +158,10 @@ def draw(
         options = _with_hot_keys(options)
     call_us = Random(f"cpu {seed}").choice((20, 20 * MS))
     return msgspec.structs.replace(
-        options, patient=_slow_voter(options), config=_with_routers(seed, _with_replicas(options)), call_us=call_us
+        options,
+        patient=_slow_voter(options),
+        config=_with_scrubs(seed, _with_routers(seed, _with_replicas(options))),
+        call_us=call_us,
     )
 
 
@@ -247,6 +250,14 @@ def _with_schedulers(seed: int, config: NodeConfig) -> NodeConfig:
     config = msgspec.structs.replace(config, schedule=schedule)
     check(config)
     return config
+
+
+def _with_scrubs(seed: int, config: NodeConfig) -> NodeConfig:
+    """Let each worker be scrubbed several times during the run."""
+    interval_s = Random(f"scrub {seed}").choice((1.0, 3.0, 8.0))
+    return msgspec.structs.replace(
+        config, schedule=msgspec.structs.replace(config.schedule, scrub_interval_s=interval_s)
+    )
 
 
 def _with_gc(seed: int, config: NodeConfig) -> NodeConfig:

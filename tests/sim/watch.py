@@ -82,6 +82,8 @@ class Watch:
                     self._check_leases(peer)
                 if self._leaders.setdefault(term, peer.peer_id) != peer.peer_id:
                     raise Broken(f"two leaders of r{term[0]} in term {term[1]}: {self._leaders[term]}, {peer.peer_id}")
+            if peer.difference is not None:
+                raise Broken(f"r{peer.region_id} peer {peer.peer_id} reports {peer.difference}")
             if peer.applied > peer.commit:
                 raise Broken(
                     f"r{peer.region_id} peer {peer.peer_id} applied {peer.applied}, committed is {peer.commit}"

@@ -181,7 +181,7 @@ def split(ctx: click.Context, region_id: int | None, keys: tuple[str, ...], as_h
 def _running_cluster(ctx: click.Context, refusal: str) -> tuple[Mapping[str, Any], bool]:
     """The options of the group, and whether to print JSON. Raises CommandError if they name a stopped node."""
     assert ctx.parent is not None
-    if ctx.parent.params["data_dir"] is not None:
+    if ctx.parent.params.get("data_dir") is not None:
         raise CommandError(f"a stopped node's {refusal}: give --url or --topology", EXIT_USAGE)
     return ctx.parent.params, ctx.parent.params["as_json"]
 
@@ -299,7 +299,7 @@ def add_peer(ctx: click.Context, region_id: int, store: int, learner: bool, wait
         need_store(db, store)
         return db.cluster.add_peer(region_id, store, learner=learner, tell=tell)
 
-    _carry_out(ctx, region_id, plan, wait, act)
+    carry_out(ctx, region_id, plan, wait, act)
 
 
 @regions.command("remove-peer")
@@ -326,7 +326,7 @@ def remove_peer(ctx: click.Context, region_id: int, store: int, wait: float) -> 
             _find_store(db, store)
         return db.cluster.remove_peer(region_id, store, tell=tell)
 
-    _carry_out(ctx, region_id, plan, wait, act)
+    carry_out(ctx, region_id, plan, wait, act)
 
 
 @regions.command("replace")
@@ -343,7 +343,7 @@ def replace(ctx: click.Context, region_id: int, source: int, target: int, wait: 
         need_store(db, target)
         return db.cluster.replace_peer(region_id, source, target, tell=tell)
 
-    _carry_out(ctx, region_id, plan, wait, act)
+    carry_out(ctx, region_id, plan, wait, act)
 
 
 def need_store(db: "Client", store_id: int) -> None:
@@ -384,9 +384,8 @@ def _is_listed(region: Region, rows: list[RegionRow]) -> bool:
     return any(row.id == region.id and row.version >= epoch.version and row.conf_ver >= epoch.conf_ver for row in rows)
 
 
-def _carry_out(
-    ctx: click.Context, region_id: int, plan: list[str], wait_s: float, act: "Callable[..., Region]"
-) -> None:
+def carry_out(ctx: click.Context, region_id: int, plan: list[str], wait_s: float, act: "Callable[..., Region]") -> None:
+    """Print the plan of a change of replicas, make the change with `act`, and print the region."""
     place, as_json = _running_cluster(ctx, "replicas cannot be changed")
     said = ""
 

@@ -21,7 +21,7 @@ from nokv.status.data_format import format_state
 from nokv.status.health import CONTROL_LEADER, assess_health, liveness_of
 from nokv.status.holds import blocking_holds, described
 from nokv.status.problems import DISK_SLOW
-from nokv.storage.engine import REJOIN_REMEDY
+from nokv.status.scrub import difference_remedy
 
 SAME_START_MS: Final = 1_000
 """Two replies of the same node can report start times that differ by this."""
@@ -373,10 +373,8 @@ def _diverged(region_id: int, replicas: list[ReplicaFacts]) -> Finding:
     for replica in replicas:
         counts.setdefault(replica.digest, []).append(replica.store_id)
     groups = sorted(counts.values(), key=lambda stores: (-len(stores), stores))
-    odd = [store for group in groups[1:] for store in group]
     text = f"region {region_id}: replicas differ at applied index {replicas[0].applied}: stores {groups}"
-    stores = ", ".join(map(str, odd))
-    fix = f"keep store {stores}'s data directory, and {REJOIN_REMEDY}"
+    fix = difference_remedy(region_id)
     return fail("replicas", text, fix, f"nokv-node debug dump {region_id} --data-dir DIR   # on each store; compare")
 
 

@@ -91,6 +91,15 @@ def _note(node: NodeRow) -> str:
     return "; ".join(notes)
 
 
+def _scrub_lines(health: ClusterHealth) -> list[str]:
+    if health.scrub is None:
+        return []
+    age = duration(health.scrub.age_ms)
+    if health.scrub.unchecked_workers:
+        return [f"scrub: not all workers have had their first check; data are unchecked for up to {age}"]
+    return [f"scrub: the oldest check is {age} old"]
+
+
 def show(health: ClusterHealth, *, as_json: bool) -> None:
     """Print the health as JSON, or as a sentence, a table, the survived failures, the data format and the problems."""
     if as_json:
@@ -122,5 +131,14 @@ def show(health: ClusterHealth, *, as_json: bool) -> None:
     survives = [] if health.survives is None else health.survives.lines()
     data_format = [] if health.data_format is None else [complete(health.data_format.sentence)]
     click.echo(
-        "\n".join([table(header, rows), *survives, *data_format, *health.holds, *map(complete, problem_lines(health))])
+        "\n".join(
+            [
+                table(header, rows),
+                *survives,
+                *_scrub_lines(health),
+                *data_format,
+                *health.holds,
+                *map(complete, problem_lines(health)),
+            ]
+        )
     )

@@ -50,7 +50,7 @@ def settled_regions(view: ClusterView) -> Work[list[RegionView]]:
 def is_settled(region: RegionView, view: ClusterView) -> bool:
     """Whether a region may be merged or change its replicas: `can_change` holds, and no replacement is in
     progress."""
-    if not can_change(region, view):
+    if region.differs or not can_change(region, view):
         return False
     if len(region.voters) == len(region.description.peers):
         return True
@@ -120,7 +120,7 @@ def has_room(store: StoreView, region: RegionView) -> bool:
 def may_split(region: RegionView, view: ClusterView) -> bool:
     """Whether a region may be split, or change its workers or its leader. A learner delays these changes only briefly,
     since it may be permanent."""
-    if not can_change(region, view):
+    if region.differs or not can_change(region, view):
         return False
     if len(region.voters) == len(region.description.peers):
         return True

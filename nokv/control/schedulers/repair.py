@@ -62,7 +62,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
         yield
         if len(plans) >= BATCH:
             break
-        if not can_change(region, view) or region.description.joint:
+        if region.differs or not can_change(region, view) or region.description.joint:
             continue
         has_learner = len(region.voters) < len(region.stores)
         if given_up := view.given_up(region):

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from nokv import __version__
 from nokv.access.rights import Caller
@@ -354,7 +355,13 @@ class SchedulerDriver:
                 regions[region_id] = msgspec.structs.replace(regions[region_id], abandoned=store_ids)
         for region_id in self._epochs.keys() - regions.keys():
             del self._epochs[region_id]
+        for region_id in self._differing_regions() & regions.keys():
+            regions[region_id] = replace(regions[region_id], differs=True)
         return (yield from self._bulk_loads.annotate(ClusterView(stores, regions), self._applied_settings))
+
+    def _differing_regions(self) -> set[RegionId]:
+        reports = (self._heartbeats.store(info.id) for info in self._state.stores())
+        return {one.region_id for seen in reports if seen is not None for one in seen.heartbeat.node.differences}
 
     def _regions_before_split(self) -> dict[RegionId, Region]:
         """The earlier descriptions of regions whose new parts are not listed yet. The parts are reported one after the

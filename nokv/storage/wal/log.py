@@ -13,6 +13,7 @@ one `sync` may run at a time. `sync` needs no lock: it reads the flushed positio
 segment. Everything up to that position is in this segment or in older ones, which are already synced.
 """
 
+from collections.abc import Generator
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -20,6 +21,7 @@ from nokv.proto.ids import RegionId
 from nokv.runtime.fault_sites import site
 from nokv.storage.disk import Disk
 from nokv.storage.engine import CorruptionError, OtherVersionError, OutOfSpaceError, StorageError
+from nokv.storage.wal.check import check_segments
 from nokv.storage.wal.entry_cache import EntryCache
 from nokv.storage.wal.groups import GroupIndex, GroupReplay, Place, SegmentTable
 from nokv.storage.wal.records import (
@@ -282,6 +284,10 @@ class Wal:
         self._disk.sync_directory()
         del self.table.uses[segment]
         return use.size_bytes
+
+    def check(self) -> Generator[None]:
+        """Verify the files in steps of about a millisecond. Raises CorruptionError."""
+        return check_segments(self._disk, self.table)
 
     def statistics(self) -> LogStatistics:
         """Sizes now."""

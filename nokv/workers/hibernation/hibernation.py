@@ -255,7 +255,7 @@ class Hibernation:
             follower = group.hibernating.get(other.id)
             if follower is not None and follower.commit >= commit:
                 votes += follower.votes
-            elif follower is None and self._is_absent(replica, other):
+            elif follower is None and self.is_absent(replica, other):
                 absent.append(other.id)
             else:
                 return False
@@ -268,7 +268,7 @@ class Hibernation:
             and not self._is_blocked(replica)
         )
 
-    def _is_absent(self, replica: Replica, other: Peer) -> bool:
+    def is_absent(self, replica: Replica, other: Peer) -> bool:
         """Whether both a follower and its store have been silent lately. The leader does not wait for such a
         follower."""
         return not self._heartbeats.is_alive(other.store_id) and not replica.node.hears(other.id)
@@ -296,7 +296,7 @@ class Hibernation:
                 peer for peer in replica.region.peers if peer.id not in hibernating and peer.id != replica.peer_id
             ]
             silent = [other.id for other in others if not self._heartbeats.is_alive(other.store_id)]
-            lacking = any(not self._is_absent(replica, other) for other in others)
+            lacking = any(not self.is_absent(replica, other) for other in others)
             replica.node.resume(0, heartbeat_now=lacking, silent_peers=silent)
 
     # ---- followers ---------------------------------------------------------------------------------------------------
@@ -520,7 +520,7 @@ class Hibernation:
         matches, settled = replica.node.match_indexes(), replica.applied == replica.log.last_index()
         for other in group.others:
             match, follower = matches.get(other.id, LogIndex(0)), group.hibernating.get(other.id)
-            if self._is_absent(replica, other):
+            if self.is_absent(replica, other):
                 if other.id not in group.notified_absent:
                     group.notified_absent.add(other.id)  # the follower may still receive messages of this store
                     self._request_hibernation(replica, other, match)

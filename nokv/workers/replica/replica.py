@@ -21,12 +21,13 @@ from msgspec.structs import replace
 from nokv.config import NodeConfig, lease_ms
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
+from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
 from nokv.proto.replication import command
 from nokv.proto.replication.region_changes import CommitMerge
+from nokv.proto.replication.scrub import Difference
 from nokv.raft import (
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,
@@ -47,13 +48,14 @@ from nokv.workers.region_changes.conf_changes import apply_change, removes
 from nokv.workers.replica.apply_cost import apply_cost_bytes
 from nokv.workers.replica.events import Event, MembersChanged, MergeAwaited, RangeChanged
 from nokv.workers.replica.lease import Lease
+from nokv.workers.replica.log_conflict import conflicting_index
 from nokv.workers.replica.log_retention import LogRetention
 from nokv.workers.replica.pending_sync import PendingSync
 from nokv.workers.replica.proposals import PendingWrite, Proposals, Waiter
 from nokv.workers.replica.reads import PendingRead, ReadQueue, StaleRead, evaluate_reads
 from nokv.workers.replica.state_machine import Result, StateMachine
 from nokv.workers.replica.states import ACCEPTS_REQUESTS, NEXT_ACTIVITIES, NEXT_STATES, Activity, State
-from nokv.workers.replica.stored_state import commit_up_to, write_applied, write_region
+from nokv.workers.replica.stored_state import commit_up_to, stored_difference, write_applied, write_region
 from nokv.workers.replica.timestamp_floor import TimestampFloor
 from nokv.workers.transport.raft_sender import RaftSender
 
@@ -174,8 +176,14 @@ class Replica:
         self.checkpoint_written = applied
         """The applied index in the last checkpoint that could be read before it was durable."""
         self.pending_sync: Final = PendingSync(peer_id, log)
+        self.difference = stored_difference(engine, self.region_id)
+        self.has_log_conflict = self.difference is not None and self.difference.in_log
+        """Whether the replica only keeps its data, and takes no part in its group (log_conflict.py). It is no property,
+        because each message reads it."""
 
         # state that exists only in memory
+        self.before_entry: Callable[[], None] | None = None
+        """Called before each entry is applied, while a comparison waits for an index."""
         self.state = State.RUNNING
         self.activity = activity
         self._blocked_by: CommitMerge | Region | None = None
@@ -237,7 +245,7 @@ class Replica:
     @property
     def accepts_requests(self) -> bool:
         """Whether new requests are accepted. If not, they get the refusal PAUSED."""
-        return self.state in ACCEPTS_REQUESTS and not self.frozen
+        return self.state in ACCEPTS_REQUESTS and not self.frozen and not self.has_log_conflict
 
     @property
     def awaited_merge(self) -> CommitMerge | None:
@@ -296,12 +304,28 @@ class Replica:
 
     def not_leader(self) -> errors.NotLeader:
         """The refusal that names the leader, if it is known."""
+        if self.has_log_conflict:
+            return errors.NotLeader(self.region_id, StoreId(0), PeerId(0))
         peer = self.region.peer(self.leader)
         return errors.NotLeader(self.region_id, peer.store_id if peer else StoreId(0), self.leader)
 
     def note_status_change(self) -> None:
         """Let the manifest know the status of this replica soon."""
         self._host.tracker.note(Change.STATUS, {self.region_id: self})
+
+    def set_difference(self, difference: Difference | None) -> None:
+        """Note whether the replicas of the region differ. The scrubber stores and reports the change."""
+        if difference != self.difference:
+            self.difference = difference
+            self.has_log_conflict = difference is not None and difference.in_log
+            self.note_status_change()
+
+    def may_differ_from(self, peer_id: PeerId) -> bool:
+        """Whether the replicas of the region differ, and another replica is not known to equal this one."""
+        if self.difference is None:
+            return False
+        stores = {peer.store_id for peer in self.region.peers if peer.id in (peer_id, self.peer_id)}
+        return len(stores) < 2 or not any(stores.issubset(group) for group in self.difference.groups)
 
     # ---- transitions (states.py) -------------------------------------------------------------------------------------
 
@@ -532,11 +556,26 @@ class Replica:
             return False
         if message.type in TO_LEADERS and self.node.has_leader:
             return False
+        if self.has_log_conflict:
+            return False
+        if message.type is MessageType.APP and message.index <= self.commit:
+            follows_applied = message.index == self.commit == self.applied and message.log_term == self.applied_term
+            if not follows_applied and self._finds_log_conflict(message):
+                return False
         try:
             self.node.step(message)
         except StepError:
             return False
         return True
+
+    def _finds_log_conflict(self, append: Message) -> bool:
+        """Compare an append with the committed entries. Group 0 is exempt: a node cannot work without its replica."""
+        if append.term < self.term or self.state is State.RESTORING or self.region_id == GROUP_ZERO:
+            return False
+        index = conflicting_index(self.log, self.commit, append)
+        if index is not None:
+            self.set_difference(Difference(self.region_id, index, in_log=True))
+        return index is not None
 
     def campaign_again(self) -> bool:
         """Repeat the campaign of a region's first leader while the region has no leader. Returns whether the replica
@@ -553,6 +592,7 @@ class Replica:
     def tick(self, effects: Effects, now_ms: int, *, holds_election: bool = False) -> None:
         """Advance the Raft clock by one tick, and answer the requests that have timed out. `holds_election`: the clock
         of a replica without a leader stands still."""
+        holds_election |= self.has_log_conflict
         if not holds_election or self.leads or self.node.has_leader:
             self.node.tick()
         if self._campaign_ticks:
@@ -785,6 +825,8 @@ class Replica:
         region. A replica never applies its own removal.
         """
         assert entry.index == self.applied + 1, f"entry {entry.index} follows {self.applied}"
+        if self.before_entry is not None:
+            self.before_entry()
         if entry.type is not EntryType.NORMAL:
             if not self._apply_members(entry):
                 return False
@@ -874,6 +916,8 @@ class Replica:
         `parent` instead of asking the oracle, because no other leader has answered reads of these keys. A replica that
         is created again after a crash may have acknowledged a leader, and waits for its election timeout.
         """
+        if parent.difference is not None and not parent.has_log_conflict:
+            self.set_difference(replace(parent.difference, region_id=self.region_id))
         if parent.leads and never_led:
             self._promised_safe_point = parent._promised_safe_point
             self.timestamp_floor.inherit(parent.proposals if parent.has_timestamp_floor else None)

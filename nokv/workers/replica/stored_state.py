@@ -12,9 +12,10 @@ import msgspec
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.raft import HardState
 from nokv.proto.region import Region
+from nokv.proto.replication.scrub import Difference
 from nokv.region.membership import conf_state_of as conf_state_of
 from nokv.storage import keys
-from nokv.storage.engine import ColumnFamily, Engine, InconsistentDataError, Reader
+from nokv.storage.engine import ColumnFamily, Engine, InconsistentDataError, Reader, decode_stored
 from nokv.storage.raft_log import RaftLog
 
 APPLY_STATE: Final = Layout(">QQ")
@@ -57,6 +58,20 @@ def write_region(engine: Engine, region: Region) -> None:
 def write_applied(engine: Engine, region_id: RegionId, index: LogIndex, term: Term) -> None:
     """Write the applied index to the open transaction, which must contain all entries up to it."""
     engine.put(ColumnFamily.META, keys.apply_state_key(region_id), APPLY_STATE.pack(index, term))
+
+
+def stored_difference(reader: Reader, region_id: RegionId) -> Difference | None:
+    """The difference that a replica knows of, or None."""
+    found = reader.get(ColumnFamily.META, keys.difference_key(region_id))
+    return None if found is None else decode_stored(found, Difference, f"difference of region {region_id}")
+
+
+def write_difference(engine: Engine, region_id: RegionId, difference: Difference | None) -> None:
+    """Write a difference to the open transaction, or delete it."""
+    if difference is None:
+        engine.delete(ColumnFamily.META, keys.difference_key(region_id))
+    else:
+        engine.put(ColumnFamily.META, keys.difference_key(region_id), msgspec.msgpack.encode(difference))
 
 
 def commit_up_to(log: RaftLog, index: LogIndex) -> None:

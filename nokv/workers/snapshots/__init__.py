@@ -33,5 +33,5 @@ What survives a crash:
 
 Modules: `sender` and `receiver` transfer snapshots, and a token bucket keeps their rates below
 `raft.snapshot_bytes_per_s`. nokv.workers.pacing makes them yield to requests. nokv.storage.snapshot has the format of
-the chunks and the installation. `replica_hash` compares the data of replicas.
+the chunks and the installation.
 """

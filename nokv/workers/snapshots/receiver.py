@@ -281,6 +281,8 @@ class SnapshotReceiver(Job):
             or region.epoch < replica.region.epoch
         ):
             return "the snapshot is of another region, or older than this replica"
+        if replica.may_differ_from(message.sender):
+            return "this replica differs from the sender, and its data are kept"
         if records_fault(head.records, region.id):
             return "the snapshot contains records of other regions"
         try:

@@ -237,7 +237,7 @@ def test_a_replica_with_different_data_is_found() -> None:
             assert compared(cluster) == (3, ["fail"])
     line = complaint(report, "replicas")
     assert code == 3
-    assert "store 3's data directory" in line.fix[0]
+    assert "the majority may be wrong" in line.fix[0]
 
 
 def compared(cluster: LocalCluster) -> tuple[int, list[str]]:

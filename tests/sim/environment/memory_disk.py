@@ -47,6 +47,10 @@ class MemoryDisk:
         """Length of a file in bytes."""
         return len(self._file(name).data)
 
+    def read_uncached(self, name: str, offset: int, length: int) -> bytes:
+        """See Disk."""
+        return self.read(name, offset, length)
+
     def forget_cached(self, name: str) -> None:
         """There is no cache."""
 

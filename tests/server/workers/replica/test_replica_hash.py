@@ -4,7 +4,7 @@ from nokv.proto.control import ReplicaHashReply, ReplicaHashRequest
 from nokv.proto.ids import LogIndex, Ts
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
-from nokv.workers.snapshots.replica_hash import PAGE_BYTES_MAX, hash_page
+from nokv.workers.scrub.replica_hash import PAGE_BYTES_MAX, hash_page
 from tests.server.storage.read_engine import ReadEngine
 from tests.server.workers.cluster import region
 

@@ -1,4 +1,4 @@
-"""Hashes of a replica's data, which `nokv-node doctor` and the test harness compare to prove that replicas are equal.
+"""Hashes of a replica's data, which the scrub, commands and the test harness compare to prove that replicas are equal.
 
 If replicas differed, clients would get different results after the next election. There are two kinds of hashes:
 
@@ -70,21 +70,42 @@ def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> Repl
 
 
 def hash_page(reader: Reader, region: Region, applied: LogIndex, request: ReplicaHashRequest) -> ReplicaHashReply:
+    """Hash the raw records that a command asks for."""
+    return hash_records(
+        reader, region, applied, request.cursor, request.limit, PAGE_BYTES_MAX, with_pairs=request.with_pairs
+    )
+
+
+def hash_records(
+    reader: Reader,
+    region: Region,
+    applied: LogIndex,
+    cursor: bytes,
+    limit: int,
+    bytes_max: int,
+    *,
+    with_pairs: bool = False,
+) -> ReplicaHashReply:
     """Hash up to `limit` raw records. The cursor is a byte for the column family and the next raw key."""
-    limit = min(max(request.limit, 1), RECORDS_MAX)
+    limit = min(max(limit, 1), RECORDS_MAX)
+    pairs: list[tuple[bytes, bytes]] = []
     low, high = keys.encode_bounds(region.start, region.end)
-    family = request.cursor[0] if request.cursor else 0
-    start = request.cursor[1:] or low
+    family = cursor[0] if cursor else 0
+    start = cursor[1:] or low
     digest, records, size = sha256(), 0, 0
     for cf in FAMILIES[family:]:
         for key, value in reader.scan(cf, max(start, low), high):
-            if records == limit or size >= PAGE_BYTES_MAX:
-                return ReplicaHashReply(applied, records, digest.digest(), bytes([FAMILIES.index(cf)]) + key)
+            if records == limit or size >= bytes_max:
+                return ReplicaHashReply(
+                    applied, records, digest.digest(), bytes([FAMILIES.index(cf)]) + key, tuple(pairs)
+                )
+            if with_pairs:
+                pairs.append((bytes([FAMILIES.index(cf)]) + key, value))
             digest.update(b"%d.%d.%d." % (cf, len(key), len(value)) + key + value)
             records += 1
             size += len(key) + len(value)
         start = low
-    return ReplicaHashReply(applied, records, digest.digest(), b"")
+    return ReplicaHashReply(applied, records, digest.digest(), b"", tuple(pairs))
 
 
 def visible_page(
@@ -104,4 +125,5 @@ def visible_page(
         assert value is not None
         total += int.from_bytes(sha256(b"%d." % len(key) + key + value).digest())
     digest = (total % (1 << 8 * SUM_BYTES)).to_bytes(SUM_BYTES)
-    return ReplicaHashReply(applied, len(page.pairs), digest, page.resume)
+    pairs = tuple((key, value or b"") for key, value in page.pairs) if request.with_pairs else ()
+    return ReplicaHashReply(applied, len(page.pairs), digest, page.resume, pairs)

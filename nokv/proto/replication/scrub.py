@@ -1,0 +1,87 @@
+"""Messages of the scrub (nokv.workers.scrub). Nodes send them to each other only from SCRUB_FORMAT on."""
+
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from nokv.proto.ids import LogIndex, RegionId, StoreId
+
+
+class ScrubRequest(Struct, array_like=True, frozen=True):
+    """Make the workers of a node begin a scrub. A worker ignores an `id` that it knows."""
+
+    id: int
+
+
+class ScrubReply(Struct, array_like=True, frozen=True):
+    """The request was passed on. The status of each worker shows whether it has arrived."""
+
+
+class Difference(Struct, array_like=True, frozen=True):
+    """Replicas of a region differ, and nothing proves which is right. Replicas store this record."""
+
+    region_id: RegionId
+    index: LogIndex
+    groups: tuple[tuple[StoreId, ...], ...] = ()
+    """The stores whose data are equal to each other."""
+    in_log: bool = False
+    """This replica has committed another entry at `index` than its leader has. There are no `groups`."""
+
+
+class ScrubStatus(Struct, array_like=True, frozen=True):
+    """The scrub of one worker."""
+
+    age_ms: int = 0
+    """Age of the oldest check. Without `is_checked`, the time since the worker can be scrubbed."""
+    is_checked: bool = False
+    running: tuple[int, ...] = ()
+    finished: tuple[int, ...] = ()
+    """The ids of the latest requests."""
+    steps: int = 0
+    """Rises while a scrub makes progress."""
+    damage: str = ""
+    differences: tuple[Difference, ...] = ()
+
+
+class ComparisonWanted(Struct, array_like=True, frozen=True, tag=1):
+    """A follower asks its leader for a comparison."""
+
+    store_id: StoreId
+
+
+class PageRequest(Struct, array_like=True, frozen=True, tag=2):
+    """The leader asks for the hash of the page at `cursor`, in the state after exactly the entry `index`."""
+
+    store_id: StoreId
+    comparison: int
+    index: LogIndex
+    cursor: bytes
+    records_max: int
+    bytes_max: int
+
+
+class PageReply(Struct, array_like=True, frozen=True, tag=3):
+    """`digest` b"": the replica does not have the requested state. `pause_ms`: the time that its worker needs for
+    clients before the next page."""
+
+    store_id: StoreId
+    request: PageRequest
+    digest: bytes = b""
+    next_cursor: bytes = b""
+    pause_ms: int = 0
+
+
+class ComparisonResult(Struct, array_like=True, frozen=True, tag=4):
+    """The stores that have hashed every page, grouped by their data. `index`: that of the last page."""
+
+    store_id: StoreId
+    comparison: int
+    index: LogIndex
+    groups: tuple[tuple[StoreId, ...], ...]
+
+
+ScrubMessage = ComparisonWanted | PageRequest | PageReply | ComparisonResult
+"""The body of PEER_SCRUB. `store_id` is the sender."""
+
+MESSAGE_DECODER: Final[msgpack.Decoder[ScrubMessage]] = msgpack.Decoder(ScrubMessage)
+REQUEST_DECODER: Final = msgpack.Decoder(ScrubRequest)

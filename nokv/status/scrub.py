@@ -1,0 +1,68 @@
+"""What the status of the nodes says about the scrub: the age of the oldest check, and replicas that differ."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.proto.replication.scrub import Difference
+from nokv.proto.stats import NodeStatus, Problem
+
+REPLICAS_DIFFER: Final = "replicas-differ"
+LOGS_DIFFER: Final = "logs-differ"
+REGIONS_NAMED_MAX: Final = 8
+"""Further regions are only counted, because a problem is part of each status."""
+
+
+class ScrubAge(Struct, frozen=True):
+    """The age of the oldest check. A worker that was never scrubbed counts from its first start."""
+
+    age_ms: int
+    unchecked_workers: int
+
+
+def scrub_age(nodes: Iterable[NodeStatus]) -> ScrubAge | None:
+    """The age for these nodes. None if they cannot be scrubbed."""
+    scrubs = [worker.scrub for node in nodes for worker in node.workers if worker.scrub is not None]
+    if not scrubs:
+        return None
+    return ScrubAge(max(one.age_ms for one in scrubs), sum(not one.is_checked for one in scrubs))
+
+
+def difference_remedy(region_id: int) -> str:
+    """What an operator does about replicas that differ."""
+    return (
+        f"the majority may be wrong, so first look at the keys with nokv-node scrub diff {region_id}, and write the "
+        f"right values again; then give up one replica with nokv-node scrub replace {region_id} --store ID"
+    )
+
+
+def described(difference: Difference) -> str:
+    """The region, and where its replicas differ."""
+    if difference.in_log:
+        return f"region {difference.region_id} (log index {difference.index})"
+    groups = " against ".join(f"node {', '.join(map(str, group))}" for group in difference.groups)
+    return f"region {difference.region_id} ({groups})"
+
+
+def difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[int, Problem]]:
+    """The problems, each with the store that reports it."""
+    in_data = {one.region_id: one for node in nodes for one in node.differences if not one.in_log}
+    for node in nodes:
+        in_log = [one for one in node.differences if one.in_log]
+        if in_log:
+            cause = (
+                f"the committed log of node {node.store_id} differs from that of the leader in {_listed(in_log)}; "
+                "such a replica is stopped and kept, because it may have writes that the other nodes have lost"
+            )
+            yield node.store_id, Problem(LOGS_DIFFER, cause, difference_remedy(in_log[0].region_id), node.store_id)
+        if len(in_log) < len(node.differences):
+            cause = f"replicas differ in {_listed(in_data.values())}"
+            yield node.store_id, Problem(REPLICAS_DIFFER, cause, difference_remedy(min(in_data)))
+
+
+def _listed(differences: Iterable[Difference]) -> str:
+    ordered = sorted(differences, key=lambda one: one.region_id)
+    text = ", ".join(map(described, ordered[:REGIONS_NAMED_MAX]))
+    further = len(ordered) - REGIONS_NAMED_MAX
+    return f"{text} and {further} more" if further > 0 else text

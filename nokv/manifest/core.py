@@ -90,7 +90,7 @@ _client_decoders: Final[dict[int, "msgspec.msgpack.Decoder[object]"]] = {
     Kind.TRANSFER_LEADER: msgspec.msgpack.Decoder(control.TransferLeaderRequest),
     Kind.HOLD_SAFE_POINT: msgspec.msgpack.Decoder(control.HoldSafePointRequest),
     Kind.MOVE_WORKER: msgspec.msgpack.Decoder(moves.MoveWorkerRequest),
-    Kind.SCRUB: scrub.REQUEST_DECODER,
+    Kind.SCRUB: msgspec.msgpack.Decoder(scrub.ScrubRequest),
     Kind.COMPACT: msgspec.msgpack.Decoder(compaction.CompactRequest),
     Kind.OPERATIONS: msgspec.msgpack.Decoder(scheduling.OperationsRequest),
     Kind.SCHEDULERS: msgspec.msgpack.Decoder(scheduling.SchedulersRequest),

@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from nokv.proto.ids import StoreId
 from nokv.proto.replication.scrub import Difference
 from nokv.proto.stats import NodeStatus, Problem
 
@@ -45,7 +46,7 @@ def described(difference: Difference) -> str:
     return f"region {difference.region_id} ({groups})"
 
 
-def difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[int, Problem]]:
+def difference_problems(nodes: Sequence[NodeStatus]) -> Iterator[tuple[StoreId, Problem]]:
     """The problems, each with the store that reports it."""
     in_data = {one.region_id: one for node in nodes for one in node.differences if not one.in_log}
     for node in nodes:

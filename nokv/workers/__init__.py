@@ -49,6 +49,7 @@ The sub-packages:
     transport/       which Raft messages leave when, and the connections to routers and other stores
     hibernation/     idle replicas get no ticks and send nothing; one heartbeat for all groups replaces theirs
     region_changes/  splits, merges, changes of members, and moves of replicas between the workers of a store
+    scrub/           checks of all files, and comparisons of replicas
     snapshots/       snapshots for replicas whose log entries are already truncated
     gc/              garbage collection of old versions and abandoned locks
     compaction/      returns the free space of the data file and of idle logs to the file system

@@ -143,6 +143,18 @@ groups:
         annotations:
           summary: "The requests of the user {{ $labels.user }} keep waiting for a limit."
           description: "Raise the limit of its role, or send fewer requests."
+      - alert: NoKVReplicasDiffer
+        expr: max without (worker) (nokv_differing_replicas) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A replica on {{ $labels.instance }} differs from another replica."
+          description: "nokv-node status names the region. The majority may be wrong."
+      - alert: NoKVScrubOverdue
+        expr: max without (worker) (nokv_scrub_age_seconds) > 1209600 # twice the default schedule.scrub_interval_s
+        labels: {severity: warning}
+        annotations:
+          summary: "Data on {{ $labels.instance }} were not checked for two weeks."
+          description: "Run nokv-node scrub --wait, which names the workers that cannot finish."
       - alert: NoKVWatchLags
         expr: max without (worker) (nokv_watch_lag_seconds) > 300 # half of the default gc.lifetime_ms
         labels: {severity: warning}

@@ -10,10 +10,10 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from nokv.cli.cluster.regions import carry_out, store_option, wait_option
+from nokv.cli.cluster.regions import carry_out, store_option
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.hints import complete
-from nokv.cli.common.options import json_option, reach_options, timeout_option
+from nokv.cli.common.options import json_option, reach_options, timeout_option, wait_option
 from nokv.cli.common.output import emit_json, table
 from nokv.cli.common.questions import ask_to_continue, warn
 from nokv.cli.common.reach import Reach, address_of

@@ -82,6 +82,8 @@ def _obstacle(
     scheduler = "repair" if vacated else "add-replicas"
     if not enabled[scheduler]:
         return _Reason(f"the scheduler {scheduler} is off", f"nokv-node ctl schedulers on {scheduler}")
+    if vacated and region.differs:
+        return _Reason("the replicas differ, so each is kept", "resolve the difference that nokv-node status names")
     if not can_change(region, view):
         return _Reason("no leader has reported lately", "start the nodes that are down")
     if region.description.joint:

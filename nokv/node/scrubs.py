@@ -100,9 +100,12 @@ class ClusterScrub:
 
     def _state(self, node: NodeStatus, worker: WorkerStatus) -> WorkerScrub:
         scrub = worker.scrub
+        damage = [one.cause for one in node.problems if one.kind == "damaged-data" and one.store_id == node.store_id]
+        keeps_files_closed = bool(damage) and worker.state not in SERVING
+        if keeps_files_closed or (scrub is not None and scrub.is_damaged):
+            return WorkerScrub(node.store_id, worker.worker_id, Stage.DAMAGED, "; ".join(damage))
         if scrub is not None and self._id in scrub.finished:
-            stage = Stage.DAMAGED if scrub.damage else Stage.FINISHED
-            return WorkerScrub(node.store_id, worker.worker_id, stage, scrub.damage, scrub.steps)
+            return WorkerScrub(node.store_id, worker.worker_id, Stage.FINISHED, steps=scrub.steps)
         note = "" if worker.state in SERVING else f"the worker is {worker.state}"
         if scrub is not None and self._id in scrub.running:
             return WorkerScrub(node.store_id, worker.worker_id, Stage.RUNNING, note, scrub.steps)

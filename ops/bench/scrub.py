@@ -50,7 +50,7 @@ def begin_scrub(url: str, request_id: int) -> None:
 def has_finished(cluster: LocalCluster, request_id: int) -> bool:
     """Whether all workers have finished a scrub."""
     scrubs = [worker.scrub for node in cluster.nodes for worker in cluster.status(node).node.workers]
-    assert not any(scrub.differences or scrub.damage for scrub in scrubs if scrub is not None)
+    assert not any(scrub.differences or scrub.is_damaged for scrub in scrubs if scrub is not None)
     return all(scrub is not None and request_id in scrub.finished for scrub in scrubs)
 
 

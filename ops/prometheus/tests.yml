@@ -202,6 +202,24 @@ tests:
       - expr: count by (user) (ALERTS{alertname="NoKVUserThrottled", alertstate="firing"})
         eval_time: 19m
         exp_samples: [{labels: '{user="bad"}', value: 1}]
+  - name: NoKVReplicasDiffer
+    interval: 1m
+    input_series:
+      - {series: 'nokv_differing_replicas{instance="bad"}', values: 0 1}
+      - {series: 'nokv_differing_replicas{instance="good"}', values: 0 0}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVReplicasDiffer", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVScrubOverdue
+    interval: 1m
+    input_series:
+      - {series: 'nokv_scrub_age_seconds{instance="bad"}', values: 1209590 1209650}
+      - {series: 'nokv_scrub_age_seconds{instance="good"}', values: 604800 604860}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVScrubOverdue", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
   - name: NoKVWatchLags
     interval: 1m
     input_series:

@@ -62,7 +62,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
         yield
         if len(plans) >= BATCH:
             break
-        if region.differs or not can_change(region, view) or region.description.joint:
+        if not can_change(region, view) or region.description.joint:
             continue
         has_learner = len(region.voters) < len(region.stores)
         if given_up := view.given_up(region):
@@ -71,6 +71,8 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
             continue
         elif returning := _returning_stores(region, stores):
             plan = _return_plan(region, returning[0], stores)
+        elif region.differs:
+            continue  # only proven damage justifies a removal
         elif has_learner:
             plan = _learner_plan(region, bad, stores) or _cleanup_plan(region, bad, voters_possible(view, settings))
         else:

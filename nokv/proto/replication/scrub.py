@@ -39,7 +39,7 @@ class ScrubStatus(Struct, array_like=True, frozen=True):
     """The ids of the latest requests."""
     steps: int = 0
     """Rises while a scrub makes progress."""
-    damage: str = ""
+    is_damaged: bool = False
     differences: tuple[Difference, ...] = ()
 
 

@@ -108,11 +108,10 @@ class Scrubber(Job):
         self._wishes: list[Replica] = []
         self._next_wish_ms = 0
         self._file_steps = 0
-        self._damage = ""
 
     def status(self) -> ScrubStatus | None:
         """The state for the manifest. None: the worker cannot be scrubbed yet, and has nothing to report."""
-        if self._record is None and not self._differences:
+        if self._record is None and not self._differences and not self._host.findings.is_damaged:
             return None
         meter = self._host.meter
         return ScrubStatus(
@@ -121,7 +120,7 @@ class Scrubber(Job):
             running=tuple(self._running),
             finished=tuple(self._finished),
             steps=self._file_steps + meter.scrub_records + meter.scrub_comparisons,
-            damage=self._damage,
+            is_damaged=self._host.findings.is_damaged,
             differences=tuple(self._differences.values()),
         )
 
@@ -135,7 +134,7 @@ class Scrubber(Job):
 
     def tick(self, now_ms: int, wall_ms: int, *, has_format: bool) -> None:
         """Begin and end scrubs, and store what has changed. `has_format`: all nodes understand the scrub."""
-        if self._host.checkpoint.blocks_engine:
+        if self._host.checkpoint.blocks_engine or self._host.findings.is_damaged:
             return
         if self._changes.changed:
             self._follow_replicas()
@@ -147,7 +146,7 @@ class Scrubber(Job):
         self._record = ScrubRecord(min(record.wall_ms, wall_ms), record.is_checked)
         self._store()
         self._host.meter.scrub_age_ms = wall_ms - self._record.wall_ms
-        if self._scrub is None and not self._damage:
+        if self._scrub is None:
             self._begin_if_due(now_ms)
 
     def stop(self) -> None:
@@ -157,7 +156,7 @@ class Scrubber(Job):
             self._host.jobs.add(self)
 
     def _store(self) -> None:
-        if self._record is not None and self._record != self._stored:
+        if self._record is not None and self._record != self._stored and not self._host.findings.is_damaged:
             self._engine.put(ColumnFamily.META, SCRUB_KEY, encode_body(self._record))
             self._stored = self._record
 
@@ -171,7 +170,6 @@ class Scrubber(Job):
     def _begin(self, now_ms: int, since_ms: int) -> None:
         self._abandon()
         self._scrub = Scrub(now_ms, since_ms, self._check_files())
-        self._damage = ""
         self._host.meter.scrubbing = 1
         self._host.jobs.add(self)
 
@@ -297,7 +295,6 @@ class Scrubber(Job):
             if self._scrub is not None and now_ms >= self._pace.due_ms:
                 self._check_next(self._scrub)
         except CorruptionError as error:
-            self._damage = str(error)
             self._end()
             self._damage_found(error)
         return False

@@ -37,7 +37,7 @@ def test_an_operator_finds_a_difference_and_keeps_the_minority(capsys: pytest.Ca
         assert "the oldest check" in run(0, "status")
 
         assert "node 1, 2 against node 3" in run(3, "scrub --wait")
-        assert f"scrub diff {region_id}" in run(3, "status")
+        assert f"replicas differ in region {region_id}" in run(3, "status")
         (key,) = json.loads(run(3, f"scrub diff {region_id} --json"))["keys"]
         assert (key["key"], key["only_on"]) == ("key7", [3])
         assert [one["value"] for one in key["replicas"]] == ["value", "value", "right"]
@@ -48,3 +48,17 @@ def test_an_operator_finds_a_difference_and_keeps_the_minority(capsys: pytest.Ca
         run(0, "scrub --wait")
         run(0, f"scrub diff {region_id}")
         assert db.get(b"key7") == b"right"
+
+
+@pytest.mark.soak
+def test_a_scrub_finds_a_flipped_bit_in_the_log_of_a_running_node(capsys: pytest.CaptureFixture[str]) -> None:
+    with LocalCluster(nodes=3, workers=1, regions=1) as cluster:
+        with min((cluster.data_root / "node-3" / "worker-00" / "wal").glob("wal-*")).open("r+b") as segment:
+            byte = segment.read(41)[40]
+            segment.seek(40)
+            segment.write(bytes([byte ^ 1]))
+
+        code = entry.run(node_cli.node, "nokv-node", ["scrub", "--wait", "--json", "--url", cluster.url])
+
+    stages = [worker["stage"] for worker in json.loads(capsys.readouterr().out)["workers"]]
+    assert (code, stages) == (3, ["finished", "finished", "damaged"])

@@ -227,6 +227,20 @@ def test_replicas_on_a_lost_or_leaving_store_are_replaced(seed: int, how: str) -
     assert max(counts) - min(counts) <= 20 // 2
 
 
+def test_replicas_that_differ_stay_where_they_are() -> None:
+    class Differing(Model):
+        def view(self) -> ClusterView:
+            view = super().view()
+            return view.with_changed_region(msgspec.structs.replace(view.regions[kept.id], differs=True))
+
+    model = Differing(1, stores=4, regions=8, replicas=3)
+    kept = next(region for region in model.regions.values() if region.peer_on(StoreId(2)))
+    lose(model, 2)
+    settle(model, *SCHEDULERS)
+    assert regions_on(model, 2) == [kept.id]
+    assert model.regions[kept.id] == kept
+
+
 def test_the_only_replica_of_a_region_can_leave_its_store() -> None:
     """The only voter leads. It can transfer the leadership only when the new replica is a voter."""
     model = Model(1, stores=2, regions=3, replicas=1)

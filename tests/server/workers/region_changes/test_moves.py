@@ -163,6 +163,7 @@ def test_deletion_waits_while_checkpoints_fail() -> None:
     """Each step of the deletion would enlarge the open transaction, until the next checkpoint needs more space than
     the disk has."""
     target = Worker(2, b"m", b"")
+    target.run(200)  # the first ticks store the record of the scrub
     core, rest = target.core(1), region(1, b"", b"m", stores=1)
     for number in range(3 * DELETED_RECORDS_MAX):
         core.engine.put(ColumnFamily.DEFAULT, b"k%06d" % number, b"v")

@@ -11,6 +11,7 @@ PROGRAMS: Final = {
     "crashes": "kill processes under load, again and again, and check all data",
     "recovery-paths": "each way in which a store recovers: log, snapshot, backup",
     "lost-majority": "2 of 3 and 3 of 5 nodes are lost under load, and the survivors are recovered",
+    "damage": "pages of one node's files are damaged, and the cluster repairs them or reports a difference",
     "network": "network faults between nodes",
     "zone-loss": "each zone is lost under load: every region takes writes within 10 s, and nothing is lost",
     "regions": "split, merge, move and replace regions at random under load",
@@ -49,6 +50,7 @@ MODULES: Final = {
     "table-versions": "tables.versions",
     "upgrade": "upgrade.rolling",
     "growth": "growth.joins",
+    "damage": "damage.run",
     "steady": "steady.run",
     "web-apps": "web_apps.run",
 }

@@ -338,6 +338,10 @@ class Engine(Reader, Protocol):
         may not be durable yet."""
         ...
 
+    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
+        """Like `scan`, but leaves the page cache as it was. Close it before any other call on the engine."""
+        ...
+
     def check_file(self) -> Generator[None]:
         """Check the structure and all checksums on the disk, without using the page cache. Each step takes about a
         millisecond, and counts as a call on the engine. Checkpoints and compactions may happen between steps.

@@ -390,6 +390,10 @@ class MemoryEngine(_Tables):
                 tables[cf][key] = value
         return MemorySnapshot(tables)
 
+    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
+        """There is no page cache."""
+        yield from self.scan(cf, start, end)
+
     def check_file(self) -> Generator[None]:
         """There is no file."""
         yield from ()

@@ -54,6 +54,7 @@ from nokv.storage.engine import (
     Watcher,
 )
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
+from nokv.storage.lmdb_engine.borrowed_pages import BorrowedPages
 from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of, remove_copies
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.holes import HolePuncher, fill_holes
@@ -889,6 +890,27 @@ class LmdbEngine(LmdbReads):
             self._free_old_file()
         else:
             self._snapshots.remove(snapshot)
+
+    def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
+        """See Engine."""
+        ahead = self._ahead
+        pages = BorrowedPages(self._data_fd, self._page_bytes, ahead.mapping)
+        try:
+            loading = pages.load(self._txn.get(database_name(cf), b""), start)
+        except lmdb.Error as error:
+            raise self._failed(error) from None
+        if ahead.is_running:
+            ahead.end_run()
+        self._ahead = ReadAhead()  # it has no mapping, so the scan cannot switch read-ahead on
+        try:
+            loaded = next((key for key in loading if key >= start), None)
+            for pair in self.scan(cf, start, end):
+                yield pair
+                while loaded is not None and loaded <= pair[0]:
+                    loaded = next(loading, None)
+        finally:
+            self._ahead = ahead
+            pages.release()
 
     def check_file(self) -> Generator[None]:
         """Check the file in short steps (tree_check.py)."""

@@ -46,11 +46,18 @@ class ReadAhead:
         self._used_bytes = self._read_bytes = self._run_blocks = 0
         self.cold_checks, self._blocks = QUIET_CHECKS, 0
         self._ranges: list[tuple[int, int]] = []
+        if fd < 0:
+            return
         with suppress(OSError), open("/proc/self/maps", "rb") as maps:  # LMDB does not tell the address
             inode = os.fstat(fd).st_ino
             for low, high in [row[0].split(b"-") for row in map(bytes.split, maps) if int(row[4]) == inode]:
                 if 0 <= int(high, 16) - int(low, 16) - map_bytes < mmap.PAGESIZE:
                     self._ranges.append((int(low, 16), map_bytes))
+
+    @property
+    def mapping(self) -> tuple[int, int]:
+        """The address and the size of the mapping. The size is 0 if the address is not certain."""
+        return self._ranges[0] if len(self._ranges) == 1 else (0, 0)
 
     def step(self) -> None:
         """Switch read-ahead according to what the run has used and read."""

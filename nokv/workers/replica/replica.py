@@ -695,6 +695,8 @@ class Replica:
     def may_defer_apply(self) -> bool:
         """Whether this follower can apply its committed entries later, together with the next ones: they are few writes
         of clients, no read needs them, and the leader has already sent more."""
+        if self.before_entry is not None:
+            return False
         waiting = self._to_apply
         if not waiting or self.reads or not waiting[-1].entries[-1].index == self.commit < self.log.last_index():
             return False

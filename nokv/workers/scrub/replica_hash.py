@@ -11,6 +11,7 @@ A request hashes one page, limited in records and bytes, so a large region does 
 depends only on the data, so equal replicas have equal pages.
 """
 
+from collections.abc import Callable, Iterator
 from hashlib import sha256
 from typing import Final
 
@@ -25,7 +26,7 @@ from nokv.proto.ids import LogIndex, RegionId
 from nokv.proto.kv import ScanReply
 from nokv.proto.region import Region
 from nokv.storage import keys
-from nokv.storage.engine import Reader
+from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.snapshot import FAMILIES
 from nokv.workers.effects import Effects
 from nokv.workers.replica.reads import reply_frame
@@ -39,6 +40,8 @@ PAGE_BYTES_MAX: Final = 4 * MIB
 """Size of one page. A page ends with the record that reaches this size."""
 SUM_BYTES: Final = 32
 """Size of the sum of the hashes of all pairs."""
+
+Scan = Callable[[ColumnFamily, bytes, bytes], Iterator[tuple[bytes, bytes]]]
 
 _decoder: Final = msgspec.msgpack.Decoder(ReplicaHashRequest)
 
@@ -72,12 +75,12 @@ def _page(replica: Replica, reader: Reader, request: ReplicaHashRequest) -> Repl
 def hash_page(reader: Reader, region: Region, applied: LogIndex, request: ReplicaHashRequest) -> ReplicaHashReply:
     """Hash the raw records that a command asks for."""
     return hash_records(
-        reader, region, applied, request.cursor, request.limit, PAGE_BYTES_MAX, with_pairs=request.with_pairs
+        reader.scan, region, applied, request.cursor, request.limit, PAGE_BYTES_MAX, with_pairs=request.with_pairs
     )
 
 
 def hash_records(
-    reader: Reader,
+    records_in: Scan,
     region: Region,
     applied: LogIndex,
     cursor: bytes,
@@ -94,7 +97,7 @@ def hash_records(
     start = cursor[1:] or low
     digest, records, size = sha256(), 0, 0
     for cf in FAMILIES[family:]:
-        for key, value in reader.scan(cf, max(start, low), high):
+        for key, value in records_in(cf, max(start, low), high):
             if records == limit or size >= bytes_max:
                 return ReplicaHashReply(
                     applied, records, digest.digest(), bytes([FAMILIES.index(cf)]) + key, tuple(pairs)

@@ -44,6 +44,7 @@ def main() -> int:
     parser.add_argument("--recover", action="store_true", help="lose a majority of the nodes, and recover the others")
     parser.add_argument("--short", action="store_true", help="small clusters and few operations, for many seeds")
     parser.add_argument("--dying", action="store_true", help="short runs whose clients die at each step of a commit")
+    parser.add_argument("--damage", action="store_true", help="also damage the files of workers on one to three nodes")
     formats = range(FIRST_FORMAT, NEWEST_FORMAT + 1)
     parser.add_argument("--format", type=int, default=0, choices=formats, help="the data format of all seeds")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="virtual seconds until the faults end")
@@ -58,6 +59,8 @@ def main() -> int:
         parser.error("planted bugs need pure Python modules; these are compiled")
     if arguments.load and arguments.format:
         parser.error("--load has a fixed data format; omit --format")
+    if arguments.damage and arguments.format:
+        parser.error("--damage has a fixed data format; omit --format")
     first, _, end = arguments.seeds.partition(":")
     seeds = range(int(first), int(end) if end else int(first) + 1)
     kinds_of(arguments.faults)
@@ -73,6 +76,7 @@ def main() -> int:
         arguments.short,
         arguments.dying,
         arguments.format,
+        arguments.damage,
     )
     if arguments.mutants:
         return find_mutants(arguments.jobs)
@@ -125,6 +129,8 @@ def replay(seed: int, job: Job) -> str:
         words.append("--recover")
     if job.short:
         words.append("--short")
+    if job.damage:
+        words.append("--damage")
     if job.dying:
         words.append("--dying")
     if job.data_format:

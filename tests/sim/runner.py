@@ -20,6 +20,7 @@ from random import Random
 import msgspec
 from msgspec import Struct
 
+from tests.sim.damage import DamageWorld, draw_damage
 from tests.sim.dying import DyingWorld, draw_dying
 from tests.sim.faults import kinds_of
 from tests.sim.impairments.availability import ImpairedWorld, draw_healthy
@@ -53,6 +54,8 @@ class Job(Struct, frozen=True):
     """Whether clients die at the steps of their commits (dying.py)."""
     data_format: int = 0
     """The data format of the cluster. 0 means that the seed chooses it."""
+    damage: bool = False
+    """Whether the files of workers are damaged during the faults (damage.py)."""
 
 
 def one(seed: int, job: Job, *, trace: bool = False) -> Report:
@@ -73,7 +76,7 @@ def one(seed: int, job: Job, *, trace: bool = False) -> Report:
 def _world(seed: int, job: Job, out: Callable[[str], None] | None) -> World:
     """The world of a job, with the check of its health report. Short runs stay short, and have none."""
     world = _plain_world(seed, job, out)
-    if job.short or job.dying or job.recover:
+    if job.short or job.dying or job.recover or job.damage:
         return world
     if job.impaired or world.options.rates:
         world.ends_with_problem = True
@@ -97,6 +100,8 @@ def _plain_world(seed: int, job: Job, out: Callable[[str], None] | None) -> Worl
     if job.short:
         return ShortWorld(in_format(draw_short(seed, kinds, job.workload)), out)
     always = frozenset(job.faults.split(",")) & frozenset(kinds)
+    if job.damage:
+        return DamageWorld(draw_damage(seed, kinds, always, job.workload, job.seconds), out)
     if job.recover:
         return RecoveryWorld(in_format(draw_disaster(seed, kinds, always)), out)
     return World(in_format(draw(seed, kinds=kinds, always=always, workload=job.workload, seconds=job.seconds)), out)
@@ -136,7 +141,7 @@ def many(seeds: Sequence[int], job: Job, *, jobs: int, hash_seed: int = 0, minut
 
 def job_of(mutant: Mutant) -> Job:
     """The runs that find a planted bug."""
-    job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired)
+    job = Job(mutant.workload, mutant.faults, mutant.seconds, mutant.name, mutant.impaired, damage=mutant.damage)
     return msgspec.structs.replace(job, recover=mutant.recover, short=mutant.short, data_format=mutant.data_format)
 
 

@@ -218,10 +218,12 @@ class Watch:
         cluster, lags = self._cluster, []
         replicas = self.replicas()
         dead = {store_id for store_id in cluster.stores() if cluster.nodes[store_id].refuses_to_start}
+        damaged = {store_id for store_id, node in cluster.nodes.items() if node.has_findings}  # see damage.py
         for region_id, region in self._newest(replicas).items():
             here = {store_id: replica for store_id, _process, replica in replicas[region_id]}
             wanted = {int(member.store_id) for member in region.peers} - dead
-            lags += [f"r{region_id} does not run on n{store_id}" for store_id in sorted(wanted - set(here))]
+            absent = [store_id for store_id in sorted(wanted - set(here)) if store_id not in damaged]
+            lags += [f"r{region_id} does not run on n{store_id}" for store_id in absent]
             lags += [f"r{region_id} runs on n{store_id} unasked" for store_id in sorted(set(here) - wanted)]
             goal = goals.get(region_id, 0)
             lags += [

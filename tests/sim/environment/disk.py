@@ -9,12 +9,14 @@ stall, calls that fail, and a full file system that log and engine share.
 The package `faults` decides when disks fail.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import partial
 from random import Random
 from typing import Final
+from zlib import crc32
 
-from nokv.storage.engine import StorageError
+from nokv.storage.datadir import Condition
+from nokv.storage.engine import ColumnFamily, CorruptionError, StorageError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
 from tests.sim.environment.loop import VirtualLoop
@@ -63,7 +65,7 @@ class DiskPace:
 class SimEngine(MemoryEngine):
     """A MemoryEngine whose checkpoints take the time that the disk needs."""
 
-    __slots__ = ("_begun", "_loop", "_pace", "extra_us", "guard")
+    __slots__ = ("_begun", "_damaged_share", "_loop", "_pace", "extra_us", "guard")
 
     def __init__(self, loop: VirtualLoop, pace: DiskPace) -> None:
         super().__init__(manual_checkpoints=True)
@@ -94,10 +96,39 @@ class SimEngine(MemoryEngine):
         if begun == self._begun and self._on_done is not None:
             self.guard(self.complete_checkpoint)
 
+    def damage(self, share: float) -> None:
+        """Let checks of the file fail, and reads of this share of the keys. Intact engines keep their fast reads."""
+        self._damaged_share = share
+        self.__class__ = _DamagedEngine
+
+    def mend(self) -> None:
+        """Undo `damage`."""
+        self.__class__ = SimEngine
+
+    @property
+    def is_damaged(self) -> bool:
+        """See `damage`."""
+        return isinstance(self, _DamagedEngine)
+
     def crash(self) -> None:
         """See MemoryEngine.crash."""
         self._begun += 1
         super().crash()
+
+
+class _DamagedEngine(SimEngine):
+    """Each read or write of a key looks for its lock, and meets the damage there. The simulator's checks scan."""
+
+    __slots__ = ()
+
+    def get(self, cf: ColumnFamily, key: bytes) -> bytes | None:
+        if cf is ColumnFamily.LOCK and crc32(key) % 100 < 100 * self._damaged_share:
+            raise CorruptionError(f"simulated damage at {key.hex()}")
+        return super().get(cf, key)
+
+    def check_file(self) -> Generator[None]:
+        yield
+        raise CorruptionError("simulated damage")
 
 
 class SimDisk(MemoryDisk):
@@ -134,6 +165,11 @@ class Part:
         self.engine: Final = SimEngine(loop, pace)
         self.disk: Final = SimDisk(self.engine)
         self._owner: tuple[int, int] | None = None
+        self.condition = Condition()
+
+    def write_condition(self, condition: Condition) -> None:
+        """See nokv.storage.datadir."""
+        self.condition = condition
 
     def claim(self, cluster_id: int, store_id: int) -> None:
         """See DataDir.claim."""

@@ -23,13 +23,18 @@ from nokv.manifest.moves.placement import Progress, needs_rehoming
 from nokv.manifest.moves.rehoming import Rehoming
 from nokv.node.supervision.restarts import GiveUp, RestartPolicy
 from nokv.proto.ids import ClusterId, Incarnation, StoreId, WorkerId
+from nokv.proto.placement.repairs import Action, DamageReport
 from nokv.proto.replication.link import TO_ORACLE, by_link
 from nokv.proto.stores import StoreStart
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.status.process_status import router_name
+from nokv.storage.datadir import Condition
 from nokv.storage.engine import CorruptionError, Engine, StorageError
 from nokv.storage.wal.log import Wal
+from nokv.storage.worker_files import begin_log
 from nokv.workers.admission import mvcc_limits
+from nokv.workers.damage.findings import Findings
+from nokv.workers.damage.quarantine import Quarantine
 from nokv.workers.loop import Core, Loop
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.transport.connections import Transport
@@ -108,6 +113,9 @@ class Node:
         self.rehomed = 0
         """Number of regions that were moved because the node started with another number of workers."""
         self.after_turn: Callable[[LoopProcess], None] | None = None
+        self.before_replacement: Callable[[Part], None] = lambda _part: None
+        """Called with the files that a worker is about to put aside."""
+        self._findings: Final[dict[str, Findings]] = {}
 
         self.on = False
         self.ready = False
@@ -308,6 +316,10 @@ class Node:
         process.after_turn = self._note_turn
         process.clock_stall_us = self.clock_stall_us
         self.children[name] = process
+        if self.parts[name].condition.finding:
+            self._quarantine(process)
+            return
+        self._load_findings(process, None)
         try:
             process.guard(lambda: self._open(process, manifest=name == MANIFEST))
         except RetiredError:
@@ -315,15 +327,54 @@ class Node:
         except CorruptionError as error:
             self._trace.event(f"n{self.store_id} {name}: {error}")
             assert self.damaged, f"n{self.store_id} {name} refuses data that nothing has damaged: {error}"
-            process.exit(EXIT_DATA_DIR)
+            process.exit(process.on_damage(error))
         except StorageError as error:
             self._trace.event(f"n{self.store_id} {name}: {error}")
             process.exit(EXIT_UNEXPECTED)
 
+    def _load_findings(self, process: LoopProcess, order: Action | None) -> Findings:
+        """See nokv.workers.__main__."""
+        part = self.parts[process.name]
+        findings = self._findings[process.name] = Findings(part.condition, self.starts, part.write_condition)
+
+        def on_damage(error: CorruptionError) -> int:
+            assert self.damaged, f"n{self.store_id} {process.name} finds damage where there is none: {error}"
+            return EXIT_DATA_DIR if process.name == MANIFEST else findings.process_ends(error, order)
+
+        process.on_damage = on_damage
+        return findings
+
+    def _quarantine(self, process: LoopProcess) -> None:
+        """See nokv.workers.damage.process."""
+        worker_id = WorkerId(int(process.name.removeprefix("worker-")))
+        identity = b"w%d" % worker_id
+        is_usable = self._load_findings(process, None).is_usable
+        report = DamageReport(worker_id, Incarnation(self._rng.getrandbits(63)), is_usable)
+        process.link = self._link(process, identity)
+        process.quarantine = Quarantine(report, process.link), partial(self._follow_order, process)
+        self.links[identity] = process
+        process.wake_now()
+
+    def _follow_order(self, process: LoopProcess, order: Action) -> None:
+        self._trace.event(f"n{self.store_id} {process.name} has the order {order.name}")
+        if order is Action.REPLACE:
+            old = self.parts[process.name]
+            self.before_replacement(old)
+            new = self.parts[process.name] = Part(self._events, self.pace)
+            new.condition = Condition(replacements=old.condition.replacements + 1)
+            begin_log(new.disk, new.condition.replacements)
+        self._load_findings(process, order)
+        self._open(process, manifest=False)
+
+    def _link(self, process: LoopProcess, identity: bytes) -> SimLink:
+        # also for data that the kernel has not written yet
+        receive_max = self.config.router.link_send_hwm + self.config.router.link_hwm
+        return SimLink(lambda parts: self._to_links(process, identity, parts), process.arrived, receive_max=receive_max)
+
     def _note_turn(self, process: LoopProcess) -> None:
         if not self.ready:
             running = [self.children.get(name) for name in self._all_names]
-            self.ready = all(
+            self.ready = not any(getattr(child, "quarantine", None) for child in running) and all(
                 child is not None and getattr(getattr(child, "core", None), "assigned", True) for child in running
             )
         if self.after_turn is not None:
@@ -354,10 +405,7 @@ class Node:
         wal = Wal(part.disk, segment_bytes=storage.segment_bytes, cache_bytes=storage.entry_cache_bytes)
         core = self._open_manifest(process, part, wal) if manifest else self._open_worker(process, part, wal)
         identity = b"m" if manifest else b"w%d" % core._worker_id  # type: ignore[attr-defined]
-        receive_max = (
-            self.config.router.link_send_hwm + self.config.router.link_hwm
-        )  # also for data that the kernel has not written yet
-        link = SimLink(lambda parts: self._to_links(process, identity, parts), process.arrived, receive_max=receive_max)
+        link = self._link(process, identity)
         work = partial(_work_of, core.host.meter)
         surroundings = SimSurroundings(
             self._events,
@@ -394,6 +442,7 @@ class Node:
             clock_ms=process.clock_ms,
             rng=Random(self._rng.getrandbits(64)),
             claim=part.claim,
+            findings=self._findings[process.name],
         )
 
     def _open_manifest(self, process: LoopProcess, part: Part, wal: Wal) -> Core:
@@ -471,6 +520,11 @@ class Node:
         """The data format that the manifest has sent to the routers and workers. 0 if the manifest is not running."""
         cores = (process.core for process in self.processes())
         return next((core.processes._data_format for core in cores if isinstance(core, ManifestCore)), 0)
+
+    @property
+    def has_findings(self) -> bool:
+        """Whether a worker knows that its files are damaged."""
+        return any(part.condition.finding for part in self.parts.values())
 
     def processes(self) -> list[LoopProcess]:
         """The manifest and the workers that are running."""

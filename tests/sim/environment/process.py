@@ -14,10 +14,12 @@ from typing import Any, Final
 
 from nokv.manifest.identity import LostDataError
 from nokv.proto.frame import split
+from nokv.proto.placement.repairs import Action
 from nokv.proto.replication.link import FROM_CLIENT, FROM_COMBINER
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_FINE, EXIT_RETIRED, EXIT_UNEXPECTED
 from nokv.storage.engine import CorruptionError, StorageError
 from nokv.storage.wal.log import Wal
+from nokv.workers.damage.quarantine import REPORT_MS, Quarantine
 from nokv.workers.loop import Core, Loop
 from tests.sim.environment.clock import NodeClock
 from tests.sim.environment.disk import SYNC_FD, DiskPace, SimSyncer, run_directly
@@ -37,6 +39,8 @@ class Process:
         self.name: Final = name
         self._exited: Final = exited
 
+        self.on_damage: Callable[[CorruptionError], int] = lambda _error: EXIT_DATA_DIR
+        """Handles the damage that ends the process, and returns the exit code."""
         self.turn_us = turn_us
         self.alive = True
         self.stopped = False
@@ -84,8 +88,8 @@ class Process:
                 raise
             self.exit(EXIT_RETIRED)
             return
-        except CorruptionError:
-            self.exit(EXIT_DATA_DIR)
+        except CorruptionError as error:
+            self.exit(self.on_damage(error))
             return
         except StorageError:
             self.exit(EXIT_UNEXPECTED)
@@ -261,6 +265,8 @@ class LoopProcess(Process):
         self.clock_stall_us: Callable[[], int] | None = None
         """Set by a fault: for how long the process is suspended right after the next pass has read the clock."""
         self._core_free_us = 0
+        self.quarantine: tuple[Quarantine, Callable[[Action], None]] | None = None
+        """While the files of a worker are closed: its core, and the function that follows the manifest's order."""
 
     def limit_to_one_core(self, request_us: Callable[[], int]) -> None:
         """From now on, requests of clients queue for a core, and reach the process after `request_us()` on it."""
@@ -322,6 +328,8 @@ class LoopProcess(Process):
 
     def run_pass(self) -> int:
         """See Process.run_pass."""
+        if self.quarantine is not None:
+            return self._run_quarantine(*self.quarantine)
         loop, core, ready, link = self._loop, self.core, self.ready, self.link
         assert loop is not None
         assert link is not None
@@ -345,3 +353,10 @@ class LoopProcess(Process):
         if ready:
             return self._events.now_us
         return self._clock.true_us_at(self._clock.boot_ms() + loop.wait_ms())
+
+    def _run_quarantine(self, quarantine: Quarantine, follow: Callable[[Action], None]) -> int:
+        quarantine.run_once(self.clock_ms())
+        if quarantine.action is not Action.WAIT:
+            self.quarantine = None
+            follow(quarantine.action)
+        return self._events.now_us + REPORT_MS * 1000

@@ -1,8 +1,7 @@
 """The faults of the simulator. For each kind of fault, a function breaks something in a running cluster and returns a
 function that repairs it.
 
-- Only one store of a cluster gets damaged data. The product does not promise to survive damage on several
-  stores.
+- Only one store of a cluster gets damaged data. tests/sim/damage.py damages several stores.
 - The name of a fault and the seed determine whether and how often the fault occurs. So a new fault does not
   change the occurrences of existing ones.
 

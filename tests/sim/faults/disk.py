@@ -50,8 +50,8 @@ def disk_full(cluster: "Cluster", rng: Random) -> Undo:
 
 @fault("disk", longest_ms=2000)
 def bit_rot(cluster: "Cluster", rng: Random) -> Undo | None:
-    """A bit in the middle of a log flips while its node is down. The node must detect the damage and
-    refuse to start."""
+    """A bit in the middle of a log flips while its node is down. The node must detect the damage. It refuses to
+    start, unless the cluster can repair the worker."""
     store_id = cluster.damaged_store or rng.choice(cluster.stores())
     node = cluster.nodes[store_id]
     if not node.on or cluster.options.stores < 3:

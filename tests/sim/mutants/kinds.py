@@ -39,6 +39,7 @@ class Mutant(Struct, frozen=True):
     recover: bool = False
     short: bool = False
     data_format: int = FIRST_FORMAT
+    damage: bool = False
 
     def is_found_by(self, failure: str) -> bool:
         """Whether the failure of a run shows this bug. `failure` is empty if the run has passed."""
@@ -59,6 +60,7 @@ def mutant(
     recover: bool = False,
     short: bool = False,
     data_format: int = FIRST_FORMAT,
+    damage: bool = False,
 ) -> Callable[[Callable[[], Patches]], Callable[[], Patches]]:
     """Register a planted bug under the name of its function."""
 
@@ -66,7 +68,7 @@ def mutant(
         name = plant.__name__.replace("_", "-")
         assert name not in MUTANTS, f"there are two planted bugs named {name}"
         MUTANTS[name] = Mutant(
-            name, plant, faults, workload, seed, impaired, seconds, anomaly, recover, short, data_format
+            name, plant, faults, workload, seed, impaired, seconds, anomaly, recover, short, data_format, damage
         )
         return plant
 

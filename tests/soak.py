@@ -98,10 +98,11 @@ def contention(rng: Random) -> Iterator[Command]:
 
 
 def strict(rng: Random) -> Iterator[Command]:
-    """Check strict serializability in many short simulations."""
+    """Check strict serializability in many short simulations, and the repair of damage."""
     while True:
         first = rng.randrange(SEED_MAX)
         yield "./run", "sim", "--short", "--seeds", f"{first}:{first + 60}", "--jobs", "1", "--quiet"
+        yield "./run", "sim", "--damage", "--seeds", f"{first}:{first + 4}", "--jobs", "1", "--quiet"
         yield "./run", "sim", "--dying", "--seeds", f"{first}:{first + 30}", "--jobs", "1", "--quiet"
 
 

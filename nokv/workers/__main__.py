@@ -15,9 +15,10 @@ from nokv.router.curve import node_keys
 from nokv.runtime import exit_codes, process
 from nokv.runtime.clocks import boot_ms
 from nokv.status.process_status import worker_name
+from nokv.storage.crashes import record_crash
 from nokv.storage.damage import record_damage
 from nokv.storage.datadir import DataDirRefusedError, DirectoryKind, worker_directory
-from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
+from nokv.storage.engine import CorruptionError, InconsistentDataError, OtherVersionError, StorageError
 from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
@@ -68,6 +69,8 @@ def run(config: NodeConfig, worker_id: WorkerId) -> int:
     except CorruptionError as error:
         log.critical("%s", error)
         record_damage(part / "lmdb", str(error))
+        if isinstance(error, InconsistentDataError):
+            record_crash(part / "lmdb")  # like a crash, it proves nothing, but is a reason to check the file
         return findings.process_ends(error, order)
     finally:
         findings.close()

@@ -23,7 +23,7 @@ from nokv.proto.replication.command import Origin
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_UNEXPECTED
 from nokv.storage.damage import ENDS_MAX
 from nokv.storage.datadir import Condition
-from nokv.storage.engine import CorruptionError, Engine, InconsistentDataError, Reader
+from nokv.storage.engine import CorruptionError, Engine, InconsistentDataError, Reader, StorageError
 from nokv.storage.keys import encode_key
 
 CHECK_STEPS: Final = 5
@@ -63,7 +63,10 @@ class Findings:
             return EXIT_DATA_DIR
         may_recur = self.is_damaged and self.abandoned == self._condition.abandoned
         ends = self._condition.ends + may_recur
-        self._store(replace(self._condition, finding=str(error), ends=ends, abandoned=self.abandoned))
+        try:
+            self._store(replace(self._condition, finding=str(error), ends=ends, abandoned=self.abandoned))
+        except StorageError:
+            return EXIT_DATA_DIR  # without a record there is no repair
         return EXIT_DATA_DIR if may_recur and order is Action.SERVE_OR_END else EXIT_UNEXPECTED
 
     def _store(self, condition: Condition) -> None:

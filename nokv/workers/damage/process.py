@@ -64,7 +64,11 @@ def _wait_for_order(config: NodeConfig, worker_id: WorkerId, part: Path) -> Acti
     incarnation = Incarnation(SystemRandom().getrandbits(63))
     link = ProcessLinks(config, worker_id)
     quarantine = Quarantine(DamageReport(worker_id, incarnation, load_findings(part).is_usable), link)
+    has_bad_head = bool(datadir.database_fault(part))
     while quarantine.action is Action.WAIT:
+        if has_bad_head and not datadir.database_fault(part):  # the operator has restored the file
+            has_bad_head = False
+            quarantine = Quarantine(DamageReport(worker_id, incarnation, is_usable=True), link)
         link.wait(REPORT_MS)
         quarantine.run_once(boot_ms())
     link.close()

@@ -12,7 +12,7 @@ from nokv.proto.region import PeerRole
 from nokv.runtime.exit_codes import EXIT_DATA_DIR
 from nokv.storage.datadir import read_condition
 from nokv.testing.cluster import LocalCluster
-from tests.processes.waiting import wait_until
+from tests.processes.waiting import settled, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(240)]
 
@@ -99,6 +99,22 @@ def test_a_worker_with_unusable_files_gets_new_replicas_each_time_and_the_other_
         with nokv.Client(cluster.url, timeout=30.0) as db:
             assert db.get_many(list(PAIRS)) == PAIRS
         assert not cluster.complaints()
+
+
+def test_a_worker_whose_log_ends_before_its_checkpoint_gets_new_replicas(tmp_path: Path) -> None:
+    with LocalCluster(nodes=3, regions=1, data_dir=tmp_path) as cluster:
+        before = voters(cluster)
+        with nokv.Client(cluster.url, timeout=30.0) as db:
+            db.put_many(PAIRS)
+        settled(lambda: cluster.status(cluster.node(1)).regions[0].applied)
+        cluster.node(1).stop()
+        os.truncate(max((part_of(tmp_path, 1) / "wal").glob("wal-*")), 32)
+
+        cluster.start()
+
+        took_s = wait_until(lambda: voters(cluster) - before, "a new voter", every_s=0.3)
+        print(f"repaired in {took_s:.1f} s")
+        assert read_condition(part_of(tmp_path, 1)).replacements == 1
 
 
 def test_a_leader_that_reads_damage_is_replaced_as_soon_as_the_repair_is_on(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from tests.sim.mutants.kinds import Patches, mutant
 damage_mutant = partial(mutant, faults="", workload="registers", seconds=8, damage=True)
 
 
-@damage_mutant(seed=0, anomaly=r"(?s).*replaces files that .* relies on")
+@damage_mutant(seed=2, anomaly=r"(?s).*replaces files that .* relies on")
 def files_replaced_before_the_removal() -> Patches:
     """A worker puts its files aside while its regions still count on its votes."""
     return [patch.object(Repairs, "is_dispensable", lambda _self, _worker_id: True)]
@@ -33,7 +33,7 @@ def intact_workers_are_repaired_too() -> Patches:
     return [patch.object(Repairs, "_regions_of", patched)]
 
 
-@damage_mutant(seed=0, anomaly=r"(?s).*OutdatedDataError")
+@damage_mutant(faults="kill-node", seed=0, anomaly=r"(?s).*OutdatedDataError")
 def new_log_looks_rolled_back() -> Patches:
     """The new log of a worker begins at the first position, so the other stores stop the whole node."""
     return [patch("nokv.storage.worker_files.RECORDS_PER_LOG", 0)]

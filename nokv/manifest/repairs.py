@@ -36,6 +36,7 @@ from nokv.proto.ids import Incarnation, PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.repairs import NO_NEEDS, Action, DamageOrder, DamageReport, RepairNeeds
 from nokv.proto.region import Region, RegionState
 from nokv.proto.replication.link import worker_address
+from nokv.proto.replication.scrub import Difference
 from nokv.proto.stats import Problem
 from nokv.region.membership import conf_state_of
 from nokv.runtime.fault_sites import site
@@ -197,7 +198,13 @@ class Repairs:
         if now_ms - self._began_ms < self._silent_ms:
             return _Obstacle("the node has just started", "wait for the reports of the other nodes", Action.WAIT)
         intact = {info.id: self._intact_regions(info.id, now_ms) for info in self._state.stores()}
+        reports = filter(None, map(self._heartbeats.store, intact))
+        differences = (one for seen in reports for one in seen.heartbeat.node.differences)
+        disputed = {one.region_id for one in differences if not is_explained_by_damage(one, self._store_id)}
         for region in regions:
+            if region.id in disputed:
+                remedy = f"resolve the difference first: nokv-node scrub diff {region.id}"
+                return _Obstacle(f"the replicas of region {region.id} differ", remedy)
             if not is_majority(
                 region, {store_id for store_id, region_ids in intact.items() if region.id in region_ids}
             ):
@@ -260,6 +267,11 @@ class Repairs:
             if not lacking:
                 del self._former[former.id]
         return tuple(sorted(wanted))
+
+
+def is_explained_by_damage(difference: Difference, damaged: StoreId) -> bool:
+    """Whether only the data of the damaged store differ. Otherwise its replica may be the only right one."""
+    return not difference.in_log and sum(group != (damaged,) for group in difference.groups) <= 1
 
 
 def _voters(region: Region) -> int:

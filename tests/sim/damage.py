@@ -64,6 +64,7 @@ class DamageWorld(World):
         self._replaced = 0
         self._homes: Final[dict[int, object]] = {}
         """Peer id -> the engine in which the replica has run last."""
+        assert self.cluster.after_turn is not None
         self._watch_turn: Final = self.cluster.after_turn
         self.cluster.after_turn = self._note_turn
         for node in self.cluster.nodes.values():

@@ -98,9 +98,6 @@ class Rounds:
         if not all(one.has_ended for one in scrub.run(lambda one: one.has_ended, timeout_s=TIMEOUT_S)):
             raise ClusterError("the scrub has not ended")
         self._note_finding("found by the scrub")
-        if damage.place == "log" and damage.state == "running" and not self.first:  # only a start reads the whole log
-            self._node.kill()
-            self._start()
         self._wait_for_voters()
         if not self._is_found() and any(node.differences for node in scrub.nodes.values()):
             self.first = self.first or "found by the scrub"
@@ -129,18 +126,15 @@ class Rounds:
         if damage.state == "running":
             self._node.resume()
             return
-        self._start()
+        self._node.start()
+        self._cluster.wait_ready(TIMEOUT_S)
+        self._note_finding("found at the start")
         if not self.first:
             with suppress(nokv.NokvError):  # the node may meet the damage meanwhile
                 self._place_leaders(damage)
 
     def _file_of(self, damage: Damage) -> Path:
         return max((self._part / "wal").glob("wal-*")) if damage.place == "log" else self._part / "lmdb" / "data.mdb"
-
-    def _start(self) -> None:
-        self._node.start()
-        self._cluster.wait_ready(TIMEOUT_S)
-        self._note_finding("found at the start")
 
     def _place_leaders(self, damage: Damage) -> None:
         for route in self._cluster.routes():

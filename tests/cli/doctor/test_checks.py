@@ -282,7 +282,8 @@ def test_each_fault_of_a_cluster_has_a_finding(facts: ClusterFacts, check: str, 
 def test_if_replicas_differ_the_minority_is_named() -> None:
     replicas = tuple(ReplicaFacts(4, store, 77, b"b" if store == 3 else b"a") for store in (1, 2, 3))
     finding = found(check_cluster(cluster(*GOOD, replicas=replicas)), "replicas")
-    assert finding.level is Level.FAIL and "region 4" in finding.text and "store 3's data" in finding.fix[0]
+    assert finding.level is Level.FAIL and "region 4" in finding.text and "[[1, 2], [3]]" in finding.text
+    assert "the majority may be wrong" in finding.fix[0] and "scrub diff 4" in finding.fix[0]
     busy = tuple(ReplicaFacts(4, store, 77 + store, b"a") for store in (1, 2, 3))
     assert found(check_cluster(cluster(*GOOD, replicas=busy)), "replicas").level is Level.UNKNOWN
     silent = (*replicas[:2], ReplicaFacts(4, 3, error="no answer"))

@@ -28,7 +28,7 @@ from nokv.runtime import clocks
 from nokv.storage import datadir
 from nokv.storage.datadir import MANIFEST_PART, DataDir, DirectoryKind, MissingDataError, worker_directory
 from nokv.storage.disk import OverlayDisk
-from nokv.storage.engine import Engine
+from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, Engine
 from nokv.storage.lmdb_engine.engine import DATA_FILE
 from nokv.storage.lmdb_engine.head import restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
@@ -72,7 +72,7 @@ def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
                 raise MissingDataError(part, lacks)
             if not untouched:
                 restore_head(part / "lmdb", part / "lmdb" / DATA_FILE)
-            reader = stack.enter_context(LmdbReader(part / "lmdb"))
+            reader = stack.enter_context(LmdbReader(part / "lmdb", check=(ColumnFamily.LOCK, *COUNTED_FAMILIES)))
             return OpenPart(OverlayEngine(reader), Wal(OverlayDisk(part / "wal")))
 
         _lock(stack, path, DirectoryKind.NODE)

@@ -13,6 +13,7 @@ checkpoints. After a crash the Raft log replays what the transaction has lost.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager
 from enum import IntEnum
 from typing import Final, Protocol, TypeVar
 
@@ -340,6 +341,11 @@ class Engine(Reader, Protocol):
 
     def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
         """Like `scan`, but leaves the page cache as it was. Close it before any other call on the engine."""
+        ...
+
+    def checking_scans(self) -> AbstractContextManager[None]:
+        """A block in which ascending scans also check the pages that they pass, so that they omit no record without
+        a CorruptionError. The scans of a Snapshot always do."""
         ...
 
     def check_file(self) -> Generator[None]:

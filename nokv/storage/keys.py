@@ -59,6 +59,7 @@ from nokv.storage.engine import InconsistentDataError
 
 ENGINE_KEY_BYTES_MAX: Final = 511
 """LMDB's compiled-in limit (MDB_MAXKEYSIZE)."""
+ABOVE_ALL_KEYS: Final = b"\xff" * (ENGINE_KEY_BYTES_MAX + 1)
 TS_BYTES: Final = 8
 
 _GROUP: Final = 8

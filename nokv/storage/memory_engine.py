@@ -5,6 +5,7 @@ engine. So does the simulator, which must lose exactly what a power failure lose
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from typing import Any, Final, NoReturn
 
@@ -393,6 +394,10 @@ class MemoryEngine(_Tables):
     def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
         """There is no page cache."""
         yield from self.scan(cf, start, end)
+
+    def checking_scans(self) -> AbstractContextManager[None]:
+        """There are no pages."""
+        return nullcontext()
 
     def check_file(self) -> Generator[None]:
         """There is no file."""

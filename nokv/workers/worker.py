@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from nokv.access.policy import is_enabled
 from nokv.access.shares import LimitedUsers
@@ -37,7 +38,7 @@ from nokv.proto.errors import ErrorDetail, MalformedFrame, ProtocolMismatch, Ser
 from nokv.proto.formats import NEWEST_FORMAT, SCRUB_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, VERSION, Frame, FrameError, Kind, encode, encode_body, split
 from nokv.proto.ids import ClusterId, Incarnation, RegionId, StoreId, WorkerId
-from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS
+from nokv.proto.kv import PLAIN_KINDS, READ_KINDS, REQUEST_DECODERS, ScanRequest
 from nokv.proto.placement.compaction import decode_request
 from nokv.proto.placement.repairs import Action, decode_damage_order
 from nokv.proto.replication import scrub
@@ -74,7 +75,7 @@ from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import make_empty_replica, prepare_assigned
-from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.state_machine import CheckedScan, RegionStateMachine
 from nokv.workers.replica.states import Activity
 from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica.wait_queues import WaitQueues
@@ -428,6 +429,8 @@ class Worker:
         if self.findings.is_damaged and (refusal := self._refusal_for_damage(frame, footprint)) is not None:
             self._refuse(address, frame, refusal)
             return
+        if type(footprint.request) is ScanRequest and frame.has_low_priority:
+            footprint.request = CheckedScan(*astuple(footprint.request))
         host = self.host
         replica = self.admission.admit(address, frame, footprint, host.effects, arrived_ms, now_ms)
         if replica is None:

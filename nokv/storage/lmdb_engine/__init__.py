@@ -10,6 +10,7 @@
 - `read_ahead`  lets the kernel read ahead for scans, but not for point reads
 - `reads`       reads of a transaction that prove their answers, and checksums of values
 - `reader`      reads the environment of a stopped node, without changing it
+- `scan_check`  checks the pages that a backup or the copy of a replica passes
 - `tree_check`  checks all pages of a file, at rest or in use
 - `tree_sample` estimates the sizes of key ranges from a few pages of the file, and prefetches long values
 """

@@ -32,9 +32,9 @@ import lmdb
 from nokv.runtime.fault_sites import site
 from nokv.storage.disk import free_bytes, raise_os_error, sync_directory
 from nokv.storage.engine import ColumnFamily, OutOfSpaceError, StorageError
+from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.head import LOCK_FILE
 from nokv.storage.lmdb_engine.page_bound import PageBound, bound_of
-from nokv.storage.lmdb_engine.reads import ABOVE_ALL_KEYS
 
 MIB: Final = 1 << 20
 COPY_PREFIX: Final = "compaction-"

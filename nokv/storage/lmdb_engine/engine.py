@@ -23,9 +23,9 @@ transaction is unchanged. Any other failure of a checkpoint closes the engine.
 
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from operator import add, ne
 from pathlib import Path
@@ -59,6 +59,7 @@ from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, readers_of,
 from nokv.storage.lmdb_engine.head import forget_head, keep_head, restore_head
 from nokv.storage.lmdb_engine.holes import HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
+from nokv.storage.lmdb_engine.pages import Pages
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
 from nokv.storage.lmdb_engine.reads import CHECKSUM_BYTES, Closed, LmdbReads, database_name, seal, seal_all, translate
 from nokv.storage.lmdb_engine.tree_check import check_at_rest, check_in_use
@@ -103,6 +104,7 @@ class LmdbSnapshot(LmdbReads):
         super().__init__(dbs, engine._ahead)
         self._engine = engine
         self._expired = False
+        self._pages = engine._committed_pages()
         self._use(txn)
 
     def close(self) -> None:
@@ -911,6 +913,19 @@ class LmdbEngine(LmdbReads):
         finally:
             self._ahead = ahead
             pages.release()
+
+    @contextmanager
+    def checking_scans(self) -> Iterator[None]:
+        """See Engine."""
+        self._pages = self._committed_pages()
+        try:
+            yield
+        finally:
+            self._pages = None
+
+    def _committed_pages(self) -> Pages | None:
+        pages = Pages(self._path / DATA_FILE, self._data_fd, self._page_bytes, self._last_page)
+        return pages if pages.has_known_layout() else None
 
     def check_file(self) -> Generator[None]:
         """Check the file in short steps (tree_check.py)."""

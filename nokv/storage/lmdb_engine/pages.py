@@ -16,6 +16,7 @@ import errno
 import mmap
 import os
 import struct
+from operator import ge
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -58,42 +59,21 @@ class OtherLayoutError(Exception):
     """The file does not have the format of LMDB 0.9."""
 
 
-class PageFile:
-    """The newest commit of a file. Reads bypass the page cache where the file system allows it: they see what the disk
-    has, and displace nothing. Close it after use.
+class Pages:
+    """The pages of an open file, up to `last_page`. `path`: its name in messages.
 
-    Args:
-        path: the name of the file in messages.
-        fd: the open file.
-
-    Raises:
-        OtherLayoutError: the file cannot be read with this class.
-        CorruptionError: a page is not well formed. So do the methods.
-        StorageError: the file system failed. So do the methods.
+    The methods raise CorruptionError for a page that is not well formed, and StorageError if the file system fails.
     """
 
-    def __init__(self, path: Path, fd: int) -> None:
+    def __init__(self, path: Path, fd: int, page_bytes: int, last_page: int) -> None:
         self._path: Final = path
-        self._fd: Final = _reopen_uncached(fd)
-        try:
-            magic, version, free, *_rest = _META.unpack_from(self._read(0, _BLOCK_BYTES))
-            if (magic, version) != (MAGIC, 1):
-                raise OtherLayoutError
-            self.page_bytes: Final = int.from_bytes(free[:4], "little")
-            metas = [_META.unpack_from(self._read(at, _BLOCK_BYTES)) for at in (0, self.page_bytes)]
-            _magic, _version, free, main, last_page, _transaction = max(metas, key=lambda meta: meta[-1])
-            if metas[1][0] != MAGIC or last_page * self.page_bytes >= os.fstat(fd).st_size:
-                raise self.damage("the meta pages are wrong")
-        except BaseException:
-            self.close()
-            raise
-        self.free: Final = Tree(*TREE.unpack(free))
-        self.main: Final = Tree(*TREE.unpack(main))
-        self.last_page: Final[int] = last_page
+        self._fd: Final = fd
+        self.page_bytes = page_bytes
+        self.last_page = last_page
 
-    def close(self) -> None:
-        """Release the file."""
-        os.close(self._fd)
+    def has_known_layout(self) -> bool:
+        """Whether the file has the format of LMDB 0.9. The other methods need it."""
+        return _META.unpack_from(self._read(0, _BLOCK_BYTES))[:2] == (MAGIC, 1)
 
     def damage(self, finding: str) -> CorruptionError:
         """The error for a finding in this file."""
@@ -118,6 +98,11 @@ class PageFile:
         """The value in the result of `overflow_pages`."""
         data = self._read(pages.start * self.page_bytes, len(pages) * self.page_bytes)
         return data[_OVERFLOW.size : _OVERFLOW.size + value_bytes]
+
+    def check_order(self, number: int, low: bytes, keys: list[bytes], high: bytes) -> None:
+        """Check that the keys of a page ascend, with low <= key < high."""
+        if keys and (keys[0] < low or any(map(ge, keys, [*keys[1:], high]))):
+            raise self.damage(f"the keys of page {number} are out of order, or do not belong there")
 
     def _nodes(self, number: int, kind: int) -> list[Record]:
         page = self._page(number, kind)
@@ -148,14 +133,47 @@ class PageFile:
         return page
 
     def _read(self, offset: int, size_bytes: int) -> bytes:
+        try:
+            return self._pread(offset, size_bytes).ljust(size_bytes, b"\0")
+        except OSError as error:
+            if error.errno == errno.EIO:
+                raise self.damage(f"the disk cannot read byte {offset:,}") from error
+            raise_os_error(error, f"reading {self._path}")
+
+    def _pread(self, offset: int, size_bytes: int) -> bytes:
+        return os.pread(self._fd, size_bytes, offset)
+
+
+class PageFile(Pages):
+    """The newest commit of a file. Reads bypass the page cache where the file system allows it: they see what the disk
+    has, and displace nothing. Close it after use. Raises OtherLayoutError, and the errors of `Pages`."""
+
+    def __init__(self, path: Path, fd: int) -> None:
+        super().__init__(path, _reopen_uncached(fd), 0, 0)
+        try:
+            if not self.has_known_layout():
+                raise OtherLayoutError
+            first = _META.unpack_from(self._read(0, _BLOCK_BYTES))
+            self.page_bytes = int.from_bytes(first[2][:4], "little")
+            if not self.page_bytes or self.page_bytes % _BLOCK_BYTES:
+                raise self.damage("the meta pages are wrong")
+            second = _META.unpack_from(self._read(self.page_bytes, _BLOCK_BYTES))
+            _magic, _version, free, main, self.last_page, _transaction = max(first, second, key=lambda meta: meta[-1])
+            if second[0] != MAGIC or self.last_page * self.page_bytes >= os.fstat(fd).st_size:
+                raise self.damage("the meta pages are wrong")
+        except BaseException:
+            self.close()
+            raise
+        self.free: Final = Tree(*TREE.unpack(free))
+        self.main: Final = Tree(*TREE.unpack(main))
+
+    def close(self) -> None:
+        """Release the file."""
+        os.close(self._fd)
+
+    def _pread(self, offset: int, size_bytes: int) -> bytes:
         with mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE) as aligned:
-            try:
-                os.preadv(self._fd, [aligned], offset)  # zeros remain beyond the end of the file
-            except OSError as error:
-                if error.errno == errno.EIO:
-                    raise self.damage(f"the disk cannot read byte {offset:,}") from error
-                raise_os_error(error, f"reading {self._path}")
-            return aligned[:]
+            return aligned[: os.preadv(self._fd, [aligned], offset)]
 
 
 def _reopen_uncached(fd: int) -> int:

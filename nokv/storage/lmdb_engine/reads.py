@@ -18,11 +18,12 @@ import lmdb
 from google_crc32c import extend
 
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError, StorageError
-from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, TS_BYTES
+from nokv.storage.keys import ABOVE_ALL_KEYS, ENGINE_KEY_BYTES_MAX, TS_BYTES
+from nokv.storage.lmdb_engine.pages import TREE, Pages, Tree
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_BYTES, ReadAhead
+from nokv.storage.lmdb_engine.scan_check import ScanCheck
 
 CHECKSUM_BYTES: Final = 4
-ABOVE_ALL_KEYS: Final = b"\xff" * (ENGINE_KEY_BYTES_MAX + 1)
 UNREAD_RECORD_BYTES: Final = 512
 """What a record adds to a run of reads if only its key is read."""
 
@@ -92,7 +93,7 @@ class LmdbReads:
     """Reads of one LMDB transaction, with one reused cursor for each column family. The methods count runs
     (read_ahead.py) without a call, because every request uses them."""
 
-    __slots__ = ("_ahead", "_cursors", "_dbs", "_empty", "_txn")
+    __slots__ = ("_ahead", "_cursors", "_dbs", "_empty", "_pages", "_scan_checks", "_txn")
     _txn: Any
     _cursors: list[Any]
     _copies: ClassVar[bool] = False
@@ -100,11 +101,14 @@ class LmdbReads:
 
     def __init__(self, dbs: tuple[Any, ...], ahead: ReadAhead) -> None:
         self._dbs, self._ahead = dbs, ahead
+        self._pages: Pages | None = None
+        """The file, while scans check its pages."""
         self._take(AssertionError("not open"))
 
     def _use(self, txn: Any) -> None:
         """Read from `txn` from now on."""
         self._txn = txn
+        self._scan_checks: dict[ColumnFamily, ScanCheck] = {}
         # Empty column families need no lookups: LOCK without open transactions, DEFAULT without long values.
         self._empty = [txn.stat(db)["entries"] == 0 for db in self._dbs]
         self._cursors = [txn.cursor(db) for db in self._dbs]
@@ -194,6 +198,20 @@ class LmdbReads:
         self, cf: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Pairs with start <= key < end (b"" as end: no bound), in key order or its reverse."""
+        if self._pages is None or reverse:
+            return self._scan(cf, start, end, reverse)
+        return self._checked_scan(self._pages, cf, start, end)
+
+    def _checked_scan(self, pages: Pages, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        try:
+            tree = Tree(*TREE.unpack(self._txn.get(database_name(cf))))
+            if cf not in self._scan_checks:
+                self._scan_checks[cf] = ScanCheck(pages, tree)
+            yield from self._scan_checks[cf].passing(self._scan(cf, start, end, False), start, end)
+        except (lmdb.Error, CorruptionError) as error:
+            raise self._failed(error) from None
+
+    def _scan(self, cf: ColumnFamily, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         ahead = self._ahead
         if cf is _LOCK or reverse:  # garbage collection reads the versions of scattered keys in reverse
             if ahead.is_running:

@@ -19,8 +19,9 @@ from typing import Final
 
 from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError
+from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, META_PAGES, TREE, OtherLayoutError, PageFile, Record, Tree
-from nokv.storage.lmdb_engine.reads import ABOVE_ALL_KEYS, database_name, unseal
+from nokv.storage.lmdb_engine.reads import database_name, unseal
 
 STEP_S: Final = 0.0005
 """Time after which a step ends."""
@@ -147,18 +148,14 @@ class _Walk:
                 leaf = self._file.leaf(number)
                 if has_numbers:
                     leaf = [(key[::-1], flags, value_bytes, value) for key, flags, value_bytes, value in leaf]
-                self._check_order(number, low, [record[0] for record in leaf], high)
+                self._file.check_order(number, low, [record[0] for record in leaf], high)
                 yield leaf
             else:
                 children = self._file.branch(number)
                 keys = [key[::-1] if has_numbers else key for key, _child in children[1:]]
-                self._check_order(number, low, keys, high)
+                self._file.check_order(number, low, keys, high)
                 parts = zip(children, pairwise([low, *keys, high]), strict=True)
                 waiting += reversed([(child, height - 1, *span) for (_key, child), span in parts if span[1] > after])
-
-    def _check_order(self, number: int, low: bytes, keys: list[bytes], high: bytes) -> None:
-        if keys and (keys[0] < low or any(key >= following for key, following in pairwise([*keys, high]))):
-            raise self._file.damage(f"the keys of page {number} are out of order, or do not belong there")
 
     def _check_record(self, cf: ColumnFamily | None, record: Record) -> None:
         key, flags, value_bytes, value = record

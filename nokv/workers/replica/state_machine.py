@@ -42,6 +42,7 @@ from nokv.proto.kv import (
     PrewriteRequest,
     ReadRequest,
     ResolveLockRequest,
+    ScanRequest,
     SequenceRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
@@ -131,6 +132,10 @@ class StateMachine(Protocol):
     def read(self, request: object) -> msgspec.Struct | None:
         """Evaluate a read. Returns a reply, a refusal, or None if the read cannot be answered yet."""
         ...
+
+
+class CheckedScan(ScanRequest, frozen=True):
+    """A scan that has arrived with low priority, as those of backups do. It has the time to check its pages."""
 
 
 class RegionStateMachine:
@@ -341,6 +346,9 @@ class RegionStateMachine:
         """See StateMachine. Only a lookup at LATEST may have no result."""
         assert isinstance(request, ReadRequest)
         try:
+            if type(request) is CheckedScan:
+                with self._engine.checking_scans():
+                    return self._read(request)
             return self._read(request)
         except CorruptionError as error:
             return self._findings.refusal(error, self.region)

@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, TREE, PageFile, Tree
+from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, PAGE, TREE, PageFile, Tree
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 TREE_PLACES: Final = ("leaf", "inner", "overflow", "free list")
@@ -63,6 +63,16 @@ def damage_page(path: Path, pages: list[int], way: str, earlier: bytes, random: 
         os.pwrite(file.fileno(), page, number * PAGE_BYTES)
         os.fdatasync(file.fileno())
     return place
+
+
+def hide_keys(data_file: Path, marker: bytes) -> None:
+    """Lower the number of keys in the leaves that contain `marker`, which no ordinary read notices."""
+    content = data_file.read_bytes()
+    with open(data_file, "r+b", buffering=0) as file:
+        for number in used_pages(data_file)["leaf"]:
+            if marker in (page := _page(content, number)):
+                fewer = PAGE.unpack_from(page)[2] - 2
+                os.pwrite(file.fileno(), fewer.to_bytes(2, "little"), number * PAGE_BYTES + PAGE.size - 4)
 
 
 def _page(content: bytes, number: int) -> bytes:

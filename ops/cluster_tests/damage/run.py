@@ -17,10 +17,10 @@ from random import Random
 from typing import Final, NamedTuple
 
 from msgspec import Struct
-from nokv.node.scrubs import ClusterScrub
 
 import nokv
 from nokv.node.admin import AdminError
+from nokv.node.scrubs import ClusterScrub
 from nokv.proto.region import PeerRole
 from nokv.storage.datadir import read_condition
 from nokv.storage.engine import CorruptionError

@@ -12,6 +12,7 @@ from nokv.proto.region import PeerRole
 from nokv.runtime.exit_codes import EXIT_DATA_DIR
 from nokv.storage.datadir import read_condition
 from nokv.testing.cluster import LocalCluster
+from ops.cluster_tests.damage.faults import hide_keys
 from tests.processes.waiting import settled, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(240)]
@@ -185,3 +186,15 @@ def test_a_single_node_serves_what_it_can_prove_and_makes_no_incomplete_backup(t
         cluster.start()
         assert cluster.node(1).exit_code(60.0) == EXIT_DATA_DIR
         assert not cluster.complaints()
+
+
+def test_a_backup_fails_if_a_leaf_of_the_only_replica_has_lost_keys(tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, regions=1, data_dir=tmp_path) as cluster:
+        fill_and_stop(cluster)
+        hide_keys(part_of(tmp_path, 1) / "lmdb" / "data.mdb", b"value0300")
+        assert "damaged" in backup_failure(tmp_path / "stopped", "--data-dir", str(tmp_path / "node-1"))
+
+        cluster.start()
+        cluster.wait_ready()
+
+        assert "damaged" in backup_failure(tmp_path / "running", "--url", cluster.url)

@@ -11,7 +11,7 @@ from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.lmdb_engine import tree_check
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.lmdb_engine.reader import LmdbReader
-from ops.cluster_tests.damage.faults import PAGE_BYTES, TREE_PLACES, WAYS, damage_page, used_pages
+from ops.cluster_tests.damage.faults import PAGE_BYTES, TREE_PLACES, WAYS, damage_page, hide_keys, used_pages
 
 WRITE = ColumnFamily.WRITE
 KEYS = [b"key-%05d" % number for number in range(400)]
@@ -105,6 +105,9 @@ def test_commits_and_compactions_between_the_steps_are_not_taken_for_damage(stor
                 engine.begin_compaction(keep_free_bytes=0)
                 while not engine.continue_compaction().is_ready:
                     assert engine.copy.failure is None
+            start = random.choice(KEYS)
+            with engine.checking_scans():
+                assert dict(engine.scan(WRITE, start, b"")) == {key: model[key] for key in model if key >= start}
             if random.random() < 0.5:
                 engine.checkpoint()
         assert step > 12
@@ -133,3 +136,13 @@ def test_after_repeated_crashes_only_the_findings_of_a_check_count_as_damage(sto
         assert not has_crashed_repeatedly(file.parent)
     with pytest.raises(CorruptionError, match=r"is damaged: page \d+ contains only zeros"):
         LmdbEngine(damaged)
+
+
+@pytest.mark.parametrize("position", [0, 150, -1])
+def test_a_copy_or_a_checking_scan_notices_a_leaf_that_has_lost_keys(stored, position):
+    file, model, _earlier = stored
+    hide_keys(file, list(model)[position])
+    with open_engine(file.parent) as engine, closing(engine.snapshot()) as snapshot, engine.checking_scans():
+        for reader in (snapshot, engine):
+            with pytest.raises(CorruptionError, match="some are missing"):
+                list(reader.scan(WRITE, b"", b""))

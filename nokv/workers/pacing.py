@@ -32,7 +32,7 @@ COPY_PER_REQUEST_TIME: Final = 1 / 3
 """Guaranteed time for snapshots and deletions, relative to the time for requests: a quarter of a saturated worker."""
 MOVE_SHARE: Final = 0.5
 """Share of a saturated worker for a move to another worker. The move relieves this worker, so it is urgent."""
-SCRUB_SHARE: Final = 0.04
+SCRUB_SHARE: Final = 0.08
 """Share of the time for a scrub while the node serves requests. No scrub is urgent (`python -m ops.bench.scrub`)."""
 SCRUB_SHARE_IDLE: Final = 0.5
 DISK_SHARE: Final = 0.5

@@ -106,7 +106,7 @@ ALLOWED: dict[str, frozenset[str]] = {
     "otel": frozenset({"client"}),
     "recipes": frozenset({"client", "proto", "runtime.backoff"}),
     "tables": frozenset({"access.rights", "client", "proto"}),
-    "node": OUTSIDE | {"storage.datadir", "storage.engine"},
+    "node": OUTSIDE | {"storage.crashes", "storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
     "gateway": frozenset(
         {"client", "proto", "access", "router.refusals", "runtime.backoff", "runtime.ports", "status"}

@@ -32,7 +32,7 @@ from nokv.status.answers import KEY_REFUSED, NOT_ASKED, Answers, Unasked, heard_
 from nokv.status.data_format import FormatState, format_state
 from nokv.status.holds import blocking_holds, described
 from nokv.status.problems import CAUSED_BY_NODE_DOWN, DISK_SLOW, PREVENTS_WRITES, REFUSES, UNHEARD, UNREACHABLE
-from nokv.status.scrub import ScrubAge, difference_problems, scrub_age
+from nokv.status.scrub import LOGS_DIFFER, ScrubAge, difference_problems, scrub_age
 from nokv.status.survival import Placements, Survival, assess_survival, placements_of
 
 
@@ -225,7 +225,9 @@ def assess_health(
     writing = [StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in impaired]
     survives = None
     if layout is not None and routes:
-        survives = assess_survival(layout, found.placements, (store.id for store in stores), writing)
+        stopped = {problem.store_id for _by, problem in reported if problem.kind == LOGS_DIFFER}
+        voting = [store_id for store_id in writing if store_id not in stopped]
+        survives = assess_survival(layout, found.placements, (store.id for store in stores), voting)
     health = _assess(rows, liveness, reported, routes, found, survives)
     is_raising = bool(routes) and is_being_raised([reply.node.formats for reply in statuses])
     return structs.replace(
@@ -309,7 +311,7 @@ def _assess(
     # `leaderless` includes the regions without a quorum.
     fail = no_control_leader or leaderless or (degraded and count_unhealthy(routes, sound).without_quorum)
     others_write = survives is not None and survives.has_majorities
-    fail = fail or (full and not others_write)
+    fail = fail or ((full or any(one.kind == LOGS_DIFFER for one in reports)) and not others_write)
     is_slow = any(one.kind == DISK_SLOW for one in reports) and not others_write
     faults.append("some writes fail" if fail else "writes are slow or fail" if is_slow else "writes OK")
     inferred = (problem for problem in problems if not _has_reported_cause(problem, reports))

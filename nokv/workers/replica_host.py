@@ -83,6 +83,8 @@ class ReplicaHost:
         self._clock_ms: Final = clock_ms
 
         self.replicas: Final[dict[RegionId, Replica]] = {}
+        self.compares_logs = False
+        """Whether a replica stops if its committed log differs from the leader's. The remedy needs SCRUB_FORMAT."""
         self.meter: Final = Meter()
         self.meter.set_slow_ms(config.log.slow_ms)
         self.tracker: Final = ChangeTracker(self.replicas)

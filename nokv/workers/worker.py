@@ -438,6 +438,10 @@ class Worker:
         if frame.kind in READ_KINDS or replica.proposals.has_gathered or replica.hibernating:
             host.touch(replica)  # otherwise the replica has nothing to do until the timestamp of the write arrives
 
+    def _learn_format(self, data_format: int) -> None:
+        self.admission.learn_format(data_format)
+        self.host.compares_logs = self.admission.data_format >= SCRUB_FORMAT
+
     def _refusal_for_damage(self, frame: Frame, footprint: Footprint) -> ErrorDetail | None:
         replica = self.host.replicas.get(RegionId(frame.region_id))
         if frame.kind in READ_KINDS or replica is None or not replica.leads:
@@ -545,7 +549,7 @@ class Worker:
             self.stores, self.stores_changed = _stores_decoder.decode(frame.body), True
             self._set_overrides(self.stores.settings)
             self.host.pacer.node_serving = self.stores.serving
-            self.admission.learn_format(self.stores.data_format)
+            self._learn_format(self.stores.data_format)
             self._follow_access()
             self.admission.degraded_disks = self.stores.degraded_disks
             self.host.leader_eviction.set_degraded_stores(self.stores.degraded_disks, self.store_id)
@@ -601,7 +605,7 @@ class Worker:
         self._hellos.clear()
         self._claim(assign.cluster_id, assign.store_id)
         self.stores, self.stores_changed = Stores(assign.stores, records=assign.records), True
-        self.admission.learn_format(assign.data_format)
+        self._learn_format(assign.data_format)
         self._set_overrides(assign.settings)
         self._follow_access()
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)

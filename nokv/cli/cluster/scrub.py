@@ -191,6 +191,11 @@ def replace(ctx: click.Context, region_id: int, store: int, source: int | None, 
         reach.need_nodes([store], timeout_ms=CALL_MS)
         region = _need_region(reach, region_id)
         _check_source(reach, region, store, source)
+        if not any(one.region_id == region.id for node in _nodes(reach) for one in node.differences):
+            warn(f"no difference is known in region {region_id}")
+    peer = region.peer_on(StoreId(store))
+    if peer is None or peer.role is PeerRole.LEARNER:  # as after an interrupted replacement
+        warn(f"node {store} has no voter of region {region_id}, and gets one")
     ask_to_continue(f"Delete the data of region {region_id} on node {store}?", yes=yes)
 
     def act(db: "Client", tell: Callable[[str], None]) -> Region:

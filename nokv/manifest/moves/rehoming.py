@@ -239,12 +239,13 @@ class Rehoming:
         """Make a complete and durable copy of a replica. The copy is not active yet."""
         log = begin_copy(target.engine, target.wal, region)
         records, size_bytes, sizes = 0, 0, SizeMap(target.engine)
-        for family, key, value in replica_records(source.engine, region):
-            target.engine.put(family, key, value)
-            records, size_bytes = records + 1, size_bytes + len(key) + len(value)
-            if target.engine.dirty_bytes() >= self._checkpoint_bytes:
-                sizes.cut_large(Budget(sys.maxsize))
-                target.engine.checkpoint()
+        with source.engine.checking_scans():
+            for family, key, value in replica_records(source.engine, region):
+                target.engine.put(family, key, value)
+                records, size_bytes = records + 1, size_bytes + len(key) + len(value)
+                if target.engine.dirty_bytes() >= self._checkpoint_bytes:
+                    sizes.cut_large(Budget(sys.maxsize))
+                    target.engine.checkpoint()
         site("rehome.copied")
         copy_log(RaftLog(source.wal, region.id), log)
         target.wal.flush()

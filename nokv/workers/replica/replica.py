@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from nokv.config import NodeConfig, lease_ms
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import GROUP_ZERO, LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
+from nokv.proto.ids import LATEST, Incarnation, LogIndex, PeerId, RegionId, StoreId, Term, Ts
 from nokv.proto.kv import UNISSUED_START_TS, GcRequest, LookupRequest, ReadMode
 from nokv.proto.raft import Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata
 from nokv.proto.region import PeerRole, Region, RegionState
@@ -114,6 +114,8 @@ class Host(Protocol):
     def replicas(self) -> Mapping[RegionId, "Replica"]: ...
     @property
     def meter(self) -> Meter: ...
+    @property
+    def compares_logs(self) -> bool: ...
     @property
     def tracker(self) -> ChangeTracker["Replica"]: ...
     @property
@@ -570,7 +572,7 @@ class Replica:
 
     def _finds_log_conflict(self, append: Message) -> bool:
         """Compare an append with the committed entries. Group 0 is exempt: a node cannot work without its replica."""
-        if append.term < self.term or self.state is State.RESTORING or self.region_id == GROUP_ZERO:
+        if append.term < self.term or self.state is State.RESTORING or not self._host.compares_logs:
             return False
         index = conflicting_index(self.log, self.commit, append)
         if index is not None:

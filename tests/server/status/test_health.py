@@ -218,3 +218,7 @@ def test_a_worker_that_stopped_because_of_damaged_data_is_named_with_its_remedy(
     (row,) = found.problems
     assert row.cause == "node 1: the data of worker 0 are damaged, so the process is stopped"
     assert "nokv-node decommission 1 --force" in row.remedy
+
+
+def test_writes_fail_if_the_majority_needs_a_replica_whose_log_differs() -> None:
+    assert health({3: (problem("logs-differ", 3),)}, down=(2,)).sentence.endswith("some writes fail")

@@ -13,10 +13,11 @@ CRASHES_MAX: Final = 2
 """The check reads the whole file while the worker is down, so a single crash is left to the scrub."""
 
 
-def record_crash(directory: Path) -> None:
-    """Count a crash of the process whose engine is in `directory`."""
+def record_crash(directory: Path, count: int = 1) -> None:
+    """Count a crash of the process whose engine is in `directory`. With CRASHES_MAX, the next process checks the
+    file."""
     with suppress(OSError), open(directory / CRASHES_FILE, "ab") as file:
-        file.truncate(file.tell() + 1)  # needs no space on a full disk
+        file.truncate(file.tell() + count)  # needs no space on a full disk
 
 
 def has_crashed_repeatedly(directory: Path) -> bool:

@@ -15,10 +15,10 @@ from nokv.router.curve import node_keys
 from nokv.runtime import exit_codes, process
 from nokv.runtime.clocks import boot_ms
 from nokv.status.process_status import worker_name
-from nokv.storage.crashes import record_crash
+from nokv.storage.crashes import CRASHES_MAX, has_crashed_repeatedly, record_crash
 from nokv.storage.damage import record_damage
 from nokv.storage.datadir import DataDirRefusedError, DirectoryKind, worker_directory
-from nokv.storage.engine import CorruptionError, InconsistentDataError, OtherVersionError, StorageError
+from nokv.storage.engine import CorruptionError, InconsistentDataError, OtherVersionError, OutOfSpaceError, StorageError
 from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
@@ -64,14 +64,20 @@ def run(config: NodeConfig, worker_id: WorkerId) -> int:
     part = Path(config.node.data_dir) / worker_directory(worker_id)
     order = settle_damage(config, worker_id, part)
     findings = load_findings(part)
+    checks_file = has_crashed_repeatedly(part / "lmdb")
     try:
         _serve(config, worker_id, findings)
     except CorruptionError as error:
         log.critical("%s", error)
         record_damage(part / "lmdb", str(error))
-        if isinstance(error, InconsistentDataError):
-            record_crash(part / "lmdb")  # like a crash, it proves nothing, but is a reason to check the file
+        if isinstance(error, InconsistentDataError) and not checks_file and not findings.is_damaged:
+            record_crash(part / "lmdb", CRASHES_MAX)  # like a crash, it proves nothing, but is a reason for a check
+            return exit_codes.EXIT_UNEXPECTED
         return findings.process_ends(error, order)
+    except StorageError as error:
+        if not isinstance(error, OtherVersionError | OutOfSpaceError):
+            record_crash(part / "lmdb")  # LMDB reports some damage as another failure
+        raise
     finally:
         findings.close()
     return exit_codes.EXIT_FINE

@@ -264,6 +264,7 @@ class LmdbEngine(LmdbReads):
         except BaseException as error:
             if isinstance(error, CorruptionError):
                 record_damage(self._path, str(error))
+            self._abort("the engine could not be opened")
             self._release()
             raise
 
@@ -570,9 +571,7 @@ class LmdbEngine(LmdbReads):
         if failure is not None:
             # The state of the disk is unknown, and a later sync might succeed although data are lost.
             self._closing.set()
-            txn = self._take(AssertionError("a checkpoint has failed"))
-            if not isinstance(txn, Closed):
-                self._thread.submit(txn.abort).result()
+            self._abort("a checkpoint has failed")
             raise failure
         self._free_old_file()
 
@@ -842,11 +841,14 @@ class LmdbEngine(LmdbReads):
 
     def _begin(self) -> Any:
         """Begin the next transaction and read the sizes of its trees."""
+        txn = None
         try:
             txn = self._env.begin(write=True, buffers=False)
             self._last_page = self._env.info()["last_pgno"]
             self._bound: PageBound = bound_of(self._env, txn, self._dbs)
         except lmdb.Error as error:
+            if txn is not None:
+                txn.abort()
             raise translate(error, "beginning a transaction") from error
         return txn
 
@@ -955,10 +957,14 @@ class LmdbEngine(LmdbReads):
             for snapshot in self._snapshots:
                 snapshot._end(AssertionError("the engine is closed"))
             self._snapshots.clear()
-            txn = self._take(AssertionError("the engine is closed"))
-            if not isinstance(txn, Closed):
-                self._thread.submit(txn.abort).result()
+            self._abort("the engine is closed")
             self._release()
+
+    def _abort(self, reason: str) -> None:
+        """End the open transaction in its own thread. Closing the environment would wait for it for ever."""
+        txn = self._take(AssertionError(reason))
+        if not isinstance(txn, Closed):
+            self._thread.submit(txn.abort).result()
 
     def _assert_open(self) -> None:
         txn = self._txn

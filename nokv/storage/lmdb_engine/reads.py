@@ -109,9 +109,12 @@ class LmdbReads:
         """Read from `txn` from now on."""
         self._txn = txn
         self._scan_checks: dict[ColumnFamily, ScanCheck] = {}
-        # Empty column families need no lookups: LOCK without open transactions, DEFAULT without long values.
-        self._empty = [txn.stat(db)["entries"] == 0 for db in self._dbs]
-        self._cursors = [txn.cursor(db) for db in self._dbs]
+        try:
+            # Empty column families need no lookups: LOCK without open transactions, DEFAULT without long values.
+            self._empty = [txn.stat(db)["entries"] == 0 for db in self._dbs]
+            self._cursors = [txn.cursor(db) for db in self._dbs]
+        except lmdb.Error as error:
+            raise translate(error, "reading") from error
 
     def _take(self, error: Exception) -> Any:
         """Return the transaction. Every later use of it through this object raises `error`."""

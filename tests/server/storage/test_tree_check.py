@@ -4,6 +4,7 @@ import shutil
 from contextlib import closing
 from random import Random
 
+import lmdb
 import pytest
 
 from nokv.storage.crashes import CRASHES_MAX, has_crashed_repeatedly, record_crash
@@ -146,3 +147,12 @@ def test_a_copy_or_a_checking_scan_notices_a_leaf_that_has_lost_keys(stored, pos
         for reader in (snapshot, engine):
             with pytest.raises(CorruptionError, match="some are missing"):
                 list(reader.scan(WRITE, b"", b""))
+
+
+def test_an_engine_that_fails_after_it_has_begun_its_transaction_does_not_hang(stored, monkeypatch):
+    def refuse(*_arguments):
+        raise lmdb.CorruptedError("root page")
+
+    monkeypatch.setattr("nokv.storage.lmdb_engine.engine.bound_of", refuse)
+    with pytest.raises(CorruptionError, match="root page"):
+        LmdbEngine(stored[0].parent)

@@ -232,18 +232,21 @@ class LmdbReads:
                 _place_before(cf, cursor, end) if reverse else _find(cf, cursor, start) and cursor.set_range(start)
             ):
                 return
+            seeds = _SEEDS[cf]
             last = ABOVE_ALL_KEYS if reverse else b""
             for key, stored in cursor.iterprev() if reverse else cursor.iternext():
-                value = unseal(cf, key, stored)
+                key_bytes = len(key)  # `unseal` is inlined: case `scan` of the benchmarks
+                if key_bytes > ENGINE_KEY_BYTES_MAX or extend(extend(seeds[key_bytes], key), stored) != _RESIDUE:
+                    _refuse(cf, key, stored)
                 if key >= last if reverse else key <= last:
                     raise _misplaced(cf, key)
                 if key < start if reverse else end and key >= end:
                     return
                 ahead.last_key = last = key
-                ahead.bytes_left -= len(key) + len(stored)
+                ahead.bytes_left -= key_bytes + len(stored)
                 if ahead.bytes_left < 0:
                     ahead.step()
-                yield key, value
+                yield key, stored[:-CHECKSUM_BYTES]
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
 

@@ -32,7 +32,8 @@ _IS_TREE: Final = 2  # the flag of a node in the main database
 
 def check_in_use(path: Path, state: Callable[[], tuple[int, object]]) -> Generator[None]:
     """See Engine.check_file. `state` returns the open file, and something that changes with each commit."""
-    positions: dict[ColumnFamily | None, bytes] = dict.fromkeys([None, *ColumnFamily], b"")
+    # The free pages come last: a commit that replaces a page with a damaged number puts that number among them.
+    positions: dict[ColumnFamily | None, bytes] = dict.fromkeys([*ColumnFamily, None], b"")
     with suppress(OtherLayoutError):  # the comparison of the replicas still reads all records
         while positions:
             fd, _commit = seen = state()

@@ -137,16 +137,22 @@ class History(Struct, frozen=True, omit_defaults=True):
         return releases
 
     def before_upgrade(self, own: StoredType) -> StoredType | None:
-        """The type that the same release has stored with NoKV 0.5, which describes types in other words."""
-        alike = [one for one in self.types if own.has_paths_of(one)]
-        upgraded = [one for one in alike if one.root]
-        if not own.root or (upgraded and upgraded[0].fields != own.fields):
-            return None  # another release has succeeded the release of 0.5
+        """The type that the same release has stored with NoKV 0.5, which describes types in other words.
+
+        Only the first release that fits such a type continues it. Later ones are new releases.
+        """
+        if not own.root:
+            return None
 
         def equal_fields(stored: StoredType) -> int:
             return sum(field == own.fields[path] for path, field in stored.fields.items())
 
-        return max((one for one in alike if not one.root), key=equal_fields, default=None)
+        alike = [one for one in self.types if not one.root and own.has_paths_of(one)]
+        former = max(alike, key=equal_fields, default=None)
+        if former is None:
+            return None
+        successor = next((one for one in self.types if one.root and one.has_paths_of(former)), own)
+        return former if successor.fields == own.fields else None
 
     def position(self, own: StoredType) -> int | None:
         """The position of a type in `types`."""

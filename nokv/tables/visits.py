@@ -27,8 +27,17 @@ Update = Callable[[R], R | None]
 """The function of an `update`."""
 
 
-nested_puts: Final[ContextVar[dict[bytes, object] | None]] = ContextVar("nokv_nested_puts", default=None)
-"""While the function of a table's `update` runs: the last object that it has written for each stored key."""
+class NestedWrites:
+    """What the function of a table's `update` has written, by stored keys."""
+
+    def __init__(self) -> None:
+        self.objects: Final[dict[bytes, object]] = {}
+        """The last object that it has passed for each record."""
+        self.updated: Final[set[bytes]] = set()
+        """The records for which it has called `update` too."""
+
+
+nested_writes: Final[ContextVar[NestedWrites | None]] = ContextVar("nokv_nested_writes", default=None)
 
 
 class Iteration:
@@ -127,21 +136,25 @@ def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record:
 def changed_in(tx: TxnContent, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes) -> NewRecord[R]:
     """Like `changed`, for a function that may itself write the stored record `raw` in the same transaction."""
     key = schema.layout.records + primary
-    written: dict[bytes, object] = {}
-    token = nested_puts.set(written)
+    if (outer := nested_writes.get()) is not None:
+        outer.updated.add(key)
+    nested = NestedWrites()
+    token = nested_writes.set(nested)
     try:
         new = changed(schema, function, primary, schema.records.decoded(primary, raw).typed)
     finally:
-        nested_puts.reset(token)
+        nested_writes.reset(token)
     own = tx.writes.written(key)
     if own is not None and value_of(own) != raw:
-        continues_write = value_of(own) is not None and written.get(key) is new.given
+        continues_write = value_of(own) is not None and nested.objects.get(key) is new.given
         if not continues_write:
-            _check_own_write(schema, raw, value_of(own), new)
+            _check_own_write(schema, raw, value_of(own), new, is_update=key in nested.updated)
     return new
 
 
-def _check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R]) -> None:
+def _check_own_write(
+    schema: Schema[Any, R], read: bytes, written: bytes | None, new: NewRecord[R], *, is_update: bool
+) -> None:
     """Judge an `update` whose function has itself replaced the stored record `read` by `written`.
 
     Raises:
@@ -155,13 +168,19 @@ def _check_own_write(schema: Schema[Any, R], read: bytes, written: bytes | None,
     record = f"{shown(new.primary)!r:.80} of {subject(schema.layout.name)}"
     fault = f"the function of update has itself written the record {record}"
     result = new.body if form is None else form.decode(new.body)
-    if written is None or _undoes(document(read), document(written), result):
+    if written is None or _undoes(document(read), document(written), result, is_update):
         raise UsageError(f"{fault}, and its result would undo that: write it before or after the update")
     log.warning("%s: if both changes are meant to add up, write it before or after the update", fault)
 
 
-def _undoes(before: object, written: object, result: object) -> bool:
-    """Whether a document `result` lacks a change that leads from `before` to `written`."""
+def _undoes(before: object, written: object, result: object, is_update: bool) -> bool:
+    """Whether a document `result` loses a change that leads from `before` to `written`.
+
+    A third value may replace that of a put, as any later put does. But two updates of the same value lose one of them.
+    """
     if isinstance(before, dict) and isinstance(written, dict) and isinstance(result, dict):
-        return any(_undoes(*(one.get(key, UNSET) for one in (before, written, result))) for key in before | written)
-    return written not in (before, result)
+        return any(
+            _undoes(before.get(key, UNSET), written.get(key, UNSET), result.get(key, UNSET), is_update)
+            for key in before | written
+        )
+    return written not in (before, result) and (is_update or result == before)

@@ -207,6 +207,23 @@ def test_the_update_of_one_record_does_not_undo_a_write_of_its_function(db, user
         users.on(tx).update(1, lambda user: write(users.on(tx)) and replace(user, city="Rome"))
 
 
+def test_the_result_of_an_update_may_replace_a_value_that_its_function_has_put(db, users, caplog):
+    def travel(user):
+        users.on(tx).put(replace(user, city="Bern"))
+        return replace(user, city="Rome")
+
+    with db.begin() as tx:
+        users.on(tx).update(1, travel)
+
+    assert users.get(1).city == "Rome"
+    assert "has itself written" in caplog.text
+
+
+def test_two_nested_updates_of_one_value_do_not_lose_one_of_them(db, users):
+    with db.begin() as tx, pytest.raises(nokv.UsageError, match="would undo"):
+        users.on(tx).update(1, lambda user: users.on(tx).update(1, older) and replace(user, age=user.age + 7))
+
+
 def test_the_function_of_an_update_may_build_on_its_own_write(db, users):
     with db.begin() as tx:
         users.on(tx).update(1, lambda _: replace(users.on(tx).update(1, older), city="Rome"))
@@ -415,7 +432,18 @@ def test_an_index_that_waits_for_a_migration_selects_each_record_once(db: Memory
     assert [user.age for user in old.scan()] == [*range(10), *range(110, 150)]
 
 
-@pytest.mark.parametrize("source", [lambda buffer: buffer, iter], ids=["list", "iterator"])
+class ProgressBar:
+    def __init__(self, items):
+        self.items = items
+
+    def __len__(self):
+        return len(self.items)
+
+    def __iter__(self):
+        yield from self.items
+
+
+@pytest.mark.parametrize("source", [lambda buffer: buffer, iter, ProgressBar], ids=["list", "iterator", "wrapper"])
 async def test_put_many_stores_the_records_that_its_source_had_at_the_call(source: Callable[..., Any]) -> None:
     buffer = [{"id": number} for number in range(1500)]
     async with AsyncMemoryClient() as db:
@@ -453,10 +481,9 @@ async def test_put_many_stores_each_state_of_a_refilled_object(source):
         assert await table.find("square").all() == [row.copy() for row in Refilled()]
 
 
-@pytest.mark.parametrize(
-    ("wrap", "pauses", "has_paused"), [(iter, None, False), (iter, True, True), (None, None, True)]
-)
-async def test_other_tasks_run_while_put_many_reads_a_sized_source_or_on_request(wrap, pauses, has_paused):
+@pytest.mark.parametrize("wrap", [iter, None])
+@pytest.mark.parametrize("pauses", [False, True])
+async def test_other_tasks_run_while_put_many_reads_its_source_only_on_request(wrap, pauses):
     ticks, seen = [], []
 
     class Watched(Refilled):
@@ -470,7 +497,7 @@ async def test_other_tasks_run_while_put_many_reads_a_sized_source_or_on_request
         await table.create()
         await table.put_many(wrap(Watched()) if wrap else Watched(), pauses=pauses)
 
-    assert seen == [has_paused]
+    assert seen == [pauses]
 
 
 def test_the_function_of_an_update_may_change_the_object_that_it_has_written(db):

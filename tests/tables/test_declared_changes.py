@@ -363,6 +363,19 @@ def test_a_service_that_upgrades_nokv_retires_no_later_service(db):
             warehouse.update(1, count_more)
 
 
+def test_a_release_may_remove_a_field_of_a_class_that_0_5_has_not_described(db):
+    orders(db, ("price", int, 0)).put({"id": 1, "lines": [{"count": 1, "price": 250}]})
+    fields = json.loads(db.get(b"_table/t/H"))["types"][0]["fields"]
+    as_of_0_5 = {"version": 1, "fields": {path: one for path, one in fields.items() if "." not in path}}
+    db.put(b"_table/t/H", json.dumps({"types": [as_of_0_5], "is_complete": True}).encode())
+    orders(db, ("price", int, 0))
+
+    without_price = orders(db)
+    without_price.migrate()
+
+    assert without_price.update(1, count_more).lines[0].count == 2
+
+
 def test_the_fields_of_a_named_tuple_may_get_new_names_but_keep_their_types_and_order(db):
     def release(**fields):
         return declared(db, record(("route", list[NamedTuple("Point", list(fields.items()))])))

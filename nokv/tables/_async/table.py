@@ -4,7 +4,7 @@ On a client, each write is a transaction of its own, which is repeated after a c
 part of this transaction.
 """
 
-from collections.abc import Callable, Iterable, Mapping, MutableSequence, MutableSet, Sequence, Sized, ValuesView
+from collections.abc import Callable, Iterable, Mapping, MutableSequence, MutableSet, Sequence, ValuesView
 from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
@@ -38,7 +38,7 @@ from nokv.tables.definition import IndexState, checked_name
 from nokv.tables.errors import RecordError, TableError
 from nokv.tables.indexes import Index
 from nokv.tables.placement import RecordPlace
-from nokv.tables.records.codec import NewRecord
+from nokv.tables.records.codec import Captured, NewRecord
 from nokv.tables.records.versions import Migrations
 from nokv.tables.releases.declaration import check_enforced
 from nokv.tables.results import BuildProgress, CheckReport, TableJob, TablePlan
@@ -48,8 +48,8 @@ from nokv.tables.visits import changed_in, checked_function
 K = TypeVar("K")
 R = TypeVar("R")
 
-CONTAINERS: Final[tuple[type, ...]] = (list, MutableSequence, MutableSet, ValuesView)
-"""Sources that hold their records, and that another task may change. A write copies them before it pauses."""
+CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, MutableSet, ValuesView)
+"""Sources that hold their records."""
 
 
 @observed("_target", lambda self, call: ("table", self.name, call), on=None, find=None, scan=None, watch=None)
@@ -400,14 +400,14 @@ class AsyncTable(AsyncView, Generic[K, R]):
         """Like `put`, but raises UniqueError if a record has the same primary key."""
         await self._write([record], (), ttl, "insert")
 
-    async def put_many(self, records: Iterable[R], *, ttl: float | None = None, pauses: bool | None = None) -> None:
+    async def put_many(self, records: Iterable[R], *, ttl: float | None = None, pauses: bool = False) -> None:
         """Put all records or none; see `put`. They may exchange their unique values.
 
         Records and entries together must not exceed the limits of a transaction (`limits.commit_keys_max`).
 
         Args:
-            pauses: whether other tasks of the event loop run while the call reads `records`. They must not change the
-                data behind a generator or a wrapper meanwhile. None: only if `records` has a length.
+            pauses: whether other tasks of the event loop also run while the call reads a generator or a wrapper. They
+                must not change the data behind it meanwhile.
         """
         await self._write(records, (), ttl, pauses=pauses)
 
@@ -479,7 +479,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         ttl: float | None,
         mode: Mode = "put",
         *,
-        pauses: bool | None = False,
+        pauses: bool = False,
     ) -> int:
         checked_ttl(ttl)
         schema = self._schema
@@ -498,16 +498,24 @@ class AsyncTable(AsyncView, Generic[K, R]):
             lambda tx: write(tx, schema, puts, deletes, ttl, mode, guess="expect" if tx.attempt == 1 else "never")
         )
 
-    async def _encoded(self, records: Iterable[R], *, pauses: bool | None) -> dict[bytes, NewRecord[R]]:
-        """The records by their encoded primary keys. Each is encoded at once, as the source may refill one object."""
+    async def _encoded(self, records: Iterable[R], *, pauses: bool) -> dict[bytes, NewRecord[R]]:
+        """The records by their encoded primary keys.
+
+        Other tasks may change the source during a pause, so it is read first. Only a container can simply be copied:
+        another source may refill one object.
+        """
+        codec = self._schema.records
+        captured: Iterable[Captured[R]]
         if isinstance(records, CONTAINERS):
-            records = tuple(records)
-        if pauses is None:
-            pauses = isinstance(records, Sized)
+            captured = map(codec.captured, tuple(records))
+        elif pauses:
+            captured = map(codec.captured, records)
+        else:
+            captured = list(map(codec.captured, records))
         puts = {}
-        for count, record in enumerate(map(self._schema.records.encoded, records), 1):
+        for count, record in enumerate(map(codec.completed, captured), 1):
             puts[record.primary] = record
-            if pauses and not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
+            if not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
                 await self._target._net.sleep(0)
         return puts
 

@@ -23,7 +23,7 @@ from nokv.tables.indexes import Indexer
 from nokv.tables.records.codec import NewRecord
 from nokv.tables.records.unknown_fields import ErasingError
 from nokv.tables.schema import Schema
-from nokv.tables.visits import nested_puts
+from nokv.tables.visits import nested_writes
 
 R = TypeVar("R")
 
@@ -123,8 +123,8 @@ def write(
     if locks:
         tx.lock(*locks)
     _write_with(tx, writes, keys, expiries)
-    if (nested := nested_puts.get()) is not None:
-        nested.update({layout.records + primary: record.given for primary, record in puts.items()})
+    if (nested := nested_writes.get()) is not None:
+        nested.objects.update({layout.records + primary: record.given for primary, record in puts.items()})
     if guess == "assume":
         repair = partial(_repair, tx, plan, keys, expiries)
         tx.assumptions.append(Assumption(stored, writes.keys() - keys.keys(), repair))

@@ -30,6 +30,9 @@ R = TypeVar("R")
 Pinned = Sequence[tuple[list[str], dict[int, Any]]]
 """The path and the defaults of each field that every write stores; see `History.pinned`."""
 
+Captured = tuple[R, Any, bytes, R]
+"""An object of the program, its primary key and its bytes at one moment, and the object decoded from these bytes."""
+
 NO_HISTORY: Final = History()
 LOGGED_FIELDS_MAX: Final = 100
 """Kept or erased fields that a table logs. Their paths may contain keys of dicts, whose number has no limit."""
@@ -162,10 +165,18 @@ class RecordCodec(Generic[K, R]):
 
     def encoded(self, record: R) -> NewRecord[R]:
         """A record for `to_store`. Raises TypeError, or CodecError if the codec does not keep its primary key."""
+        return self.completed(self.captured(record))
+
+    def captured(self, record: R) -> Captured[R]:
+        """The part of `encoded` after which the program may change its object."""
         body, stored = self._round_trip(record)
         # A codec may accept another type, such as a dict for a Struct, whose fields cannot be compared.
         given = record if isinstance(record, type(stored)) else stored
-        given_key = self.key_of(given)
+        return given, self.key_of(given), body, stored
+
+    def completed(self, captured: Captured[R]) -> NewRecord[R]:
+        """The rest of `encoded`."""
+        given, given_key, body, stored = captured
         key = self.key_of(stored)
         if not values.are_same([(given_key,)], [(key,)]):
             raise CodecError(f"{subject(self._layout.name)}, primary key: {not_kept(given_key, key)}")

@@ -114,7 +114,9 @@ def lookup(
             continue  # only the region of a lock reports it, because that hurries its cleanup
         if found.passed_ts:
             continue
-        values[key], changed_ts = found.value, max(changed_ts, found.commit_ts or LATEST)
+        values[key] = found.value
+        if not 0 < found.commit_ts <= changed_ts:
+            changed_ts = found.commit_ts or LATEST
         size_bytes += len(key) + len(found.value or b"")
         if found.expire_ms:
             expiries[key] = found.expire_ms

@@ -16,15 +16,16 @@ expiry, the client reads again at the timestamp (nokv.client). Only reads of key
 from collections.abc import Sequence
 from typing import Final
 
-from nokv.mvcc.key_state import locked_error, seek_commit, value_at
-from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock
+from nokv.mvcc.key_state import locked_error, value_at
+from nokv.mvcc.records import NO_TS, LockRecord, WriteKind, decode_lock, permanent_short_value
 from nokv.proto.errors import KeyIsLocked, LimitExceeded
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import BatchGetReply, GetReply
 from nokv.storage.engine import ColumnFamily, Reader
-from nokv.storage.keys import encode_key
+from nokv.storage.keys import decode_ts, encode_key, encode_ts
 
 _LOCK: Final = ColumnFamily.LOCK
+_WRITE: Final = ColumnFamily.WRITE
 
 
 def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
@@ -37,7 +38,13 @@ def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
             return locked_error(key, lock)
         if ts == LATEST and lock.kind is not WriteKind.LOCK:
             passed_ts = lock.start_ts
-    commit_ts, value, expire_ms = value_at(reader, encoded, seek_commit(reader, encoded, ts), ts)
+    # `seek_commit` and the usual case of `value_at` are inlined: case `get-many` of the benchmarks
+    commit = reader.seek(_WRITE, encoded if ts == LATEST else encoded + encode_ts(ts))
+    if commit is None or not commit[0].startswith(encoded):
+        return GetReply(None, NO_TS, 0, passed_ts)
+    if (value := permanent_short_value(commit[1])) is not None:
+        return GetReply(value, decode_ts(commit[0]), 0, passed_ts)
+    commit_ts, value, expire_ms = value_at(reader, encoded, commit, ts)
     return GetReply(None, NO_TS, 0, passed_ts) if value is None else GetReply(value, commit_ts, expire_ms, passed_ts)
 
 

@@ -18,6 +18,8 @@ TARGET_PART: Final = 1 / 24
 """The part of its timeout that a begun call should take."""
 SLOW_PART: Final = 2 * TARGET_PART
 """Answers are slow if they take this part of the time of their calls."""
+QUICK_PART: Final = SLOW_PART / 8
+"""Answers are quick below this part. More quick answers then tell nothing new."""
 SMOOTHING: Final = 1 / 16
 """The weight of one answer in the record of recent calls."""
 
@@ -75,6 +77,8 @@ class Congestion:
     """
 
     def __init__(self) -> None:
+        self.is_quiet = True
+        """Whether the recent answers were quick, and no timeout counts."""
         self._used_part = 0.0
         self._lost_places = 0.0
 
@@ -88,6 +92,7 @@ class Congestion:
         self._used_part += SMOOTHING * (used_part - self._used_part)
         if self._lost_places > 0:
             self._lost_places -= SMOOTHING * places
+        self.is_quiet = self._used_part < QUICK_PART and self._lost_places <= 0
 
     def add_timeout(self, places: int) -> bool:
         """Record a call that has timed out. Returns whether the window must restart."""

@@ -141,17 +141,19 @@ class LmdbReads:
         if self._empty[cf]:
             return None
         try:
-            if cf is not _LOCK and ahead.cold_checks and not ahead.is_on:
+            if cf is _LOCK:  # most keys have no lock, so the proof comes first
+                found = _find(cf, self._cursors[cf], key)
+                return found[1] if found is not None and found[0] == key else None
+            if ahead.cold_checks and not ahead.is_on:
                 self._prefetch(cf, key)
             stored = self._txn.get(key, None, self._dbs[cf])
             if stored is None:
                 if _find_key(cf, self._cursors[cf], key) == key:
                     raise _misplaced(cf, key)
                 return None
-            if cf is not _LOCK:
-                ahead.bytes_left -= (size_bytes := len(stored))
-                if size_bytes >= LONG_VALUE_BYTES:
-                    ahead.check()
+            ahead.bytes_left -= (size_bytes := len(stored))
+            if size_bytes >= LONG_VALUE_BYTES:
+                ahead.check()
             return unseal(cf, key, stored)
         except (lmdb.Error, CorruptionError) as error:
             raise self._failed(error) from None
@@ -228,15 +230,13 @@ class LmdbReads:
             return
         try:
             cursor = self._txn.cursor(self._dbs[cf])
-            if not (
-                _place_before(cf, cursor, end) if reverse else _find(cf, cursor, start) and cursor.set_range(start)
-            ):
+            if not (_place_before(cf, cursor, end) if reverse else _place_at(cf, cursor, start)):
                 return
             seeds = _SEEDS[cf]
             last = ABOVE_ALL_KEYS if reverse else b""
             for key, stored in cursor.iterprev() if reverse else cursor.iternext():
                 key_bytes = len(key)  # `unseal` is inlined: case `scan` of the benchmarks
-                if key_bytes > ENGINE_KEY_BYTES_MAX or extend(extend(seeds[key_bytes], key), stored) != _RESIDUE:
+                if key_bytes > ENGINE_KEY_BYTES_MAX or extend(seeds[key_bytes], key + stored) != _RESIDUE:
                     _refuse(cf, key, stored)
                 if key >= last if reverse else key <= last:
                     raise _misplaced(cf, key)
@@ -285,6 +285,20 @@ def _find_key(cf: ColumnFamily, cursor: Any, key: bytes) -> bytes | None:
     if (above is not None and above < key) or (has_below and cursor.key() >= key):
         raise _misplaced(cf, key)
     return above
+
+
+def _place_at(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
+    """Put the cursor on the first key >= `key`, proved by the record before it. False if there is none. The caller
+    checks the record at the cursor."""
+    placed: bool = cursor.set_range(key)
+    if placed and cursor.key() < key:
+        raise _misplaced(cf, key)
+    if not (cursor.prev() if placed else cursor.last()):
+        return placed and cursor.set_range(key)
+    below, stored = cursor.item()
+    if len(below) > ENGINE_KEY_BYTES_MAX or extend(_SEEDS[cf][len(below)], below + stored) != _RESIDUE or below >= key:
+        _refuse(cf, below, stored)
+    return placed and cursor.next()
 
 
 def _place_before(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:

@@ -298,7 +298,7 @@ def _assess(
         faults.append(f"{leaderless} regions without a leader")
     if leaderless:
         problems.append(_leaderless(leaderless, no_quorum, is_certain=is_certain))
-    ready = not faults and not any(problem.kind == GATEWAY_DOWN for _by, problem in reported)
+    ready = not faults and not any(problem.kind in (GATEWAY_DOWN, LOGS_DIFFER) for _by, problem in reported)
     reports = combine_reports(reported, {row.store_id: row.up_ms for row in rows if row.answers})
     faults += [problem.cause for problem in reports[:REPORTS_MAX]]
     if len(reports) > REPORTS_MAX:

@@ -23,7 +23,7 @@ from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
 from nokv.workers.damage.findings import Findings
-from nokv.workers.damage.process import AsideFiles, load_findings, settle_damage
+from nokv.workers.damage.process import AsideFiles, load_findings, settle_damage, with_repair_hint
 from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor
@@ -68,7 +68,7 @@ def run(config: NodeConfig, worker_id: WorkerId) -> int:
     try:
         _serve(config, worker_id, findings)
     except CorruptionError as error:
-        log.critical("%s", error)
+        log.critical("%s", with_repair_hint(str(error)))
         record_damage(part / "lmdb", str(error))
         if isinstance(error, InconsistentDataError) and not checks_file and not findings.is_damaged:
             record_crash(part / "lmdb", CRASHES_MAX)  # like a crash, it proves nothing, but is a reason for a check

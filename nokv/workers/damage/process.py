@@ -14,6 +14,7 @@ from nokv.proto.placement.repairs import Action, DamageReport
 from nokv.runtime.clocks import boot_ms
 from nokv.storage import datadir
 from nokv.storage.damage import forget_damage
+from nokv.storage.engine import REJOIN_REMEDY
 from nokv.storage.worker_files import ASIDE, aside_bytes, delete_aside, replace_files
 from nokv.workers.damage.findings import Findings
 from nokv.workers.damage.quarantine import REPORT_MS, Quarantine
@@ -32,6 +33,11 @@ def _save(part: Path, condition: datadir.Condition) -> None:
     forget_damage(part / "lmdb")
 
 
+def with_repair_hint(finding: str) -> str:
+    """A finding for the log of a worker, whose cluster may make the remedy unnecessary."""
+    return finding.replace(REJOIN_REMEDY, f"unless nokv-node status shows a repair, {REJOIN_REMEDY}")
+
+
 def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action | None:
     """Wait until the worker may open its files, and replace them first if the manifest says so. Returns the manifest's
     order, or None if the files have no known damage.
@@ -47,7 +53,8 @@ def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action
     node = datadir.inspect(part.parent, datadir.DirectoryKind.NODE)
     if node is not None and node.cluster_id:
         directory.claim(node.cluster_id, node.store_id)
-    log.error("%s has damaged data, and stays closed until the repair is decided: %s", part, condition.finding)
+    finding = with_repair_hint(condition.finding)
+    log.error("%s has damaged data, and stays closed until the repair is decided: %s", part, finding)
     action = Action.REPLACE if condition.is_replacing else _wait_for_order(config, worker_id, part)
     if displaced := directory.displaced():
         raise datadir.MissingDataError(part, displaced)

@@ -222,3 +222,7 @@ def test_a_worker_that_stopped_because_of_damaged_data_is_named_with_its_remedy(
 
 def test_writes_fail_if_the_majority_needs_a_replica_whose_log_differs() -> None:
     assert health({3: (problem("logs-differ", 3),)}, down=(2,)).sentence.endswith("some writes fail")
+
+
+def test_a_cluster_with_a_stopped_replica_is_not_ready_for_the_next_restart():
+    assert not health({3: (problem("logs-differ", 3),)}).ready

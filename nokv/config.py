@@ -115,6 +115,12 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     hold_data_format: bool = False
     """Keep the data format of an upgraded cluster until `nokv-node ctl data-format --raise`, so that nodes can go back
     to the old version. Calls that need a higher format fail meanwhile. false: the first such call raises the format."""
+    memory_bytes: int = 0
+    """Memory that all processes of the node may use together. It determines the default of `node.buffer_bytes`. 0: the
+    limit of the node's cgroup at its start, if there is one."""
+    buffer_bytes: int = 64 * MIB
+    """Memory of each worker for large writes in progress, and of each router for unread replies. Beyond it, large calls
+    wait. With little memory the default is lower, down to 16 MiB, and so are those of caches and checkpoints."""
 
 
 class LabelsSection(Struct, frozen=True, forbid_unknown_fields=True):
@@ -792,6 +798,7 @@ _ZERO_ALLOWED: Final = frozenset(
     {
         "node.workers",
         "node.routers",
+        "node.memory_bytes",
         "router.io_threads",
         "router.timestamp_interval_ms",
         "raft.hibernate_ticks",

@@ -184,6 +184,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("split-pauses", "--splits", "5", *seed),
             ("idle-cost", "--regions", "200", "--settle", "5", "--seconds", "15"),
             ("steady", "--minutes", "1", "--delivered", "0"),
+            ("memory", "--data-factor", "0.3"),
             ("hot-region", "--seconds", "200"),
             ("growth", *SMALL_GROWTH, "--timeout-s=30", "--p99-ratio=0"),
             ("disk-space", "--megabytes", "200", "--deletion", rng.choice(("random", "range", "expiry")), *NO_LIMIT),

@@ -53,7 +53,7 @@ def batch_get(
 ) -> BatchGetReply | KeyIsLocked | LimitExceeded:
     """Values of `keys` at `ts`, in the same order. The first blocking lock refuses the whole request.
 
-    Returns LimitExceeded if the values together are longer than `bytes_max`.
+    Returns LimitExceeded if the values of several keys together are longer than `bytes_max`.
     """
     values: list[bytes | None] = []
     expires: list[int] = []
@@ -67,7 +67,7 @@ def batch_get(
         expires.append(answer.expire_ms)
         passed.append(answer.passed_ts)
         size += len(answer.value or b"")
-        if size > bytes_max:
+        if size > bytes_max and len(keys) > 1:
             return LimitExceeded("batch_get_bytes_max", bytes_max, size)
     return BatchGetReply(
         tuple(values), tuple(expires) if ts != LATEST or any(expires) else (), tuple(passed) if any(passed) else ()

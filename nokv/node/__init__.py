@@ -8,7 +8,8 @@ nothing from here.
 `nokv-node start` calls `start.start`. In order:
 
     settings.py     merges defaults, topology file, configuration file, environment and flags into one configuration
-    pinning.py      assigns CPUs to workers, within the limits of the node's cgroups
+    pinning.py      assigns CPUs to workers, within the limits of the node's cgroups (cgroups.py)
+    memory.py       fits the sizes of buffers to the memory limit
     startup/        checks addresses and data, joins a running cluster, moves regions if the number of workers changed
     rundir.py       creates the run directory with sockets, pid file and effective configuration
     supervision/    starts the processes and restarts them when they end; drains and stops them on a signal

@@ -13,12 +13,11 @@ A plan contains only CPUs that this process may use, and a note that says what w
 """
 
 import os
-import re
 import socket
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from math import ceil
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from types import TracebackType
 from typing import Final
 
@@ -26,10 +25,9 @@ import msgspec
 from msgspec import Struct
 
 from nokv.config import ConfigError, parse_cpu_list
+from nokv.node.cgroups import PROC_SELF, directories, read_kernel_file
 
 SYSFS: Final = Path("/sys/devices/system")
-PROC_SELF: Final = Path("/proc/self")
-_ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 
 
 # ---- pinning the workers of a node ----------------------------------------------------------------------------------
@@ -262,14 +260,6 @@ def _read_cpu_list(path: Path) -> tuple[int, ...]:
         return ()
 
 
-def read_kernel_file(path: str | Path) -> str:
-    """The stripped text of a file such as those in /proc and /sys; "" if it cannot be read."""
-    try:
-        return Path(path).read_text().strip()
-    except OSError:
-        return ""
-
-
 def read_quota(process: Path = PROC_SELF) -> float | None:
     """The quota of a process, in CPUs; None: no limit, or it cannot be read. `process`: its directory in /proc.
 
@@ -277,7 +267,7 @@ def read_quota(process: Path = PROC_SELF) -> float | None:
     and for each of its parents: a container, its pod, a systemd slice. The lowest quota applies. Both versions of
     cgroups are read, because some machines use both.
     """
-    found = [quota for directory in _cgroup_directories(process) if (quota := _quota_of(directory)) is not None]
+    found = [quota for directory in directories(process, "cpu") if (quota := _quota_of(directory)) is not None]
     return min(found, default=None)
 
 
@@ -295,35 +285,3 @@ def _quota_of(directory: Path) -> float | None:
         return parse_quota(text)
     quota, period = (read_kernel_file(directory / name) for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
     return parse_quota(f"{quota} {period}")
-
-
-def _cgroup_directories(process: Path) -> Iterator[Path]:
-    """The directories of the process's cgroup and of all parents that can be seen, for each version."""
-    try:
-        memberships = (process / "cgroup").read_text().splitlines()
-        mounts = (process / "mountinfo").read_text().splitlines()
-    except OSError:
-        return
-    for mount in mounts:
-        # 36 27 0:32 ROOT MOUNT_POINT rw,relatime shared:1 - TYPE SOURCE OPTIONS, see proc(5)
-        place, _, kind = mount.partition(" - ")
-        root, point = (_ESCAPED.sub(lambda code: chr(int(code[1], 8)), text) for text in place.split()[3:5])
-        version, _source, options = kind.split(" ", 2)
-        for membership in memberships:
-            _number, controllers, path = membership.split(":", 2)
-            if version == "cgroup2":
-                belongs = not controllers
-            else:
-                belongs = version == "cgroup" and "cpu" in controllers.split(",") and "cpu" in options.split(",")
-            if belongs:
-                yield from _upwards(PurePosixPath(root), Path(point), PurePosixPath(path))
-
-
-def _upwards(root: PurePosixPath, point: Path, path: PurePosixPath) -> Iterator[Path]:
-    """The directories from `path` up to the mount point, which shows the part of the hierarchy below `root`."""
-    inside = path.relative_to(root) if path.is_relative_to(root) else PurePosixPath()
-    if ".." in inside.parts:  # the process is in another cgroup namespace than the mount
-        inside = PurePosixPath()
-    yield point / inside
-    for parent in inside.parents:
-        yield point / parent

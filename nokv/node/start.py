@@ -24,7 +24,7 @@ from setproctitle import setproctitle
 from nokv.config import ConfigError, LogSection, NodeConfig, check, router_count, to_json
 from nokv.manifest.identity import IdentityError
 from nokv.manifest.moves.placement import Progress
-from nokv.node import pinning, rundir, runtime_settings
+from nokv.node import memory, pinning, rundir, runtime_settings
 from nokv.node.admin import Address, AdminClient, AdminError
 from nokv.node.local_nodes import title_of
 from nokv.node.runtime_settings import CHANGEABLE
@@ -79,6 +79,7 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         cpus = pinning.read_cpus()
         config = resolve(settings.config, cpus, environ)
         config = joining.with_assigned_id(config, settings.origins, read_join_record(config.node.data_dir))
+        settings, config = _fit_memory(settings, config)
         plan = pinning.plan(config.node.pin, config.node.workers, cpus)
         if check_only:
             check_allow_files(config.curve.dir)
@@ -96,6 +97,16 @@ def start(load: Callable[[], Settings], *, environ: Mapping[str, str], check_onl
         return _refuse(str(refused), EXIT_DATA_DIR)
     except StorageError as error:
         return _refuse(str(error), EXIT_UNEXPECTED)
+
+
+def _fit_memory(settings: Settings, config: NodeConfig) -> tuple[Settings, NodeConfig]:
+    """Lower the default sizes of buffers in the resolved `config`, and warn if the memory is still too small."""
+    limit_bytes = config.node.memory_bytes or memory.read_limit()
+    config, origins = memory.with_buffers_for(limit_bytes, config, settings.origins)
+    warnings = settings.warnings
+    if shortage := memory.shortage(limit_bytes, config):
+        warnings += (shortage,)
+    return msgspec.structs.replace(settings, origins=origins, warnings=warnings), config
 
 
 def _check_found_without(settings: Settings) -> None:
@@ -334,7 +345,8 @@ class _Node:
 
     def _supervisor(self, children: list[ChildSpec], data: DataDir) -> Supervisor:
         store_id = StoreId(self._config.node.store_id)
-        status = SupervisorStatus(self._config.node.run_dir, store_id, [child.name for child in children])
+        names = [child.name for child in children]
+        status = SupervisorStatus(self._config.node.run_dir, store_id, names, self._config.node.memory_bytes)
         if status.warning:
             self._log("warning", status.warning)
         return Supervisor(

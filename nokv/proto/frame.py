@@ -195,6 +195,8 @@ class Kind(IntEnum):
     """A worker tells the router which regions it has just split off (region_changes.NewRegions)."""
     MOVE = 122
     """Moves a replica between workers of the node (moves.py)."""
+    UNREAD_REPLIES = 123
+    """A router tells the workers which clients are behind with their replies (memory.py)."""
     DAMAGE = 124
     """The report of a worker with damaged files, or the manifest's order to it (repairs.py)."""
     LOCK_MET = 125

@@ -62,7 +62,8 @@ def serve(config: NodeConfig, index: int) -> int:
     keys = node_keys(config.curve.dir)
     gate = Gate(keys.public if keys is not None else None)
     sockets = Sockets(config, keys, index)
-    dispatcher = Dispatcher(config, __version__, Incarnation(SystemRandom().getrandbits(63)), index)
+    incarnation = Incarnation(SystemRandom().getrandbits(63))
+    dispatcher = Dispatcher(config, __version__, incarnation, index, sockets.link.waiting_bytes)
     loop = Loop(config, sockets, dispatcher, gate, open_status_file(config, index))
 
     def on_stop(_signum: int, _frame: FrameType | None) -> None:

@@ -13,7 +13,7 @@ The caller passes messages to `from_client`, `from_peer` and `from_link`. After 
 - The queues have limits, so the memory use is limited.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -61,6 +61,7 @@ from nokv.proto.replication.link import (
     worker_address,
     worker_identity,
 )
+from nokv.proto.replication.memory import LARGE_BYTES, NO_MEMORY, VALUE_KINDS
 from nokv.proto.replication.region_changes import decode_new_regions
 from nokv.proto.stats import RouterCounters, RouterStats
 from nokv.router.client_hello import (
@@ -89,7 +90,7 @@ from nokv.router.frames import (
     walk,
     worker_index,
 )
-from nokv.router.queues import Batch, LinkQueue, SlowClients
+from nokv.router.queues import Batch, LinkQueue, SlowClients, link_bytes
 from nokv.router.timestamps import TimestampCombiner
 from nokv.settings.values import with_overrides
 from nokv.status.process_status import LinkMetrics, RouterMetrics
@@ -113,9 +114,19 @@ _routing_decoder: Final = msgspec.msgpack.Decoder(Routing)
 class Dispatcher:
     """All decisions of one router."""
 
-    def __init__(self, config: NodeConfig, version: str, incarnation: Incarnation, index: int = 0) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        version: str,
+        incarnation: Incarnation,
+        index: int = 0,
+        bytes_in_link: Callable[[bytes], int] = lambda _name: 0,
+    ) -> None:
         """A router without a routing knows only its manifest. `version` is the version of the program, which clients
-        get. `incarnation` is a random number that identifies this process. `index`: see nokv.proto.replication.link."""
+        get. `incarnation` is a random number that identifies this process. `index`: see nokv.proto.replication.link.
+        `bytes_in_link` tells how much a process has not read of the messages that count as sent."""
+        self._bytes_in_link: Final = bytes_in_link
+        self._large_writes_bytes_max: Final = link_bytes(config) // 2
         self.index: Final = index
         self._routers: Final = router_count(config)
         self._client_prefix: Final = client_prefix(index)
@@ -135,7 +146,7 @@ class Dispatcher:
         self._unsent: Final[dict[bytes, LinkQueue]] = {}
         """The queues that have frames, so that a pass does not visit all workers."""
         self._replies: dict[bytes, list[bytes]] = {}
-        self._slow: Final = SlowClients(config.router, self._routers)
+        self.slow: Final = SlowClients(config.router, self._routers)
         self.timestamps: Final = TimestampCombiner(config, incarnation, self._reply)
         self.counters: Final = RouterCounters()
 
@@ -162,7 +173,7 @@ class Dispatcher:
             prefix, kind, body_bytes, _request_id, region_id = FIELDS.unpack_from(message, 0)
             if body_bytes + HEADER_BYTES == len(message) and prefix == PREFIX:
                 queue = self._routes.get(region_id)
-                if FORWARDED_FOR_CLIENTS[kind] and queue is not None and not queue.full:
+                if FORWARDED_FOR_CLIENTS[kind] and queue is not None and not queue.full and body_bytes < LARGE_BYTES:
                     counters.client_frames += 1
                     queue.add(self._client_prefix + identity, message, 1)
                     return
@@ -252,6 +263,11 @@ class Dispatcher:
         if queue is not None and queue is not self._manifest:
             self._add_local(queue, TO_ROUTER, frame)
 
+    def tell_workers(self, frame: bytes) -> None:
+        """Send a one-way frame of this router to all workers with replicas."""
+        for queue in self._workers:
+            self._add_local(queue, TO_ROUTER, frame)
+
     # ---- output -----------------------------------------------------------------------------------------------------
 
     def take_links(self, now_ms: int) -> list[tuple[bytes, list[Batch]]]:
@@ -276,7 +292,7 @@ class Dispatcher:
 
     def take_replies(self, now_ms: int) -> list[tuple[bytes, bytes]]:
         """(client identity, message) pairs to send now. Each client gets one message, unless it becomes too long."""
-        taken = self._slow.take_due(now_ms) if self._slow.identities else []
+        taken = self.slow.take_due(now_ms) if self.slow.identities else []
         replies, self._replies = self._replies, {}
         for identity, chunks in replies.items():
             if len(chunks) == 1:
@@ -287,12 +303,12 @@ class Dispatcher:
 
     def client_full(self, identity: bytes, message: bytes, now_ms: int) -> None:
         """Report that a client accepts no more messages, because it does not read."""
-        for dropped in self._slow.put_back(identity, message, now_ms):
+        for dropped in self.slow.put_back(identity, message, now_ms):
             self.counters.dropped_reply += count_frames(dropped)
 
     def client_gone(self, identity: bytes, message: bytes) -> None:
         """Drop the replies to a client that has disconnected."""
-        self.counters.dropped_reply += count_frames(message) + sum(map(count_frames, self._slow.drop(identity)))
+        self.counters.dropped_reply += count_frames(message) + sum(map(count_frames, self.slow.drop(identity)))
 
     def wait_ms(self, now_ms: int, most_ms: int) -> int:
         """Time until the next pass has work even if no message arrives, at most `most_ms`."""
@@ -300,7 +316,7 @@ class Dispatcher:
             most_ms = max(0, min(most_ms, self.timestamps.due_ms() - now_ms))
         if self._unsent:
             return min(1, most_ms)
-        due_ms = self._slow.next_due_ms() if self._slow.identities else None
+        due_ms = self.slow.next_due_ms() if self.slow.identities else None
         return most_ms if due_ms is None else max(0, min(most_ms, due_ms - now_ms))
 
     def statistics(self) -> RouterStats:
@@ -351,8 +367,19 @@ class Dispatcher:
     def _forward(self, identity: bytes, queue: LinkQueue, frames: bytes, count: int) -> None:
         if queue.full:
             self._refuse(identity, frames, f"the queue of {process_name(queue.identity)} is full")
-        else:
+        elif len(frames) < LARGE_BYTES or self._takes_large_writes(queue):
             queue.add(self._client_prefix + identity, frames, count)
+        else:
+            for frame in split(frames):
+                if frame.kind in VALUE_KINDS and frame.end - frame.start >= LARGE_BYTES:
+                    self._refuse(identity, frame.whole, NO_MEMORY)
+                else:
+                    queue.add(self._client_prefix + identity, frame.whole, 1)
+
+    def _takes_large_writes(self, queue: LinkQueue) -> bool:
+        """The other half of the link and of the queue stays free for Raft and for all other requests."""
+        waiting_bytes = queue.waiting_bytes + self._bytes_in_link(queue.identity)
+        return waiting_bytes < self._large_writes_bytes_max and 2 * queue.waiting_bytes < queue.bytes_max
 
     def _request_timestamps(self, identity: bytes, queue: LinkQueue, frame: bytes) -> None:
         """Handle a client's TSO frame. `queue` serves the region that the frame names."""
@@ -483,7 +510,7 @@ class Dispatcher:
                 self.counters.dropped_local += count_frames(frames)
 
     def _reply(self, identity: bytes, frames: bytes) -> None:
-        slow = self._slow
+        slow = self.slow
         if identity in slow.identities:
             for dropped in slow.add(identity, frames):
                 self.counters.dropped_reply += count_frames(dropped)
@@ -549,7 +576,7 @@ class Dispatcher:
         self._peer_checks.set_routing(routing)
         if self.routing is None or routing.settings != self.routing.settings:
             config = with_overrides(self._config, routing.settings)
-            self._slow.set_sizes(config.router)
+            self.slow.set_sizes(config.router)
             self.timestamps.limits = config.limits
         self.routing = routing
 

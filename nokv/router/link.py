@@ -62,13 +62,15 @@ def encode_message(parts: Sequence[bytes]) -> bytes:
 class Link:
     """One end of a link. It outlives its connection."""
 
-    def __init__(self, name: bytes, poll: select.epoll, waiting_max: int) -> None:
+    def __init__(self, name: bytes, poll: select.epoll, waiting_max: int, waiting_bytes_max: int) -> None:
         self.name = name
         """Name of the other process. Empty until the name is known."""
         self._poll: Final = poll
         self._waiting_max: Final = waiting_max
+        self._waiting_bytes_max: Final = waiting_bytes_max
         self.waiting: Final[deque[bytes]] = deque()
         """Encoded messages that the kernel has not accepted yet."""
+        self.waiting_bytes = 0
         self.socket: socket.socket | None = None
         self.is_broken = False
         """Whether a send has failed. `receive` notices the end after reading the remaining data."""
@@ -89,11 +91,13 @@ class Link:
     def send(self, parts: Sequence[bytes]) -> bool:
         """Send a message, or queue it until the other process accepts it. Returns False if the message was dropped,
         because it is too long or the queue is full."""
-        if len(self.waiting) >= self._waiting_max:
+        if len(self.waiting) >= self._waiting_max or self.waiting_bytes >= self._waiting_bytes_max:
             return False
         message = encode_message(parts)
-        if len(message) > MESSAGE_BYTES_MAX:
+        size = len(message)
+        if size > MESSAGE_BYTES_MAX:
             return False
+        self.waiting_bytes += size
         self.waiting.append(message)
         if len(self.waiting) == 1 and self.socket is not None:
             self._flush(self.socket)
@@ -108,6 +112,7 @@ class Link:
                 self._sent += connected.send(memoryview(message)[self._sent :] if self._sent else message)
                 if self._sent == len(message):
                     waiting.popleft()
+                    self.waiting_bytes -= self._sent
                     self._sent = 0
         except BlockingIOError:
             pass
@@ -178,7 +183,7 @@ class Link:
         self._poll.unregister(self.socket)
         self.socket.close()
         if self._sent:
-            self.waiting.popleft()
+            self.waiting_bytes -= len(self.waiting.popleft())
         self.socket, self._sent, self._chunks = None, 0, []
         self.is_broken = self.behind = self._blocked = False
 
@@ -186,11 +191,12 @@ class Link:
 class Links:
     """The links of one process: those that it has accepted, and those that it has connected."""
 
-    def __init__(self, poll: select.epoll, *, waiting_max: int) -> None:
+    def __init__(self, poll: select.epoll, *, waiting_max: int, waiting_bytes_max: int = maxsize) -> None:
         """All sockets are registered with `poll`, on which the caller waits. `waiting_max`: maximum number of messages
-        that wait for one process."""
+        that wait for one process. No message is added to `waiting_bytes_max` either."""
         self._poll: Final = poll
         self._waiting_max: Final = waiting_max
+        self._waiting_bytes_max: Final = waiting_bytes_max
         self.named: Final[dict[bytes, Link]] = {}
         """Name of the other process -> link. An accepted link disappears with its connection."""
         self.down: Final[set[Link]] = set()
@@ -215,11 +221,16 @@ class Links:
 
     def connect(self, name: bytes, path: str, *, own_name: bytes) -> Link:
         """Add a link to the process that listens at `path`, now or later."""
-        link = self.named[name] = Link(name, self._poll, self._waiting_max)
+        link = self.named[name] = Link(name, self._poll, self._waiting_max, self._waiting_bytes_max)
         self._targets[link] = path, encode_message([own_name])
         self.down.add(link)
         self.reconnect()
         return link
+
+    def waiting_bytes(self, name: bytes) -> int:
+        """The size of the messages that a process has not accepted yet."""
+        link = self.named.get(name)
+        return 0 if link is None else link.waiting_bytes
 
     def reconnect(self) -> None:
         """Try to connect the links that are down."""
@@ -277,7 +288,7 @@ class Links:
         """Accept a connection. If accepting fails, the connection stays in the queue, and the next pass tries again."""
         while True:
             try:
-                self._add(Link(b"", self._poll, self._waiting_max), listener.accept()[0])
+                self._add(Link(b"", self._poll, self._waiting_max, self._waiting_bytes_max), listener.accept()[0])
             except OSError as error:
                 if error.errno not in (errno.EMFILE, errno.ENFILE) or not self._spares:
                     return

@@ -30,6 +30,7 @@ from nokv.config import NodeConfig
 from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, Routing
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.replication.link import MANIFEST, TO_ROUTER
+from nokv.proto.replication.memory import UnreadReplies
 from nokv.router.allow_lists import AllowLists
 from nokv.router.auth import Gate
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
@@ -38,6 +39,7 @@ from nokv.router.guard import Guard
 from nokv.router.queues import Batch
 from nokv.router.refusals import RefusalLog
 from nokv.router.sockets import Socket, Sockets
+from nokv.router.unread import COUNTED_BYTES_MIN, UnreadBytes
 from nokv.runtime import clocks
 from nokv.runtime.socket_events import has_message
 from nokv.status.process_status import ProcessStatus
@@ -91,6 +93,10 @@ class Loop:
         self._send_to_client: Final = partial(zmq.backend.Socket.send, sockets.client)
         """The method without pyzmq's wrapper for draft options, which adds 60 % to the cost of a call."""
 
+        self._reply_bytes: Final = UnreadBytes(config, dispatcher.index, partial(os.eventfd_write, self._wake_fd, 1))
+        self._told_replies = UnreadReplies(dispatcher.index)
+        self._told_bytes = 0
+        """What the workers know about unread replies, and the size of these replies at that time."""
         self._stopping = False
         self._busy_ns = 0
         self._next_report_ms = 0
@@ -152,6 +158,11 @@ class Loop:
             self._send_batches(name, batches, now_ms)
         if replies := dispatcher.take_replies(now_ms):
             self._send_replies(replies, now_ms)
+        if self._wake_fd in ready:
+            os.eventfd_read(self._wake_fd)
+            self._tell_unread()
+        elif self._reply_bytes.bytes + dispatcher.slow.bytes != self._told_bytes:
+            self._tell_unread()
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
@@ -278,9 +289,13 @@ class Loop:
         dispatcher, guard, send = self._dispatcher, self._guard, self._send_to_client
         for client, message in replies:
             identity, shown = guard.to_client(client, message) if guard.is_active else (client, message)
+            is_large = len(shown) >= COUNTED_BYTES_MIN
+            if is_large and not self._reply_bytes.accepts(client):
+                dispatcher.client_full(client, message, now_ms)
+                continue
             try:
                 send(identity, MORE)
-                send(shown, NOBLOCK)
+                send(self._reply_bytes.counted(client, shown) if is_large else shown, NOBLOCK)
             except zmq.Again:
                 dispatcher.client_full(client, message, now_ms)
             except zmq.ZMQError as error:
@@ -290,11 +305,22 @@ class Loop:
         if has_message(self._sockets.client):  # sending may have consumed the signal
             self._unread.add(self._client_fd)
 
+    def _tell_unread(self, *, again: bool = False) -> None:
+        """Tell the workers which clients are behind, if that has changed."""
+        slow = self._dispatcher.slow
+        state = self._reply_bytes.update(slow.bytes_by_client())
+        self._told_bytes = self._reply_bytes.bytes + slow.bytes
+        if again or state != self._told_replies:
+            self._told_replies = state
+            self._dispatcher.tell_workers(encode(Kind.UNREAD_REPLIES, 0, 0, encode_body(state)))
+
     # ---- periodic tasks ---------------------------------------------------------------------------------------------
 
     def _each_second(self, now_ms: int) -> None:
         self._next_report_ms = now_ms + self._dispatcher.report_ms
         self._write_status()
+        if self._told_replies.behind or self._told_replies.is_full:
+            self._tell_unread(again=True)
         self._sockets.link.reserve()
         self._miss_descriptors(now_ms)
         self._dispatcher.report(os.getpid(), self._guard.quotas.take_rates(now_ms))

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from nokv.config import RouterSection
+from nokv.config import NodeConfig, RouterSection, router_count
 from nokv.runtime.backoff import Backoff
 
 DUE_CLIENTS_MAX: Final = 64
@@ -20,6 +20,11 @@ DUE_CLIENTS_MAX: Final = 64
 SPARE_DIVISOR: Final = 16
 """When the queues of slow clients are full, this fraction of their limit is freed, so that the search for the longest
 queues is not repeated for each reply."""
+
+
+def link_bytes(config: NodeConfig) -> int:
+    """The bytes that one router keeps in the link to a process. Large writes may fill only half of them."""
+    return max(config.node.buffer_bytes // router_count(config), 4 * config.router.flush_bytes)
 
 
 class Batch:
@@ -226,6 +231,10 @@ class SlowClients:
             taken.append((identity, self._next_message(slow)))
             self._schedule(identity, slow, now_ms + self._wait_ms)
         return taken
+
+    def bytes_by_client(self) -> dict[bytes, int]:
+        """The size of each client's queue."""
+        return {identity: slow.bytes for identity, slow in self._clients.items()}
 
     def next_due_ms(self) -> int | None:
         """Time at which the next slow client must be tried again, or None if there is no slow client."""

@@ -27,6 +27,7 @@ from nokv.config import ConfigError, NodeConfig, RouterSection, io_thread_count,
 from nokv.router.auth import CLIENT_DOMAIN, PEER_DOMAIN
 from nokv.router.curve import KeyPair
 from nokv.router.link import Links
+from nokv.router.queues import link_bytes
 from nokv.runtime import ports
 
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -191,7 +192,7 @@ def link_share(config: NodeConfig) -> int:
 def _open_link(config: NodeConfig, index: int, poll: select.epoll) -> Links:
     """Open the Unix socket to which workers and the manifest connect."""
     path, limits = link_path(config, index), config.router
-    links = Links(poll, waiting_max=link_share(config))
+    links = Links(poll, waiting_max=link_share(config), waiting_bytes_max=link_bytes(config))
     try:
         links.listen(path, limits.backlog)
     except OSError as error:

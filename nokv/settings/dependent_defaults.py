@@ -150,6 +150,16 @@ def _at_least(path: str) -> Rule:
     return lambda values, default: max(default, values[path])
 
 
+def _buffer_part(part: float, *, at_least: str = "") -> Rule:
+    """A size that is at most this part of `node.buffer_bytes`, but not below another setting or 1 MiB."""
+
+    def rule(values: Values, default: int) -> int:
+        least_bytes: int = values.get(at_least, 0)
+        return max(MIB, least_bytes, min(default, int(part * values["node.buffer_bytes"])))
+
+    return rule
+
+
 def _above(path: str, factor: int) -> Rule:
     """A timeout that spans `factor` intervals, as the defaults do."""
     return lambda values, default: default if default > values[path] else factor * values[path]
@@ -164,14 +174,17 @@ RULES: Final[Mapping[str, Rule]] = {
     "limits.requests_waiting_max": _at_least("limits.proposals_max"),
     "raft.uncommitted_bytes": _at_least("limits.entry_bytes_max"),
     "raft.peer_message_bytes_max": _peer_message_bytes,
-    "raft.max_inflight_bytes": _at_least("raft.max_message_bytes"),
+    "raft.max_inflight_bytes": _buffer_part(1 / 8, at_least="raft.max_message_bytes"),
+    "raft.max_committed_bytes": _buffer_part(1 / 8),
     "raft.log_lag_bytes_max": _at_least("raft.log_retain_bytes"),
     "raft.log_lag_entries_max": _at_least("raft.log_retain_entries"),
     "router.client_queue_bytes_max": _client_queue_bytes,
-    "router.clients_queue_bytes_max": _at_least("router.client_queue_bytes_max"),
+    "router.clients_queue_bytes_max": _buffer_part(2, at_least="router.client_queue_bytes_max"),
     "router.heartbeat_timeout_ms": _above("router.heartbeat_ms", 4),
     "router.reconnect_ms_max": _at_least("router.reconnect_ms"),
     "router.slow_retry_ms_max": _at_least("router.slow_retry_ms"),
+    "storage.checkpoint_bytes": _buffer_part(1),
+    "storage.entry_cache_bytes": _buffer_part(1),
     "storage.map_bytes_initial": _map_bytes,
     "storage.free_bytes_resume": _free_bytes_resume,
     "manifest.down_after_ms": _above("manifest.heartbeat_ms", 3),

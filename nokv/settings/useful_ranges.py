@@ -15,6 +15,8 @@ from nokv.settings.values import convert, flatten, schema, unit_of
 FACTOR: Final = 50
 _RANGES: Final[Mapping[str, tuple[str, str]]] = {
     "node.drain_timeout_s": ("1s", "1h"),
+    "node.memory_bytes": ("128M", "16T"),
+    "node.buffer_bytes": ("4M", "16G"),
     "raft.tick_ms": ("10ms", "2s"),
     "raft.heartbeat_ticks": ("1", "50"),
     "raft.log_retain_bytes": ("64K", "16G"),

@@ -255,6 +255,13 @@ class NodeCollector(Collector):
         yield _counter("nokv_process_cpu_seconds", "CPU time used.", "role worker", rows)
         rows = [(*_role_of(name), status.rss_bytes) for name, status in self._statuses.items()]
         yield _gauge("nokv_process_resident_memory_bytes", "Resident memory.", "role worker", rows)
+        memory = monitor.memory()
+        rows = [(memory.used_bytes,)]
+        yield _gauge("nokv_memory_used_bytes", "Memory of all processes, without mapped files.", "", rows)
+        yield _gauge(
+            "nokv_memory_limit_bytes", "Memory that the node may use; 0: no limit.", "", [(memory.limit_bytes,)]
+        )
+        yield _counter("nokv_memory_kills", "Processes that the kernel has killed for memory.", "", [(memory.kills,)])
         rows = [(*_role_of(name), monitor.state_of(name)[0] == UP) for name in monitor.names if name != "supervisor"]
         yield _gauge("nokv_process_up", "1 while a process runs and reports.", "role worker", rows)
         rows = [(sum(child.state == RUNNING for child in children),)]

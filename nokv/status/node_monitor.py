@@ -39,6 +39,7 @@ from nokv.status.process_status import (
     GATEWAY_NAME,
     OK_OUTCOME,
     LinkMetrics,
+    MemoryMetrics,
     ProcessStatus,
     RaftMetrics,
     RedisMetrics,
@@ -157,6 +158,10 @@ class NodeMonitor:
     def children(self) -> tuple[ChildStatus, ...]:
         """The state of all children according to the supervisor; empty before its first status."""
         return next((one.children for one in self._metrics(["supervisor"], SupervisorMetrics)), ())
+
+    def memory(self) -> MemoryMetrics:
+        """The memory of all processes according to the supervisor."""
+        return next((one.memory for one in self._metrics(["supervisor"], SupervisorMetrics)), MemoryMetrics())
 
     def supervisor_events(self) -> tuple[Event, ...]:
         """The recent events of the supervisor."""

@@ -21,6 +21,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import MissingReplicas
 from nokv.proto.stats import SERVING, Problem
 from nokv.status.cluster_state import ClusterState
+from nokv.status.memory import memory_problem
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.process_status import DialFault, ProcessStatus
 from nokv.status.registry import HUNG_CHECKPOINT_US
@@ -78,7 +79,7 @@ class ProblemDetector:
         is_blocked = any(one.remedy for one in cluster.missing)
         settle_ms = {**SETTLE_MS, MISSING: BLOCKED_SETTLE_MS} if is_blocked else SETTLE_MS
         return tuple(
-            problem for key, problem in found.items() if now_ms - self._since_ms[key] >= settle_ms[problem.kind]
+            problem for key, problem in found.items() if now_ms - self._since_ms[key] >= settle_ms.get(problem.kind, 0)
         )
 
     def _problems(self, monitor: NodeMonitor, cluster: ClusterState) -> Iterator[Problem]:
@@ -97,6 +98,8 @@ class ProblemDetector:
         for store_id in sorted({lag.store_id for one in dials for lag in one.lags}):
             lags = [lag for one in dials for lag in one.lags if lag.store_id == store_id]
             yield _lagging(store_id, sum(lag.replicas for lag in lags), max(lag.entries_max for lag in lags))
+        if (killed := memory_problem(cluster.store_id, monitor.memory(), monitor.now_ms)) is not None:
+            yield killed
         if cluster.missing:
             yield _missing(cluster.missing)
 

@@ -185,12 +185,25 @@ class ManifestMetrics(Struct, array_like=True, frozen=True, tag=3):
     control_role: str
 
 
+class MemoryMetrics(Struct, array_like=True, frozen=True):
+    """The memory of all processes of a node, without mapped files. `limit_bytes` 0: there is no limit."""
+
+    used_bytes: int = 0
+    limit_bytes: int = 0
+    kills: int = 0
+    """Processes that the kernel has killed for lack of memory."""
+    killed: str = ""
+    killed_ms: int = 0
+    """The last of them, with the time of the boot clock."""
+
+
 class SupervisorMetrics(Struct, array_like=True, frozen=True, tag=4):
     """The supervisor: all children, whether they run or not, and recent events."""
 
     phase: str
     children: tuple[ChildStatus, ...]
     events: tuple[Event, ...]
+    memory: MemoryMetrics = MemoryMetrics()
 
 
 class RedisMetrics(Struct, array_like=True, frozen=True, tag=5):

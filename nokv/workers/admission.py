@@ -63,8 +63,10 @@ from nokv.proto.kv import (
     encode_request,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
+from nokv.proto.replication import memory
 from nokv.workers.effects import Effects
 from nokv.workers.fairness.costs import SMALL_COST_MAX
+from nokv.workers.fairness.reply_budget import Allowance, ReplyBudget
 from nokv.workers.gc.lock_cleanup import sparing_large_commits
 from nokv.workers.gc.old_versions import LARGE_BYTES, OldVersions
 from nokv.workers.issued_timestamps import IssuedTimestamps
@@ -108,6 +110,7 @@ _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 def mvcc_limits(config: NodeConfig) -> Limits:
     """The limits of requests, in the form that nokv.mvcc uses."""
     limits = config.limits
+    batch_bytes = min(LIMITS.batch_get_bytes_max, config.node.buffer_bytes // 4)  # a reply is copied several times
     return Limits(
         key_bytes_max=limits.key_bytes_max,
         value_bytes_max=limits.value_bytes_max,
@@ -115,7 +118,7 @@ def mvcc_limits(config: NodeConfig) -> Limits:
         batch_keys_max=limits.batch_keys_max,
         txn_bytes_max=limits.txn_bytes_max,
         ttl_ms_max=min(limits.lock_ttl_ms_max, LIMITS.ttl_ms_max),
-        batch_get_bytes_max=max(LIMITS.batch_get_bytes_max, limits.value_bytes_max + KEY_BYTES_MAX),
+        batch_get_bytes_max=max(batch_bytes, limits.value_bytes_max + KEY_BYTES_MAX),
         scan_pairs_max=limits.scan_page_keys_max,
         scan_bytes_max=limits.scan_page_bytes,
     )
@@ -146,6 +149,7 @@ class Admission:
         issued: IssuedTimestamps,
         undecided: UndecidedTxns,
         users: LimitedUsers,
+        replies: ReplyBudget,
         not_here: Callable[[RegionId], errors.ErrorDetail],
         read_at_once: Callable[[Replica, ReadRequest, int], object],
     ) -> None:
@@ -163,6 +167,7 @@ class Admission:
         self._timestamps: Final = timestamps
         self._issued: Final = issued
         self._users: Final = users
+        self._replies: Final = replies
         self._user_locks: Final = UserLocks(undecided)
         self._undecided: Final = undecided
         self._not_here: Final = not_here
@@ -250,7 +255,7 @@ class Admission:
             if type(read) is LookupRequest and read.stable:
                 read = self._held_leases.for_lookup(replica, read, now_ms)
             detail = None if read.ts == LATEST else self._unissued("ts", read.ts, replica, effects, now_ms)
-            if detail is None and (outcome := self._evaluate_small(read, footprint, replica, now_ms)) is None:
+            if detail is None and (outcome := self._evaluate_small(address, read, footprint, replica, now_ms)) is None:
                 detail = self._offer_read(address, frame, read, replica, effects, now_ms)
         else:
             detail = self._offer_write(address, frame, footprint, replica, effects, now_ms, prefetched)
@@ -269,7 +274,10 @@ class Admission:
             return replica
         reply = reply_frame(outcome, frame.request_id, region_id)
         meter.lease_reads += 1
-        replica.traffic.bytes += len(reply)
+        size_bytes = len(reply)
+        replica.traffic.bytes += size_bytes
+        if size_bytes >= memory.LARGE_BYTES:
+            self._replies.add_reply(address, size_bytes)
         effects.reply(address, frame.request_id, reply)
         return None
 
@@ -300,9 +308,13 @@ class Admission:
             return replica.offer_stale_read(StaleRead(address, frame.request_id, read, deadline_ms), now_ms)
         return replica.offer_read(PendingRead(address, frame.request_id, frame.kind, read, deadline_ms, mode), read.ts)
 
-    def _evaluate_small(self, read: ReadRequest, footprint: Footprint, replica: Replica, now_ms: int) -> object:
+    def _evaluate_small(
+        self, address: bytes, read: ReadRequest, footprint: Footprint, replica: Replica, now_ms: int
+    ) -> object:
         """The outcome of a small read that need not wait (`./run bench --compare postgres`, `get` and `find`). None:
         the read must be offered. Large reads wait until the writes of the pass are proposed."""
+        if self._replies.is_used and self._replies.allowance(address) is not Allowance.ANYTHING:
+            return None
         if type(read) is LookupRequest and read.ts in (0, LATEST):
             if not read.ts or not replica.is_quiet or self._timestamps.is_silent:
                 return None

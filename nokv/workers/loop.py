@@ -21,7 +21,7 @@ from msgspec import structs
 
 from nokv.config import NodeConfig
 from nokv.proto.control import Stores
-from nokv.proto.frame import FRAME_BYTES_MAX, Kind, trace_text
+from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.runtime.fault_sites import site
@@ -158,17 +158,21 @@ def log_slow_request(slow: SlowRequest) -> None:
     log.warning("slow %s: %d ms", op, slow.us // 1000, extra={"fields": fields})
 
 
-def join_frames(frames: Sequence[bytes], bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:
-    """Join the answers for one client into one message, or several if the length would exceed what libzmq accepts."""
-    whole = b"".join(frames)
-    if len(whole) <= bytes_max:
-        return [whole]
-    messages: list[bytearray] = []
+def join_frames(frames: Sequence[bytes], bytes_max: int) -> Sequence[bytes]:
+    """Join the answers for one client into messages of at most `bytes_max`. A larger answer stays alone."""
+    if len(frames) == 1:
+        return frames
+    if sum(map(len, frames)) <= bytes_max:
+        return [b"".join(frames)]
+    groups: list[list[bytes]] = []
+    size = 0
     for frame in frames:
-        if not messages or len(messages[-1]) + len(frame) > bytes_max:
-            messages.append(bytearray())
-        messages[-1] += frame
-    return [bytes(message) for message in messages]
+        if not groups or size + len(frame) > bytes_max:
+            groups.append([])
+            size = 0
+        groups[-1].append(frame)
+        size += len(frame)
+    return [b"".join(group) for group in groups]
 
 
 class Loop:
@@ -304,6 +308,8 @@ class Loop:
                 self._collect()
             if not core.host.checkpoint.is_running:
                 self._maybe_checkpoint(now_ms)
+        if core.host.replies.is_used or self._link.has_unsent:
+            core.host.sent(self._link.unsent_bytes(), now_ms)
         meter.loop_busy_us_total += (self._stopwatch_ns() - began_ns) // 1000
 
     def _receive(self, now_ms: int) -> None:
@@ -381,7 +387,7 @@ class Loop:
             elif not transport.send(store_id, frames):
                 self._unreachable.add(store_id)
         for address, frames in effects.replies.items():
-            for message in join_frames(frames):
+            for message in join_frames(frames, self._config.router.flush_bytes):
                 parts += (address, message)
         for address, frame in effects.local:
             parts += (address, frame)

@@ -26,6 +26,7 @@ from nokv.storage.raft_log import RaftLog
 from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
 from nokv.workers.effects import NO_EFFECTS, Effects, Pending
+from nokv.workers.fairness.reply_budget import ReplyBudget
 from nokv.workers.jobs import Jobs
 from nokv.workers.metrics.meter import Meter
 from nokv.workers.pacing import NOTHING_DUE_MS, Pacer
@@ -91,6 +92,7 @@ class ReplicaHost:
         self.checkpoint: Final = Checkpoint()
         self.pacer: Final = Pacer(clock_ms)
         self.jobs: Final = Jobs()
+        self.replies: Final = ReplyBudget(config)
         self.snapshot_sender: Final = SnapshotSender(config, engine, incarnation, self.meter, self.pacer, self.jobs)
         self.snapshot_receiver: Final = SnapshotReceiver(
             config, engine, self.replicas, neighbours, self.meter, self.pacer, self.jobs, self.checkpoint, self.touch
@@ -263,6 +265,14 @@ class ReplicaHost:
                     peer = replica.region.peer_on(store_id)
                     if peer is not None:
                         replica.node.report_unreachable(peer.id)
+
+    def sent(self, unsent_bytes: Mapping[bytes, int], now_ms: int) -> None:
+        """Take the bytes that wait in each link after a pass, and continue the reads that have waited for space."""
+        if self.replies.end_pass(unsent_bytes, now_ms):
+            # The region whose first read is due first gets the space, so that each region has its turn.
+            waiting = [replica for replica in self.awake.values() if replica.reads]
+            waiting.sort(key=lambda replica: replica.reads.first_deadline_ms)
+            self._touched = {replica.region_id: replica for replica in waiting} | self._touched
 
     def flushed(self, position: int) -> None:
         """Record that all records so far were flushed. The flushed records are durable once the log is synced up to

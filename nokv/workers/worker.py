@@ -51,6 +51,7 @@ from nokv.proto.replication.link import (
     FROM_WORKER,
     TO_MANIFEST,
 )
+from nokv.proto.replication.memory import LARGE_BYTES, NO_MEMORY, UnreadReplies
 from nokv.proto.stores import StoreStart
 from nokv.runtime.fault_sites import site
 from nokv.settings.values import with_overrides
@@ -64,6 +65,7 @@ from nokv.workers.effects import Effects
 from nokv.workers.fairness.arrivals import Arrivals
 from nokv.workers.fairness.costs import REQUEST_KEYS, SMALL_COST_MAX, known_cost
 from nokv.workers.fairness.large_requests import LargeRequests
+from nokv.workers.fairness.write_budget import WriteBudget
 from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
@@ -87,6 +89,7 @@ from nokv.workers.value_leases import GrantedLeases, HeldLeases
 _assign_decoder: Final = msgspec.msgpack.Decoder(Assign)
 _stores_decoder: Final = msgspec.msgpack.Decoder(Stores)
 _safe_points_decoder: Final = msgspec.msgpack.Decoder(SafePoints)
+_unread_decoder: Final = msgspec.msgpack.Decoder(UnreadReplies)
 _drain_decoder: Final = msgspec.msgpack.Decoder(Drain)
 _status_decoders: Final[dict[int, msgspec.msgpack.Decoder[PeerTxnStatusRequest | PeerTxnStatusReply]]] = {
     Kind.PEER_TXN_STATUS: msgspec.msgpack.Decoder(PeerTxnStatusRequest),
@@ -155,9 +158,11 @@ class Worker:
             host.issued,
             host.undecided,
             self.users,
+            host.replies,
             host.changes.refusal_for_missing,
             host.read_at_once,
         )
+        self._write_budget: Final = WriteBudget(config.node.buffer_bytes, self.users.queue_of)
         self._arrivals: Final = Arrivals(self._client_frame, self.users.queue_of, self._refuse)
         self._large: Final = LargeRequests(self._admit, self.users.queue_of, self._refuse, clock_ms)
         self.compactions: Final = CompactionCommands(worker_id)
@@ -264,7 +269,9 @@ class Worker:
         try:
             if origin == FROM_CLIENT:
                 for frame in split(message):
-                    if not self._arrivals.holds(address, frame, now_ms):
+                    if frame.end - frame.start >= LARGE_BYTES and not self._write_budget.admits(address, frame, now_ms):
+                        self._refuse(address, frame, ServerIsBusy(NO_MEMORY, self._config.router.retry_after_ms))
+                    elif not self._arrivals.holds(address, frame, now_ms):
                         self._arrivals.pass_cost += self._client_frame(address, frame, now_ms, now_ms)
             elif origin in (FROM_STORE, FROM_ORACLE_LINK):
                 for frame in split(message):
@@ -290,6 +297,8 @@ class Worker:
     def _router_frame(self, frame: Frame, now_ms: int) -> None:
         if frame.kind == Kind.PEER_TSO_GRANT:
             self.host.note_grant(frame, now_ms)
+        elif frame.kind == Kind.UNREAD_REPLIES:
+            self.host.replies.add_report(_unread_decoder.decode(frame.body), now_ms)
         else:
             self.gc.lock_cleanup.hurry(RegionId(frame.region_id), self.admission.data_format)  # LOCK_MET
 
@@ -306,6 +315,7 @@ class Worker:
         self.host.oracle_clock.tick(wall_ms, now_ms)
         self._arrivals.queue.expire(now_ms)
         self._large.expire(now_ms)
+        self._write_budget.expire(now_ms)
         self._held_leases.tick(now_ms)
         self._granted_leases.tick(now_ms)
         if not self.findings.is_damaged:
@@ -381,6 +391,8 @@ class Worker:
         these stores."""
         host, effects = self.host, self.host.effects
         if effects.replies:
+            if self._write_budget.writes:
+                self._write_budget.answered(effects.replies)
             self.gc.lock_cleanup.send_replies(effects)
             send_outcomes(effects, self.store_id)
         if host.undecided.blocked:

@@ -19,6 +19,7 @@ PROGRAMS: Final = {
     "split-pauses": "no write fails while regions are split; reports how long writes wait",
     "idle-cost": "CPU time and memory of an idle cluster stay within their limits",
     "steady": "CPU time, memory and disk space do not grow while tables, a queue and Celery have a constant load",
+    "memory": "nodes stay within the memory limit of the manual under large calls, backups and copies",
     "hot-region": "one region gets nearly all requests, and the schedulers distribute them",
     "growth": "one node with much data grows to four nodes under load, and the schedulers distribute the data",
     "disk-space": "the data directory shrinks after most keys are deleted, and crashes of a compaction lose nothing",

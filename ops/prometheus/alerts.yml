@@ -155,6 +155,13 @@ groups:
         annotations:
           summary: "Data on {{ $labels.instance }} were not checked for two weeks."
           description: "Run nokv-node scrub --wait, which names the workers that cannot finish."
+      - alert: NoKVMemoryNearLimit
+        expr: nokv_memory_used_bytes / (nokv_memory_limit_bytes > 0) > 0.85
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The processes of {{ $labels.instance }} use over 85 % of their memory limit."
+          description: "Raise the limit, or lower node.workers or node.buffer_bytes; nokv-node status names killed processes."
       - alert: NoKVWatchLags
         expr: max without (worker) (nokv_watch_lag_seconds) > 300 # half of the default gc.lifetime_ms
         labels: {severity: warning}

@@ -220,6 +220,17 @@ tests:
       - expr: count by (instance) (ALERTS{alertname="NoKVScrubOverdue", alertstate="firing"})
         eval_time: 1m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
+  - name: NoKVMemoryNearLimit
+    interval: 1m
+    input_series:
+      - {series: 'nokv_memory_used_bytes{instance="bad"}', values: 90x3}
+      - {series: 'nokv_memory_limit_bytes{instance="bad"}', values: 100x3}
+      - {series: 'nokv_memory_used_bytes{instance="good"}', values: 90x3}
+      - {series: 'nokv_memory_limit_bytes{instance="good"}', values: 0x3}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="NoKVMemoryNearLimit", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
   - name: NoKVWatchLags
     interval: 1m
     input_series:

@@ -24,6 +24,7 @@ import psutil
 from nokv.cli.doctor.facts import ClusterFacts, DiskFacts, HostFacts, ProcessFacts
 from nokv.config import ConfigError, from_json, parse_cpu_list
 from nokv.node import pinning
+from nokv.node.cgroups import read_kernel_file
 from nokv.node.local_nodes import LocalNodeProcess, find_local, run_dir_of, silent_local
 from nokv.node.rundir import EFFECTIVE_NAME
 from nokv.node.settings import Settings
@@ -73,7 +74,7 @@ def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[
         usable_cpus=cpus.usable,
         quota_cpus=cpus.quota,
         workers=workers or config.node.workers,
-        governor=pinning.read_kernel_file(f"/sys/devices/system/cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
+        governor=read_kernel_file(f"/sys/devices/system/cpu/cpu{cpus.numbers[0]}/cpufreq/scaling_governor"),
         steal_share=_steal_share(),
         swap_used_bytes=psutil.swap_memory().used,
         numa_nodes=len(list(Path("/sys/devices/system/node").glob("node[0-9]*"))),
@@ -127,7 +128,7 @@ def _processes(node: LocalNodeProcess, settings: Values | None) -> Iterator[Proc
         if process is None:
             continue
         # Unlike prlimit(2), this file is open to other accounts.
-        if not (files := re.search(r"open files +(\w+)", pinning.read_kernel_file(f"/proc/{process.pid}/limits"))):
+        if not (files := re.search(r"open files +(\w+)", read_kernel_file(f"/proc/{process.pid}/limits"))):
             continue
         # Each thread has an affinity of its own.
         cpus = tuple(sorted({cpu for allowed in pinning.read_affinity(process.pid).values() for cpu in allowed}))
@@ -171,7 +172,7 @@ def _container() -> str:
         return "a Docker container"
     if os.environ.get("KUBERNETES_SERVICE_HOST"):
         return "a Kubernetes pod"
-    name = pinning.read_kernel_file("/run/systemd/container")
+    name = read_kernel_file("/run/systemd/container")
     return f"a {name} container" if name else ""
 
 

@@ -16,13 +16,14 @@ import asyncio
 import math
 import sys
 import threading
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, cast
 
+from nokv.client.connections.async_write_window import WINDOW_IS_FULL, WriteWindow
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
@@ -31,6 +32,7 @@ from nokv.client.connections.zmq_socket import CurveKey, ZmqConnection
 from nokv.client.errors import ClientClosedError, NokvError, WrongThreadError
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
 from nokv.proto.region import Region
+from nokv.proto.replication.memory import LARGE_BYTES, VALUE_KINDS
 
 RenewTimestamp = Callable[[], Awaitable[None]]
 """Takes a new timestamp for a request that has waited long; see `Writes`."""
@@ -91,6 +93,7 @@ class AsyncNet(Forkable):
         self._links = Links(self._settings, self._session, self._open, self.now)
         self._deadlines: dict[asyncio.Future[Any], float] = {}
         self._inflight = 0
+        self._write_windows: dict[str, WriteWindow] = defaultdict(lambda: WriteWindow(self.wait))
         self._slot_waiters: deque[asyncio.Future[bool | None]] = deque()
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
@@ -165,10 +168,11 @@ class AsyncNet(Forkable):
 
         If max_inflight requests are in flight, the request waits for a free slot until `slot_due`, and `due` is
         extended by the time waited. The body is made when the request is sent, after `renew_timestamp` if the wait was
-        long. So the body omits calls that were cancelled meanwhile. `unbounded` requests need no slot.
+        long. So the body omits calls that were cancelled meanwhile. `unbounded` requests need no slot. A large
+        write waits for its WriteWindow in the same way.
         """
         if unbounded:
-            return (await self.request_many(((endpoint, kind, region.id, build(region), due, trace),)))[0]
+            return (await self._exchange(((endpoint, kind, region.id, build(region), due, trace),)))[0]
         link, is_full = self._links.by_address.get(endpoint.address), self._inflight >= self._max_inflight
         began, slot_due = self.now(), max(due, slot_due)
         if not is_full:
@@ -182,16 +186,47 @@ class AsyncNet(Forkable):
                 if renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
                     await renew_timestamp()
                 due = min(due + self.now() - began, slot_due)
-            return (await self.request_many(((endpoint, kind, region.id, build(region), due, trace),)))[0]
+            body = build(region)
+            if kind not in VALUE_KINDS or len(body) < LARGE_BYTES:
+                return (await self._exchange(((endpoint, kind, region.id, body, due, trace),)))[0]
+            window = self._write_windows[endpoint.address]
+            size_bytes = len(body)
+            body = body if window.is_open else b""  # it is made again after a wait
+            attempt_s = due - self.now()
+            if not await window.enter(size_bytes, slot_due):
+                return WINDOW_IS_FULL
+            try:
+                if not body and renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
+                    await renew_timestamp()
+                due = min(self.now() + attempt_s, slot_due)
+                return (await self._exchange(((endpoint, kind, region.id, body or build(region), due, trace),)))[0]
+            finally:
+                window.leave(size_bytes)
         finally:
             self._release_slot()
 
     async def request_many(self, requests: Sequence[Request]) -> list[Answer]:
-        """Send requests together and return all answers in their order. These requests need no slots.
+        """Send requests together and return all answers in their order. These requests need no slots. Large writes wait
+        for their WriteWindows, for at most half of their time.
 
         Raises:
             ClientClosedError: the client was closed.
         """
+        large = [request for request in requests if request[1] in VALUE_KINDS and len(request[3]) >= LARGE_BYTES]
+        if not large:
+            return await self._exchange(requests)
+        sizes = Counter[str]()
+        for endpoint, _kind, _region_id, body, _due, _trace in large:
+            sizes[endpoint.address] += len(body)
+        turn_due = (self.now() + min(request[4] for request in requests)) / 2
+        with ExitStack() as entered:
+            for address, size_bytes in sorted(sizes.items()):  # in one order, so that no two calls wait for each other
+                if not await self._write_windows[address].enter(size_bytes, turn_due):
+                    return [WINDOW_IS_FULL] * len(requests)
+                entered.callback(self._write_windows[address].leave, size_bytes)
+            return await self._exchange(requests)
+
+    async def _exchange(self, requests: Sequence[Request]) -> list[Answer]:
         self._check_not_closed()
         loop = self.loop
         started: dict[asyncio.Future[Answer], tuple[Link, int]] = {}

@@ -7,6 +7,7 @@ The supervisor is the parent of all other processes of a node. It reads and writ
     restarts.py           decides whether and when an ended process is started again
     code_changes.py       restarts the whole node if a process ends after other code was installed
     hanging_routers.py    finds a router that hangs while the other routers work
+    memory_watch.py       measures the memory of the processes, and recognises kills by the kernel
     supervisor_status.py  writes the supervisor's status file, which lists the processes
     service_manager.py    reports to systemd: ready, draining, watchdog
     log_relay.py          forwards the log lines of the processes; console.py writes them to stderr

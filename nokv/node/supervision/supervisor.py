@@ -40,6 +40,7 @@ from nokv.runtime.exit_codes import (
     EXIT_RETIRED,
     EXIT_UNEXPECTED,
 )
+from nokv.status.memory import MEMORY_REMEDY
 
 READY_POLL_MS: Final = 50
 """Time between two readiness checks of a starting node."""
@@ -292,6 +293,9 @@ class Supervisor:
         how = signal.Signals(-code).name if code < 0 else f"code {code}"
         if -code in _CRASHES:
             self._on_crash(slot.spec)
+        is_killed = code == -signal.SIGKILL
+        if is_killed and self._status and self._status.memory.explains_kill(slot.spec.name, clocks.boot_ms()):
+            self._log("error", f"the kernel has killed {slot.spec.name} for lack of memory: {MEMORY_REMEDY}")
         self._decide_on_end(slot, code, how)
         if self._status is not None:
             self._status.child_ended(slot, how, expected=self.phase in (Phase.DRAINING, Phase.LEAVING))

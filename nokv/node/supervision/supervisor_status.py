@@ -12,7 +12,9 @@ import time
 from collections import deque
 from typing import Final
 
+from nokv.node.memory import PAGE_BYTES
 from nokv.node.supervision.children import ChildSlot
+from nokv.node.supervision.memory_watch import MemoryWatch
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import ChildStatus, Event
 from nokv.runtime import clocks
@@ -22,14 +24,15 @@ from nokv.status.status_file import StatusFileError, StatusFileWriter, clear
 STATUS_MS: Final = 1000
 EVENTS_MAX: Final = 64
 """Number of events that are kept. A reader that reads the file each second misses none."""
-PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
 
 
 class SupervisorStatus:
     """Collects the state of all children and writes the status file."""
 
-    def __init__(self, run_dir: str, store_id: StoreId, names: list[str]) -> None:
-        """Removes the status files of an earlier run. `names`: all children, in the order in which they are started."""
+    def __init__(self, run_dir: str, store_id: StoreId, names: list[str], memory_bytes: int = 0) -> None:
+        """Removes the status files of an earlier run. `names`: all children, in the order in which they are started.
+        `memory_bytes`: the setting `node.memory_bytes`."""
+        self.memory: Final = MemoryWatch(memory_bytes)
         self._store_id: Final = store_id
         clear(run_dir)
         self.warning = ""
@@ -87,6 +90,8 @@ class SupervisorStatus:
             return
         with open("/proc/self/statm", "rb") as statm:
             rss_bytes = int(statm.read().split()[1]) * PAGE_BYTES
+        pids = [os.getpid(), *(child.pid for child in self._children.values() if child.pid)]
+        memory = self.memory.metrics(pids, clocks.boot_ms())
         self._writer.write(
             ProcessStatus(
                 os.getpid(),
@@ -95,7 +100,7 @@ class SupervisorStatus:
                 time.process_time_ns() // 1000,
                 rss_bytes,
                 0,
-                SupervisorMetrics(self._phase, tuple(self._children.values()), tuple(self._events)),
+                SupervisorMetrics(self._phase, tuple(self._children.values()), tuple(self._events), memory),
             )
         )
 

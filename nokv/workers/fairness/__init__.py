@@ -5,7 +5,11 @@ A request of a client passes two stages before its admission. Usually it waits i
     arrivals.py        limits the work that one pass begins, so that a flood of requests cannot make passes long
     large_requests.py  holds large requests back, so that small ones pass them and find the worker free
 
-Both stages keep their requests in a FairQueue (fair_queue.py), and measure work as in costs.py.
+Both stages keep their requests in a FairQueue (fair_queue.py), and measure work as in costs.py. Two budgets limit the
+memory of large values:
+
+    write_budget.py    refuses large writes while too many are in progress
+    reply_budget.py    lets large reads wait until earlier replies have left
 
 A request that has begun is never interrupted, because a write is one log entry. So a small request can still wait for
 one large request, but not for a backlog.

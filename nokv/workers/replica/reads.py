@@ -25,9 +25,11 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.kv import GetRequest, ReadMode
 from nokv.proto.raft import NO_INDEX
+from nokv.proto.replication.memory import LARGE_BYTES
+from nokv.workers.fairness.reply_budget import Allowance, ReplyBudget
 from nokv.workers.replica.freshness import Freshness, age_limit_ms
 from nokv.workers.replica.lease import Lease
-from nokv.workers.replica.state_machine import StateMachine
+from nokv.workers.replica.state_machine import RegionStateMachine, StateMachine
 
 _LEASE: Final = ReadMode.LEASE
 _OK: Final = int(Kind.OK)
@@ -37,7 +39,18 @@ _ERROR: Final = int(Kind.ERROR)
 class PendingRead:
     """An admitted read without a reply."""
 
-    __slots__ = ("address", "deadline_ms", "kind", "mode", "proven_at", "request", "request_id", "round", "wait_index")
+    __slots__ = (
+        "address",
+        "deadline_ms",
+        "is_large",
+        "kind",
+        "mode",
+        "proven_at",
+        "request",
+        "request_id",
+        "round",
+        "wait_index",
+    )
 
     def __init__(
         self,
@@ -54,6 +67,8 @@ class PendingRead:
         self.request = request
         self.deadline_ms = deadline_ms
         self.mode = mode
+        self.is_large = False
+        """Whether the read has not fitted into the budget of replies."""
         self.wait_index = NO_INDEX
         """Index that must be applied before the read is evaluated."""
         self.round = 0
@@ -90,6 +105,11 @@ class ReadQueue:
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self.unasked) + len(self._asked)
+
+    @property
+    def first_deadline_ms(self) -> int:
+        """The deadline of the first read in the queue, or 0."""
+        return self._waiting[0].deadline_ms if self._waiting else 0
 
     def ask_for_timestamps(self) -> int:
         """Assign the lookups that have arrived to a request that is sent now. Returns their number."""
@@ -217,20 +237,46 @@ class ReadQueue:
 
 
 def evaluate_reads(
-    reads: Sequence[PendingRead], machine: StateMachine, region_id: RegionId, clock_ms: Callable[[], int], until_ms: int
+    reads: Sequence[PendingRead],
+    machine: StateMachine,
+    region_id: RegionId,
+    budget: ReplyBudget,
+    clock_ms: Callable[[], int],
+    until_ms: int,
 ) -> list[bytes]:
     """Evaluate proven reads with the applied state, and return their reply frames. At least one read is evaluated, and
     further ones until `until_ms`.
 
-    A frame is empty if the state machine cannot evaluate the read yet.
+    A frame is empty if the state machine cannot evaluate the read yet, or if its reply does not fit into the budget.
     """
     frames: list[bytes] = []
+    has_worked = False
     for read in reads:
-        if frames and clock_ms() >= until_ms:
+        if has_worked and clock_ms() >= until_ms:
             break
-        outcome = machine.read(read.request)
-        frames.append(b"" if outcome is None else reply_frame(outcome, read.request_id, region_id))
+        if budget.is_used and isinstance(machine, RegionStateMachine):
+            allowance = budget.allowance(read.address)
+            if read.is_large and allowance is Allowance.SMALL:
+                frames.append(b"")
+                continue
+            frame = _evaluate_within(read, machine, allowance)
+            if not frame and allowance is Allowance.SMALL:
+                read.is_large = True
+                read.deadline_ms = (clock_ms() + read.deadline_ms) // 2  # the reply needs time to reach the client
+        else:
+            outcome = machine.read(read.request)
+            frame = b"" if outcome is None else reply_frame(outcome, read.request_id, region_id)
+        if len(frame) >= LARGE_BYTES:
+            budget.add_reply(read.address, len(frame))
+        frames.append(frame)
+        has_worked = True
     return frames
+
+
+def _evaluate_within(read: PendingRead, machine: RegionStateMachine, allowance: Allowance) -> bytes:
+    outcome = machine.read(read.request, allowance)
+    frame = b"" if outcome is None else reply_frame(outcome, read.request_id, machine.region.id)
+    return b"" if allowance is Allowance.SMALL and len(frame) >= LARGE_BYTES else frame
 
 
 def reply_frame(outcome: object, request_id: int, region_id: RegionId) -> bytes:

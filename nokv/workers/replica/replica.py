@@ -43,6 +43,7 @@ from nokv.storage.raft_log import RaftLog
 from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.checkpoint import Checkpoint
 from nokv.workers.effects import Effects
+from nokv.workers.fairness.reply_budget import ReplyBudget
 from nokv.workers.metrics.meter import CONFLICTS, Meter, Traffic
 from nokv.workers.region_changes.conf_changes import apply_change, removes
 from nokv.workers.replica.apply_cost import apply_cost_bytes
@@ -114,6 +115,8 @@ class Host(Protocol):
     def replicas(self) -> Mapping[RegionId, "Replica"]: ...
     @property
     def meter(self) -> Meter: ...
+    @property
+    def replies(self) -> ReplyBudget: ...
     @property
     def compares_logs(self) -> bool: ...
     @property
@@ -747,13 +750,13 @@ class Replica:
         if self.serves_reads or (not self.leads and self.state is not State.RESTORING):
             leased, indexed = reads.take(self.term, self.applied, now_ms)
             if indexed:
-                frames = evaluate_reads(indexed, self.machine, self.region_id, clock_ms, until_ms)
-                self._meter.index_reads += len(frames)
+                frames = evaluate_reads(indexed, self.machine, self.region_id, self._host.replies, clock_ms, until_ms)
+                self._meter.index_reads += len(frames) - frames.count(b"")
                 more = self._answer_reads(indexed, frames, effects)
             if leased:
-                frames = evaluate_reads(leased, self.machine, self.region_id, clock_ms, until_ms)
+                frames = evaluate_reads(leased, self.machine, self.region_id, self._host.replies, clock_ms, until_ms)
                 if reads.lease_held(leased, self.term, clock_ms):
-                    self._meter.lease_reads += len(frames)
+                    self._meter.lease_reads += len(frames) - frames.count(b"")
                     more |= self._answer_reads(leased, frames, effects)
                     if self.lease.wants_renewal(self.term, now_ms):
                         self._begin_round(now_ms)

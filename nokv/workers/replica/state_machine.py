@@ -65,11 +65,15 @@ from nokv.storage.engine import CorruptionError, Engine, Reader
 from nokv.storage.keys import encode_bounds
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.workers.damage.findings import Findings
+from nokv.workers.fairness.reply_budget import Allowance
 from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.metrics.meter import TxnStatistics, ends_primary
 from nokv.workers.region_changes import merge_entries
+from nokv.workers.replica.short_reader import LongValueError, ShortReader
 from nokv.workers.replica.stored_state import write_applied, write_region
 from nokv.workers.replica.undecided import UndecidedTxns
+
+_ANYTHING: Final = Allowance.ANYTHING
 
 TWO_PHASE: Final = frozenset(
     {Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES, Kind.KV_COMMIT, Kind.KV_BATCH_ROLLBACK, Kind.KV_CHECK_TXN_STATUS}
@@ -342,18 +346,20 @@ class RegionStateMachine:
         self._newest.clear()
         self.record_changes(None)
 
-    def read(self, request: object) -> msgspec.Struct | None:
-        """See StateMachine. Only a lookup at LATEST may have no result."""
+    def read(self, request: object, allowance: Allowance = _ANYTHING) -> msgspec.Struct | None:
+        """See StateMachine. Only a lookup at LATEST, or a read beyond its allowance, may have no result."""
         assert isinstance(request, ReadRequest)
         try:
             if type(request) is CheckedScan:
                 with self._engine.checking_scans():
-                    return self._read(request)
-            return self._read(request)
+                    return self._read(request, allowance)
+            return self._read(request, allowance)
         except CorruptionError as error:
             return self._findings.refusal(error, self.region)
+        except LongValueError:
+            return None
 
-    def _read(self, request: ReadRequest) -> msgspec.Struct | None:
+    def _read(self, request: ReadRequest, allowance: Allowance) -> msgspec.Struct | None:
         if (
             request.epoch != self.region.epoch
         ):  # the region changed while the read waited, and another region may have newer versions of the keys
@@ -363,12 +369,12 @@ class RegionStateMachine:
             return newest_lookup(self._engine, request, self.region.start, self.region.end, self.limits, *state)
         if self.recent is not None and isinstance(request, ChangesRequest) and request.recorder == self.recent.id:
             self.recent.known_at(request.ts)
-        outcome = self._evaluate_read(self._engine, request, self._index)
+        outcome = self._evaluate_read(self._engine, request, self._index, allowance)
         if type(outcome) is KeyIsLocked and outcome.start_ts in self.decided and type(request) is not ChangesRequest:
             met = [self.decided[outcome.start_ts]] if type(request) is GetRequest else self.decided.values()
-            return self._evaluate_read(self._after(met), request, None)
+            return self._evaluate_read(self._after(met), request, None, allowance)
         if type(outcome) is KeyIsLocked and self._undecided.passes(outcome, request.ts):
-            outcome = self._evaluate_read(self._undecided, request, self._index)
+            outcome = self._evaluate_read(self._undecided, request, self._index, allowance)
         if type(outcome) is KeyIsLocked:
             self._undecided.note_blocked(self.region.id, outcome, request.ts, self.issued_ts)
         return outcome
@@ -380,14 +386,21 @@ class RegionStateMachine:
             evaluate(overlay, request)
         return overlay
 
-    def _evaluate_read(self, reader: Reader, request: ReadRequest, index: RangeIndex | None) -> msgspec.Struct:
+    def _evaluate_read(
+        self, reader: Reader, request: ReadRequest, index: RangeIndex | None, allowance: Allowance
+    ) -> msgspec.Struct:
+        limits = self.limits
+        if allowance is not _ANYTHING:
+            limits = msgspec.structs.replace(limits, batch_get_bytes_max=limits.scan_bytes_max)
+            if allowance is Allowance.SMALL:
+                reader = ShortReader(reader)
         return evaluate_read(
             reader,
             request,
             safe_point=self.safe_point,
             region_start=self.region.start,
             region_end=self.region.end,
-            limits=self.limits,
+            limits=limits,
             index=index,
             recent=self.recent,
             leaders=self._leaders,

@@ -33,6 +33,8 @@ class ProcessLinks:
         self.fd: Final = self._poll.fileno()
         """Stands for all links in the result of `wait`."""
         self._watched: Final[set[int]] = set()
+        self.has_unsent = False
+        """Whether a link may have messages that the other process has not accepted yet."""
         self._ready: dict[int, int] = {}
         self._links: Final = Links(self._poll, waiting_max=config.router.link_hwm)
         if worker_id is None:
@@ -75,7 +77,15 @@ class ProcessLinks:
         for name, share in by_link(parts, self._routers).items():
             link = self._links.named.get(name)
             taken &= link is not None and link.send(share)
+            if link is not None and link.waiting:
+                self.has_unsent = True
         return taken
+
+    def unsent_bytes(self) -> dict[bytes, int]:
+        """The bytes that wait, for each link that has any."""
+        unsent = {name: link.waiting_bytes for name, link in self._links.named.items() if link.waiting}
+        self.has_unsent = bool(unsent)
+        return unsent
 
     def close(self) -> None:
         """Send waiting messages within the linger time, and close."""

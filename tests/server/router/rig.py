@@ -133,7 +133,7 @@ class Rig:
             except BindRefused:
                 if attempt == 4:
                     raise
-        self.dispatcher = Dispatcher(self.config, "9.9", Incarnation(1))
+        self.dispatcher = Dispatcher(self.config, "9.9", Incarnation(1), 0, self.sockets.link.waiting_bytes)
         self.gate = Gate(self.keys.public if self.keys else None)
         self.loop = Loop(self.config, self.sockets, self.dispatcher, self.gate)
         self._thread = threading.Thread(target=self._run, name="router")
@@ -268,7 +268,10 @@ def receive_link(source: Process) -> list[tuple[bytes, bytes]]:
 def served(client: Socket, worker: Process, request: bytes) -> bool:
     """Send a request, reply to it as the worker, and check that the client gets the reply."""
     client.send(request)
-    ((address, frames),) = receive_link(worker)
+    received = []
+    while not received:  # the router also reports unread replies
+        received = [pair for pair in receive_link(worker) if pair[0] != b"R"]
+    ((address, frames),) = received
     assert frames == request and address[:1] == b"C"
     (frame,) = split(request)
     worker.send(address, encode(Kind.OK, frame.request_id, frame.region_id))

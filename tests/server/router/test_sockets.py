@@ -197,10 +197,10 @@ def test_a_client_that_does_not_read_needs_bounded_memory_and_does_not_affect_ot
             sent += 1
             if sent % 10 == 0:
                 assert served(good, worker, get(sent, 1))
-        assert rig.dispatcher._slow.bytes <= 1 << 20
+        assert rig.dispatcher.slow.bytes <= 1 << 20
         assert served(good, worker, get(1, 1))
         lazy.close()
-        wait_until(lambda: rig.dispatcher._slow.bytes == 0, "the router drops the queue of the closed client")
+        wait_until(lambda: rig.dispatcher.slow.bytes == 0, "the router drops the queue of the closed client")
 
 
 def test_a_stolen_identity_does_not_disturb_its_owner(rig: Rig) -> None:

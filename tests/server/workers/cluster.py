@@ -213,6 +213,8 @@ class Cluster:
             self._send(store, effects)
             if not core.wants_apply:
                 break
+        if core.host.replies.is_used:
+            core.host.sent({}, now_ms)
         if (core.engine.dirty_bytes() > 1 << 16 or core.wants_checkpoint) and not core.host.checkpoint.blocks_engine:
             self.checkpoint(store.store_id)
 

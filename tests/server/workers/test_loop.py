@@ -34,7 +34,7 @@ class Still:
     transport of a loop."""
 
     fd = -1
-    behind = busy = False
+    behind = busy = has_unsent = False
     durable = sent = dropped = 0
 
     def __init__(self) -> None:

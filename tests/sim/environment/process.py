@@ -131,6 +131,12 @@ class SimLink:
         self.inbox.append(parts)
         self._arrived()
 
+    has_unsent = False
+
+    def unsent_bytes(self) -> dict[bytes, int]:
+        """See ProcessLinks. The simulated router accepts all messages at once."""
+        return {}
+
     def watch(self, fd: int, *, wakes: bool = True) -> None:
         """Do nothing, because the simulated process knows its readable descriptors."""
 

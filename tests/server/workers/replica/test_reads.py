@@ -119,7 +119,9 @@ def test_reads_without_an_answer_keep_their_order() -> None:
     added = [add(reads) for _ in range(5)]
     leased, _indexed = reads.take(TERM, LogIndex(1), 1001)
     clock = count(1001, 10)
-    frames = evaluate_reads(leased, Mock(read=lambda _request: GetReply(None)), RegionId(1), lambda: next(clock), 1021)
+    frames = evaluate_reads(
+        leased, Mock(read=lambda _request: GetReply(None)), RegionId(1), Mock(is_used=False), lambda: next(clock), 1021
+    )
     assert len(frames) == 3
     reads.put_back(leased, frames)
     assert reads.take(TERM, LogIndex(1), 1031) == (added[3:], [])

@@ -1,0 +1,99 @@
+"""The memory of a node: its limit, its use, and the buffers that fit into it. docs/operate/sizing.md has the same
+formula, and `python -m ops.cluster_tests memory` checks it."""
+
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from nokv.config import MIB, NodeConfig
+from nokv.node.cgroups import PROC_SELF, directories, read_kernel_file
+from nokv.settings.dependent_defaults import RULES, with_rules
+from nokv.settings.values import DEFAULT_ORIGIN, DEPENDENT_ORIGIN, config_from, flatten
+
+NODE_BYTES: Final = 100 * MIB
+"""The supervisor and the manifest."""
+WORKER_BYTES: Final = 130 * MIB
+BUFFERS_PER_WORKER: Final = 6
+"""A worker with its router: a fixed part, and the queues, caches and copies that follow `node.buffer_bytes`."""
+CONNECTION_BYTES: Final = 8 * MIB
+"""The large requests or replies that one connection can have under way."""
+BUFFER_BYTES_MIN: Final = 16 * MIB
+BUFFERS_SHARE: Final = 0.5
+"""Buffers grow only within this part of the limit. Connections and the page cache get the rest."""
+
+PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
+_UNLIMITED: Final = 1 << 53  # version 1 shows no limit as a huge number
+
+
+def needed_bytes(workers: int, connections: int = 0, buffer_bytes: int = BUFFER_BYTES_MIN) -> int:
+    """The memory of a node at full load, without the page cache."""
+    return NODE_BYTES + workers * (WORKER_BYTES + BUFFERS_PER_WORKER * buffer_bytes) + connections * CONNECTION_BYTES
+
+
+def with_buffers_for(
+    limit_bytes: int, config: NodeConfig, origins: Mapping[str, str]
+) -> tuple[NodeConfig, dict[str, str]]:
+    """The settings and their origins after the defaults were fitted to a limit (0: none). `node.workers` is set."""
+    if not limit_bytes or origins["node.buffer_bytes"] != DEFAULT_ORIGIN:
+        return config, dict(origins)
+    workers = config.node.workers
+    spare_bytes = int(BUFFERS_SHARE * limit_bytes) - needed_bytes(workers, buffer_bytes=0)
+    fitting_bytes = spare_bytes // (BUFFERS_PER_WORKER * workers) // MIB * MIB
+    before = flatten(config)
+    buffer_bytes = min(config.node.buffer_bytes, max(BUFFER_BYTES_MIN, fitting_bytes))
+    follows = {path for path in RULES if origins[path] == DEFAULT_ORIGIN}
+    after = with_rules({**before, "node.buffer_bytes": buffer_bytes}, follows)
+    changed = [path for path in after if after[path] != before[path]]
+    return config_from(after), {**origins, **dict.fromkeys(changed, DEPENDENT_ORIGIN)}
+
+
+def shortage(limit_bytes: int, config: NodeConfig) -> str:
+    """A warning if the node may exceed a limit (0: none) at full load; otherwise ""."""
+    needed = needed_bytes(config.node.workers, buffer_bytes=config.node.buffer_bytes)
+    if not limit_bytes or needed <= limit_bytes:
+        return ""
+    return (
+        f"the node may use {limit_bytes // MIB} MiB, but needs up to {needed // MIB} MiB under heavy load: "
+        "raise the limit, or lower node.workers or node.buffer_bytes"
+    )
+
+
+def read_limit(process: Path = PROC_SELF) -> int:
+    """The lowest memory limit of the cgroup of a process and of its parents, in bytes. 0: none."""
+    limits = []
+    for directory in directories(process, "memory"):
+        limits += [
+            read_kernel_file(directory / name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes")
+        ]
+        limits.append(_field(directory / "memory.stat", "hierarchical_memory_limit"))  # also of hidden parents
+    return min((int(text) for text in limits if text.isdigit() and int(text) < _UNLIMITED), default=0)
+
+
+def read_kills(process: Path = PROC_SELF) -> int:
+    """The number of kills for lack of memory in the cgroup of a process, or else on the machine."""
+    for directory in directories(process, "memory"):
+        if (kills := kills_in(directory)) is not None:
+            return kills
+    return int(_field(process.parent / "vmstat", "oom_kill") or 0)
+
+
+def kills_in(cgroup: Path) -> int | None:
+    """The same for the directory of a cgroup. None: it has no such counter."""
+    text = _field(cgroup / "memory.events", "oom_kill") or _field(cgroup / "memory.oom_control", "oom_kill")
+    return int(text) if text else None
+
+
+def read_unmapped_bytes(pids: Iterable[int]) -> int:
+    """The memory of processes without their mapped files. The kernel cannot free this part."""
+    pages = 0
+    for pid in pids:
+        if counts := read_kernel_file(f"/proc/{pid}/statm").split():
+            pages += int(counts[1]) - int(counts[2])
+    return pages * PAGE_BYTES
+
+
+def _field(file: Path, name: str) -> str:
+    """The value in the line "name value" of a file, or ""."""
+    lines = (line.partition(" ") for line in read_kernel_file(file).splitlines())
+    return next((value for found, _space, value in lines if found == name), "")

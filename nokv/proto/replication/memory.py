@@ -1,0 +1,25 @@
+"""What clients, routers and workers share to keep large requests and replies within `node.buffer_bytes`.
+docs/architecture/memory.md describes the whole."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from nokv.proto.frame import Kind
+from nokv.proto.kv import COMMIT_KINDS, PLAIN_KINDS
+
+LARGE_BYTES: Final = 16 << 10
+"""Size from which a request or reply needs space in a budget. Smaller ones are limited in number."""
+VALUE_KINDS: Final = frozenset({*COMMIT_KINDS, *PLAIN_KINDS, Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES})
+"""The requests that contain values. No budget delays the others, which end transactions or keep them alive."""
+NO_MEMORY: Final = "the large writes in progress fill the node's buffer (node.buffer_bytes)"
+
+
+class UnreadReplies(Struct, array_like=True, frozen=True):
+    """The state of a router's replies. The router sends each change, and repeats any state but the default."""
+
+    router: int
+    behind: frozenset[bytes] = frozenset()
+    """The addresses of the clients that must read their replies before they get another large one."""
+    is_full: bool = False
+    """Whether the replies of all clients together fill the router's budget."""

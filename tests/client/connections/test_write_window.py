@@ -1,0 +1,36 @@
+"""Large writes of an asynchronous client take turns."""
+
+import asyncio
+
+from nokv.client.connections.async_write_window import WINDOW_BYTES, WriteWindow
+from nokv.testing import AsyncMemoryClient
+
+
+async def test_a_write_that_is_cancelled_with_its_turn_passes_the_turn_on():
+    window = WriteWindow(lambda turn, _due: turn)
+    assert await window.enter(3 * WINDOW_BYTES, 0)
+    first, second, third = (asyncio.create_task(window.enter(WINDOW_BYTES, 0)) for _ in range(3))
+    await asyncio.sleep(0)
+
+    first.cancel()
+    window.leave(3 * WINDOW_BYTES)
+    second.cancel()
+
+    assert await third
+    assert not window.is_open
+    window.leave(WINDOW_BYTES)
+    assert window.is_open
+
+
+async def test_a_small_write_passes_large_writes_that_wait():
+    async def put(key, size):
+        await db.put(key, bytes(size))
+        order.append(key)
+
+    order = []
+    async with AsyncMemoryClient(timeout=60) as db:
+        await put(b"first", 1)
+        await asyncio.gather(*(put(b"%d" % number, 1 << 20) for number in range(48)), put(b"small", 1))
+
+    assert len(order) == 50
+    assert order.index(b"small") < 40

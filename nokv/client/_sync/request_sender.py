@@ -187,7 +187,7 @@ class RequestSender:
             if on_send is not None:
                 on_send(request)
         ctx.attempts += len(frames)
-        answers = self.net.request_many(frames)
+        answers = self.net.request_many(frames, ctx.deadline)
         if is_measured and all(code == _OK for code, _body in answers):
             timeout.answered(sent, self.net.now())
         return list(zip(requests, store_ids, answers, strict=True))

@@ -193,21 +193,23 @@ class AsyncNet(Forkable):
             size_bytes = len(body)
             body = body if window.is_open else b""  # it is made again after a wait
             attempt_s = due - self.now()
-            if not await window.enter(size_bytes, slot_due):
-                return WINDOW_IS_FULL
+            if (refusal := await window.enter(size_bytes, slot_due)) is not None:
+                return refusal
             try:
                 if not body and renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
                     await renew_timestamp()
                 due = min(self.now() + attempt_s, slot_due)
-                return (await self._exchange(((endpoint, kind, region.id, body or build(region), due, trace),)))[0]
+                (answer,) = await self._exchange(((endpoint, kind, region.id, body or build(region), due, trace),))
+                window.note_answer(answer)
+                return answer
             finally:
                 window.leave(size_bytes)
         finally:
             self._release_slot()
 
-    async def request_many(self, requests: Sequence[Request]) -> list[Answer]:
+    async def request_many(self, requests: Sequence[Request], deadline: float = 0.0) -> list[Answer]:
         """Send requests together and return all answers in their order. These requests need no slots. Large writes wait
-        for their WriteWindows, for at most half of their time.
+        for their WriteWindows until `deadline`, and the times of the requests are extended by the time waited.
 
         Raises:
             ClientClosedError: the client was closed.
@@ -218,13 +220,22 @@ class AsyncNet(Forkable):
         sizes = Counter[str]()
         for endpoint, _kind, _region_id, body, _due, _trace in large:
             sizes[endpoint.address] += len(body)
-        turn_due = (self.now() + min(request[4] for request in requests)) / 2
+        began = self.now()
+        deadline = max(deadline, *(request[4] for request in requests))
         with ExitStack() as entered:
             for address, size_bytes in sorted(sizes.items()):  # in one order, so that no two calls wait for each other
-                if not await self._write_windows[address].enter(size_bytes, turn_due):
-                    return [WINDOW_IS_FULL] * len(requests)
+                if (refusal := await self._write_windows[address].enter(size_bytes, deadline)) is not None:
+                    return [refusal if request[0].address == address else WINDOW_IS_FULL for request in requests]
                 entered.callback(self._write_windows[address].leave, size_bytes)
-            return await self._exchange(requests)
+            waited_s = self.now() - began
+            extended = [
+                (endpoint, kind, region_id, body, min(due + waited_s, deadline), trace)
+                for endpoint, kind, region_id, body, due, trace in requests
+            ]
+            answers = await self._exchange(extended)
+            for request, answer in zip(requests, answers, strict=True):
+                self._write_windows[request[0].address].note_answer(answer)
+            return answers
 
     async def _exchange(self, requests: Sequence[Request]) -> list[Answer]:
         self._check_not_closed()

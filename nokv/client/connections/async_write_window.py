@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from nokv.client.connections.link import Answer
+from nokv.client.connections.link import NOT_YET, UNSENT, Answer
 from nokv.proto.errors import ServerIsBusy, encode_error
 from nokv.proto.frame import Kind
 
@@ -17,6 +17,8 @@ WINDOW_BYTES: Final = 8 << 20
 """No further write begins while this much is in flight: twice the largest send buffer of TCP on Linux."""
 WINDOW_IS_FULL: Final[Answer] = Kind.ERROR, encode_error(ServerIsBusy("earlier large writes of this client come first"))
 """The answer to a write that has not got its turn in time. It is handled like the refusal of the node."""
+NODE_IS_SILENT: Final[Answer] = UNSENT, NOT_YET + b": earlier large writes have got no answer"
+"""The answer to the waiting writes after a timeout. They all try another replica, instead of timing out in turns."""
 
 Wait = Callable[[asyncio.Future[bool | None], float], Awaitable[bool | None]]
 """See AsyncNet.wait."""
@@ -35,19 +37,29 @@ class WriteWindow:
         """Whether `enter` returns at once."""
         return self._bytes < WINDOW_BYTES
 
-    async def enter(self, size_bytes: int, due: float) -> bool:
-        """Wait for the turn of a write, which must then call `leave`. Returns False if `due` comes first."""
+    async def enter(self, size_bytes: int, due: float) -> Answer | None:
+        """Wait for the turn of a write, which must then call `leave`. Or return why it is not sent."""
         if self.is_open:
             self._bytes += size_bytes
-            return True
+            return None
         turn: asyncio.Future[bool | None] = asyncio.get_running_loop().create_future()
         self._waiting.append((turn, size_bytes))
         try:
-            return bool(await self._wait(turn, due))
+            has_turn = await self._wait(turn, due)
         except asyncio.CancelledError:
             if not turn.cancelled() and turn.result():
                 self.leave(size_bytes)
             raise
+        if has_turn is None:
+            return WINDOW_IS_FULL
+        return None if has_turn else NODE_IS_SILENT
+
+    def note_answer(self, answer: Answer) -> None:
+        """End all waits if the node has not answered a write."""
+        while self._waiting and answer[0] not in (Kind.OK, Kind.ERROR):
+            turn, _size_bytes = self._waiting.popleft()
+            if not turn.done():
+                turn.set_result(False)
 
     def leave(self, size_bytes: int) -> None:
         """End a write, and begin the next ones."""

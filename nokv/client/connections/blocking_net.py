@@ -246,8 +246,9 @@ class BlockingNet(Forkable):
             if slot is not None:
                 self._slots.put(slot)
 
-    def request_many(self, requests: Sequence[Request]) -> list[Answer]:
-        """Send requests together and return all answers in their order. These requests need no slots.
+    def request_many(self, requests: Sequence[Request], deadline: float = 0.0) -> list[Answer]:
+        """Send requests together and return all answers in their order. These requests need no slots. Only the
+        asynchronous twin needs the `deadline` of the call.
 
         Raises:
             ClientClosedError: the client was closed.

@@ -2,13 +2,14 @@
 
 import asyncio
 
-from nokv.client.connections.async_write_window import WINDOW_BYTES, WriteWindow
+from nokv.client.connections.async_write_window import NODE_IS_SILENT, WINDOW_BYTES, WriteWindow
+from nokv.client.connections.link import NO_ANSWER
 from nokv.testing import AsyncMemoryClient
 
 
 async def test_a_write_that_is_cancelled_with_its_turn_passes_the_turn_on():
     window = WriteWindow(lambda turn, _due: turn)
-    assert await window.enter(3 * WINDOW_BYTES, 0)
+    assert await window.enter(3 * WINDOW_BYTES, 0) is None
     first, second, third = (asyncio.create_task(window.enter(WINDOW_BYTES, 0)) for _ in range(3))
     await asyncio.sleep(0)
 
@@ -16,9 +17,22 @@ async def test_a_write_that_is_cancelled_with_its_turn_passes_the_turn_on():
     window.leave(3 * WINDOW_BYTES)
     second.cancel()
 
-    assert await third
+    assert await third is None
     assert not window.is_open
     window.leave(WINDOW_BYTES)
+    assert window.is_open
+
+
+async def test_all_waiting_writes_leave_a_node_that_does_not_answer():
+    window = WriteWindow(lambda turn, _due: turn)
+    await window.enter(WINDOW_BYTES, 0)
+    waiting = asyncio.gather(*(window.enter(WINDOW_BYTES, 0) for _ in range(3)))
+    await asyncio.sleep(0)
+
+    window.note_answer((NO_ANSWER, b""))
+    window.leave(WINDOW_BYTES)
+
+    assert await waiting == [NODE_IS_SILENT] * 3
     assert window.is_open
 
 

@@ -18,6 +18,7 @@ from msgspec import Struct, field
 from nokv.proto.frame import FRAME_BYTES_MAX, HEADER_BYTES
 from nokv.proto.labels import Labels, label_fault
 from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.stores import ipv6_host
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -136,8 +137,8 @@ class LabelsSection(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ListenSection(Struct, frozen=True, forbid_unknown_fields=True):
-    """Addresses as host:port, with an IPv4 address or a host name. An address outside loopback needs CURVE keys
-    (`curve.dir`) or `listen.insecure_bind`."""
+    """Addresses as host:port, with a host name, an IPv4 address or an IPv6 address in brackets. An address outside
+    loopback needs CURVE keys (`curve.dir`) or `listen.insecure_bind`."""
 
     client: str = "127.0.0.1:6658"
     """Address for clients."""
@@ -723,17 +724,19 @@ _HOST: Final = re.compile(r"[A-Za-z0-9._-]+")
 
 
 def parse_address(path: str, text: str) -> tuple[str, int]:
-    """Split "host:port".
+    """Split "host:port". An IPv6 address keeps its brackets.
 
     Raises:
-        ConfigError: no colon, no host, an IPv6 address, or a port outside 1..65535.
+        ConfigError: no colon, no valid host, or a port outside 1..65535.
     """
     host, colon, port = text.rpartition(":")
     if not colon or not host:
         raise ConfigError(path, f"{text!r} is not host:port")
-    if ":" in host or "/" in host:
-        raise ConfigError(path, f"{text!r} looks like a URL or IPv6: give host:port with a host name or IPv4 address")
-    if not _HOST.fullmatch(host):
+    if ipv6 := ipv6_host(host):
+        host = ipv6
+    elif ":" in host or "/" in host:
+        raise ConfigError(path, f"{text!r} looks like a URL or IPv6: give host:port, for IPv6 as in [fd00::1]:6658")
+    elif not _HOST.fullmatch(host):
         raise ConfigError(path, f"{text!r}: {host!r} is neither an IPv4 address nor a host name")
     if not (port.isascii() and port.isdigit()) or not 0 < int(port) < 65536:
         raise ConfigError(path, f"{text!r} has an invalid port: use 1 to 65535")
@@ -742,7 +745,9 @@ def parse_address(path: str, text: str) -> tuple[str, int]:
 
 def is_loopback(host: str) -> bool:
     """Whether an address on `host` can be reached from this machine only."""
-    return host == "localhost" or (host.startswith("127.") and host.replace(".", "").isdecimal())
+    if host == "localhost" or ipv6_host(host) == "[::1]":
+        return True
+    return host.startswith("127.") and host.replace(".", "").isdecimal()
 
 
 def parse_cpu_list(path: str, text: str) -> tuple[int, ...]:
@@ -790,7 +795,7 @@ def from_json(data: bytes) -> NodeConfig:
 # ---- checks ----------------------------------------------------------------------------------------------------------
 
 
-_EVERYWHERE: Final = "0.0.0.0"
+_EVERYWHERE: Final = frozenset({"0.0.0.0", "[::]"})
 """Can be bound, but not connected to."""
 
 
@@ -887,7 +892,7 @@ def _check_listen(listen: ListenSection) -> None:
         path = f"listen.advertise_{name}"
         told: str = getattr(listen, f"advertise_{name}") or bound
         reason = f"others cannot connect to {told}: give the host:port at which they reach listen.{name}"
-        _require(parse_address(path, told)[0] != _EVERYWHERE, path, reason)
+        _require(parse_address(path, told)[0] not in _EVERYWHERE, path, reason)
 
 
 def _check_redis(config: NodeConfig) -> None:
@@ -901,7 +906,7 @@ def _check_redis(config: NodeConfig) -> None:
         host, port = parse_address(path, text)
         for other, (other_host, other_port) in used.items():
             hosts = {host, other_host}
-            overlap = len(hosts) == 1 or _EVERYWHERE in hosts or hosts == {"localhost", "127.0.0.1"}
+            overlap = len(hosts) == 1 or bool(_EVERYWHERE & hosts) or hosts == {"localhost", "127.0.0.1"}
             _require(port != other_port or not overlap, path, f"{text} is also {other}: choose another port")
         used[path] = host, port
     has_use = bool(config.curve.dir) or not config.redis.key_file

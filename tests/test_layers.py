@@ -98,7 +98,9 @@ ALLOWED: dict[str, frozenset[str]] = {
             "config",
             "settings.units",
             "runtime.backoff",
+            "runtime.hidden_threads",
             "runtime.io_threads",
+            "runtime.ip_versions",
             "runtime.socket_events",
             "router.curve",
         }

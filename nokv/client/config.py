@@ -8,7 +8,7 @@ Grammar::
     option  := "timeout=" span | "txn_timeout=" span | "connect_timeout=" span | "max_inflight=" n
              | "client_name=" text | "cluster_id=" n | "read=leader" | "topology=" path
              | "isolation=" ("snapshot" | "serializable") | "zone=" text | "reserve_timeout=" span
-             | "call_window=" n
+             | "call_window=" n | "discover=" ("0" | "1")
              | "server_key=" Z85 | "key=" path                   with nokv+curve
     span    := a duration of nokv.settings.units                 seconds if no unit is given
 
@@ -80,6 +80,8 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
     """Calls of an asynchronous client that begin at once. Further ones wait while these are slow. 0: none waits."""
     keeps_call_window: bool = False
     """Whether the default `call_window` applies also while calls time out, as every other value does."""
+    discover: bool = True
+    """Whether the client asks for new nodes in the background, also while it makes no calls."""
 
     def __post_init__(self) -> None:
         """Check all settings, so that a bad value is reported where it is given."""
@@ -122,6 +124,7 @@ class ClientConfig(Struct, frozen=True, kw_only=True):
 
 _SPANS: Final = ("timeout", "txn_timeout", "connect_timeout", "reserve_timeout")
 _COUNTS: Final = ("max_inflight", "cluster_id", "call_window")
+_SWITCHES: Final = ("discover",)
 _TEXTS: Final = ("client_name", "read", "topology", "isolation", "zone")
 _CURVE: Final = {"server_key": "server_key", "key": "key_file"}
 _QUOTING: Final = "inside a value of a URL, write & as %26 and % as %25"
@@ -195,6 +198,8 @@ def _argument(name: str, value: object) -> object:
     """Convert an argument to the type of its field in ClientConfig."""
     if name in _SPANS:
         return _seconds(name, value) if isinstance(value, str) else checked_seconds(name, value)
+    if name in _SWITCHES:
+        return _switch(name, value) if isinstance(value, str) else bool(value)
     if name in _COUNTS:
         if isinstance(value, int):
             return value
@@ -216,7 +221,10 @@ def _option(name: str, value: str, scheme: str) -> object:
         return _count(name, value)
     if name in _TEXTS:
         return value
-    _require(name in _CURVE, f"unknown option {name!r:.40}; known: {', '.join((*_SPANS, *_COUNTS, *_TEXTS, *_CURVE))}")
+    if name in _SWITCHES:
+        return _switch(name, value)
+    known = ", ".join((*_SPANS, *_COUNTS, *_TEXTS, *_CURVE, *_SWITCHES))
+    _require(name in _CURVE, f"unknown option {name!r:.40}; known: {known}")
     _require(scheme == "nokv+curve", f"{name} has no effect with nokv://: use nokv+curve://")
     return value
 
@@ -236,6 +244,11 @@ def _shown(text: str) -> str:
 def _count(name: str, text: str) -> int:
     _require(text.isascii() and text.isdigit(), f"{name} must be a whole number, not {text!r:.80}")
     return int(text)
+
+
+def _switch(name: str, text: str) -> bool:
+    _require(text in ("0", "1"), f"{name} must be 0 or 1, not {text!r:.80}")
+    return text == "1"
 
 
 def _address(text: str) -> str:

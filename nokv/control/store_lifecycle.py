@@ -23,6 +23,7 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.proto.errors import StoreRefused
+from nokv.proto.formats import IPV6_FORMAT
 from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.stores import StoreEvent, StoreInfo, StoreRecord, StoreRefusalReason, StoreState
@@ -36,7 +37,7 @@ STORES_MAX: Final = 256
 
 NONCE_BYTES_MAX: Final = 64
 """Maximum length of a nonce. 16 random bytes are enough."""
-_ADDRESS: Final = re.compile(r"[A-Za-z0-9._*-]{1,253}:[0-9]{1,5}")
+_ADDRESS: Final = re.compile(r"([A-Za-z0-9._*-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):[0-9]{1,5}")
 """Format of an address: host:port. No valid host name is longer than 253 characters."""
 _KEY: Final = re.compile(r"[!-~]{40}")
 
@@ -66,6 +67,16 @@ def address_fault(store: StoreInfo) -> str:
             return f"the {name} address {text!r:.80} is not host:port"
     key = store.server_key
     return "" if not key or _KEY.fullmatch(key) else f"the key ({len(key)} characters) is not 40 characters of Z85"
+
+
+def ipv6_fault(store: StoreInfo, formats: Mapping[StoreId, int]) -> str:
+    """Why other stores could not connect to a new store, or "". `formats`: the highest data format that each store
+    knows, 0 if it has not reported one."""
+    older = [store_id for store_id, known in formats.items() if 0 < known < IPV6_FORMAT]
+    for address in (store.client_addr, store.peer_addr):
+        if older and address.startswith("["):
+            return f"store {min(older)} cannot connect to the IPv6 address {address}: upgrade all nodes first"
+    return ""
 
 
 def join_fault(

@@ -286,7 +286,7 @@ class ManifestCore:
     def hello_to(self, store_id: StoreId) -> bytes:
         """The frame that identifies this store. Every message to another store begins with this frame."""
         own, to = self.processes, StoreId(store_id % ALIAS_STEP)
-        hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to, own.nonce, own.start)
+        hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to, own.nonce, own.start, reconnects=True)
         if self._store_lifecycle.is_lost(to):  # it knows this store's nonce from before the recovery
             hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to)
         return encode(Kind.HELLO, 0, 0, encode_body(hello))

@@ -35,6 +35,7 @@ from nokv.proto.frame import Kind
 from nokv.proto.ids import GROUP_ZERO, RegionId, Ts
 from nokv.router.curve import KeyPair, new_pair
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
+from nokv.runtime.ip_versions import connect_again, has_wrong_version, set_version
 from nokv.runtime.socket_events import has_message
 
 TIMEOUT_MS: Final = 1000
@@ -117,8 +118,15 @@ class _Connection:
         self.monitor: Final = socket.get_monitor_socket(_MONITORED, f"inproc://monitor-{request_id}")
         self.host_port: Final = host_port
         self.request_id: Final = request_id
+        self._message = b""
         self._last_event = 0
         self._fault: ConnectionFault | None = None
+
+    def send(self, message: bytes) -> None:
+        """Queue the request."""
+        self._message = message
+        with suppress(zmq.Again):  # the connection is refused already, and the monitor has the reason
+            self.socket.send(message, zmq.NOBLOCK)
 
     def result(self, reply_type: type[Reply]) -> Reply | AdminError | None:
         """Read all that has arrived. Returns None if the request has no result yet."""
@@ -130,6 +138,11 @@ class _Connection:
             self._note(message["event"], message["value"])
             if self._fault is not None and self._fault.is_final:
                 return self.failure()
+        is_unresolved = self._fault is ConnectionFault.NO_NAME and self._last_event == zmq.EVENT_CONNECT_RETRIED
+        if is_unresolved and has_wrong_version(self.socket, self.host_port):
+            self._fault = None
+            connect_again(self.socket, self.host_port)
+            self.send(self._message)
         return None
 
     def failure(self) -> AdminError | None:
@@ -187,9 +200,7 @@ class AdminClient:
             for key, request in requests.items():
                 one = pending[key] = self._connect(request.address, opened)
                 kind, region_id = request.kind, request.region_id
-                message = frame.encode(kind, one.request_id, region_id, request.body, deadline_ms=timeout_ms)
-                with suppress(zmq.Again):  # the connection is refused already, and the monitor has the reason
-                    one.socket.send(message, zmq.NOBLOCK)
+                one.send(frame.encode(kind, one.request_id, region_id, request.body, deadline_ms=timeout_ms))
                 poller.register(one.socket, zmq.POLLIN)
                 poller.register(one.monitor, zmq.POLLIN)
             while pending and (left := deadline - time.monotonic()) > 0:
@@ -261,6 +272,7 @@ class AdminClient:
             socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
         connection = _Connection(socket, address.host_port, next(self._request_ids))
         opened.callback(close_socket, socket, connection.monitor)
+        set_version(socket, address.host_port)
         socket.connect(f"tcp://{address.host_port}")
         return connection
 

@@ -41,6 +41,8 @@ def page_address(store: StoreInfo) -> str:
     host, _, port = store.client_addr.rpartition(":")
     if not port.isdecimal() or not is_loopback(host) or int(port) + HTTP_AUTO_STEP > PORT_MAX:
         return ""
+    if host.startswith("["):
+        host = "127.0.0.1"
     return f"{host}:{int(port) + HTTP_AUTO_STEP}"
 
 
@@ -93,7 +95,7 @@ def status_of(page: StatusPage) -> StatusReply:
 
 def _read(client: str, address: str, headers: Mapping[str, str], timeout_s: float) -> StatusPage | None:
     host, _, port = address.rpartition(":")
-    connection = http.client.HTTPConnection(host, int(port), timeout=timeout_s)
+    connection = http.client.HTTPConnection(host.strip("[]"), int(port), timeout=timeout_s)
     try:
         connection.request("GET", STATUS_PAGE_PATH, headers=headers)
         answer = connection.getresponse()

@@ -62,9 +62,12 @@ def silent_local(answers: Mapping[str, StatusReply | str]) -> list[str]:
     """The addresses on this machine that accept connections, but have sent no status. Such a node may hang."""
     found = []
     for address in (address for address, answer in answers.items() if isinstance(answer, str)):
-        with suppress(OSError, ConfigError), socket.create_connection(parse_address("", address), 1) as connection:
-            if (host := connection.getpeername()[0]) == connection.getsockname()[0] or is_loopback(host):
-                found.append(address)
+        with suppress(OSError, ConfigError):
+            host, port = parse_address("", address)
+            with socket.create_connection((host.strip("[]"), port), 1) as connection:
+                reached = connection.getpeername()[0]
+                if reached == connection.getsockname()[0] or is_loopback(reached):
+                    found.append(address)
     return found
 
 

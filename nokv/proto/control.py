@@ -76,6 +76,9 @@ class PeerHello(Struct, array_like=True, frozen=True):
     """The nonce of the sender's data directory (see stores.StoreRecord)."""
     start: StoreStart = StoreStart()
     """The number and token of the sender's last start."""
+    reconnects: bool = False
+    """The sender wants a reply if it has reached the wrong node, and then connects again. Older nodes never read from
+    their connections."""
 
 
 class RoutesRequest(Struct, array_like=True, frozen=True):

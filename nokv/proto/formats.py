@@ -35,6 +35,8 @@ LONG_TXN_FORMAT: Final = 6
 """Transactions renew reservations of any size, and readers pass their locks until they close them."""
 PLACEHOLDER_FORMAT: Final = 6
 SCRUB_FORMAT: Final = 7
+IPV6_FORMAT: Final = 7
+"""Nodes that know this format can connect to IPv6 addresses."""
 NEWEST_FORMAT: Final = 7
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

@@ -148,7 +148,7 @@ class Kind(IntEnum):
     CHANGE_ACCESS = 77
     NOTE = 78
 
-    # -- peer plane: 95..111, one-way, never answered on the connection they came by
+    # -- peer plane: 95..111, one-way; only a wrong node replies on the same connection (control.PeerHello)
     PEER_SCRUB = 95
     """Compares the replicas of a region (replication/scrub.py)."""
     RAFT = 96

@@ -10,6 +10,7 @@ messages.
 """
 
 from enum import IntEnum
+from ipaddress import IPv6Address
 from typing import Final
 
 import msgspec
@@ -19,6 +20,17 @@ from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.region import Region
+
+
+def ipv6_host(host: str) -> str:
+    """The shortest form of an IPv6 address in brackets; "" for any other host. A scope such as %eth0 is not allowed,
+    because it has no meaning on another machine."""
+    if not host.startswith("[") or not host.endswith("]") or "%" in host:
+        return ""
+    try:
+        return f"[{IPv6Address(host[1:-1])}]"
+    except ValueError:
+        return ""
 
 
 class StoreInfo(Struct, array_like=True, frozen=True):

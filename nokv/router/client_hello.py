@@ -17,6 +17,7 @@ from nokv.proto.control import Hello, HelloReply, PeerHello, Routing
 from nokv.proto.errors import ClusterMismatch, ErrorDetail, MalformedFrame, ProtocolMismatch, ServerIsBusy
 from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES, VERSION
 from nokv.proto.stores import LOST_NONCE_PREFIX
+from nokv.router.frames import hello_end
 
 RESULTS_MAX: Final = 1024
 """Maximum number of cached results. Each store of the cluster needs one result, so only invalid messages reach this
@@ -69,6 +70,18 @@ def answer_hello(
     # A recovery renews the nonces. Without a digest, the clients of a separate recovery recognise this store by its id.
     own = b"" if lost else _digest(dict(routing.nonces).get(routing.store_id, b""))
     return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, routing.limits or dict(limits), own, lost)
+
+
+def must_reconnect(message: bytes, refusal: str, routing: Routing | None) -> bool:
+    """Whether the sender of a refused message has reached the wrong node, and wants to be told. A store of another
+    cluster with the same ids looks like a store that has lost its votes."""
+    try:
+        hello = _peer_hello.decode(message[HEADER_BYTES : hello_end(message)])
+    except DECODE_ERRORS:
+        return False
+    if routing is None or not hello.reconnects:
+        return False
+    return hello.cluster_id != routing.cluster_id or hello.to_store_id != routing.store_id or refusal == LOST_VOTES
 
 
 def _digest(nonce: bytes) -> bytes:

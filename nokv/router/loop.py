@@ -20,6 +20,7 @@ import resource
 import select
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -33,6 +34,7 @@ from nokv.proto.replication.link import MANIFEST, TO_ROUTER
 from nokv.proto.replication.memory import UnreadReplies
 from nokv.router.allow_lists import AllowLists
 from nokv.router.auth import Gate
+from nokv.router.client_hello import must_reconnect
 from nokv.router.curve import CLIENTS_ALLOW, PEERS_ALLOW
 from nokv.router.dispatch import Dispatcher
 from nokv.router.guard import Guard
@@ -199,7 +201,7 @@ class Loop:
             if read == 1 and not has_message(socket):
                 return False
             try:
-                recv(NOBLOCK)  # the routing id, which is not needed because other stores get no replies
+                identity = recv(NOBLOCK)
             except zmq.Again:
                 return False
             part = recv(NOBLOCK, copy=False)
@@ -212,6 +214,9 @@ class Loop:
                 refusal = dispatcher.from_peer(part.bytes, former=key in gate.former, key=key.encode())
             if refusal:
                 self._log_refusal("peer plane", _address_of(source), refusal, now_ms)
+                if must_reconnect(part.bytes, refusal, dispatcher.routing):
+                    with suppress(zmq.ZMQError):  # the sender has left, or has not read the previous reply
+                        socket.send_multipart([identity, refusal.encode()], NOBLOCK)
             if counters.peer_frames >= frames_end:
                 break
         return True

@@ -79,7 +79,7 @@ class Sockets:
             self.client: Final = _open_plane(self.context, config.router, keys, CLIENT_DOMAIN)
             self.client.sndhwm = config.router.client_send_hwm
             self.peer: Final = _open_plane(self.context, config.router, keys, PEER_DOMAIN)
-            self.peer.sndhwm = 1  # the router never replies to other stores
+            self.peer.sndhwm = 1  # the only reply to another store is that it has reached the wrong node
             self.client_events: Final = _watch(self.context, self.client, "client")
             self.peer_events: Final = _watch(self.context, self.peer, "peer")
             _bind(self.client, config, "client")
@@ -179,6 +179,9 @@ def _bind(socket: Socket, config: NodeConfig, plane: str) -> None:
         reason = "is already in use" if error.errno == errno.EADDRINUSE else f"cannot be bound: {error.strerror}"
         raise BindRefused(f"{plane} plane: tcp://{address} {reason}") from error
     host = listener.getsockname()[0]
+    if ":" in host:
+        host = f"[{host}]"
+        socket.ipv6 = 1
     socket.setsockopt(zmq.USE_FD, listener.detach())  # libzmq closes the descriptor
     socket.bind(f"tcp://{host}:{port}")
 

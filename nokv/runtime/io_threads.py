@@ -19,9 +19,15 @@ _places: Final[dict[str, int]] = {}
 """The host names that this process has used, in the order of their first use."""
 
 
+def host_name_of(address: str) -> str:
+    """The name in "host:port", or "" if the host is an IP address."""
+    host = address.rpartition(":")[0]
+    return "" if _NUMBER.fullmatch(host) else host
+
+
 def affinity_of(address: str) -> int:
     """The value of ZMQ_AFFINITY for a socket that connects to "host:port"."""
-    host = address.rpartition(":")[0]
-    if _NUMBER.fullmatch(host):
+    host = host_name_of(address)
+    if not host:
         return 1
     return 2 << _places.setdefault(host, len(_places)) % (IO_THREADS - 1)

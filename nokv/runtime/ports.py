@@ -14,6 +14,24 @@ a node with several routers first claims the port:
 
 import errno
 import socket
+from _socket import getaddrinfo  # gevent replaces the function in `socket`
+from contextlib import suppress
+
+
+def family_of(host: str) -> socket.AddressFamily:
+    """The family of a node's ports: IPv6 for an address in brackets and for a name without an IPv4 address, else IPv4.
+    This blocks while the name is resolved.
+
+    Raises:
+        OSError: the name is unknown.
+    """
+    if host.startswith("["):
+        return socket.AF_INET6
+    with suppress(socket.gaierror):
+        getaddrinfo(host.encode(), 0, socket.AF_INET)
+        return socket.AF_INET
+    families = {info[0] for info in getaddrinfo(host.encode(), 0)}  # the name may have appeared just now
+    return socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
 
 
 def addresses_of(host: str) -> list[tuple[socket.AddressFamily, str]]:
@@ -25,7 +43,9 @@ def addresses_of(host: str) -> list[tuple[socket.AddressFamily, str]]:
     Raises:
         OSError: the name is unknown.
     """
-    infos = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    if host == "[::]":
+        return [(socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")]
+    infos = socket.getaddrinfo(host.strip("[]"), 0, type=socket.SOCK_STREAM)
     found: list[tuple[socket.AddressFamily, str]] = list(dict.fromkeys((info[0], str(info[4][0])) for info in infos))
     return [one for one in found if one[0] != socket.AF_INET6 or _has_ipv6_address(one[1])] or found
 
@@ -39,17 +59,35 @@ def _has_ipv6_address(address: str) -> bool:
     return True
 
 
+def bind(address: tuple[str, int], *, shared: bool = False) -> socket.socket:
+    """Open a bound socket. [::] includes IPv4. `shared`: other routers listen at the same address.
+
+    Raises:
+        OSError: the address cannot be bound.
+    """
+    host, port = address
+    bound = socket.socket(family_of(host))
+    try:
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if shared:
+            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        if bound.family == socket.AF_INET6:
+            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        bound.bind((host.strip("[]"), port))
+    except OSError:
+        bound.close()
+        raise
+    return bound
+
+
 def listen(address: tuple[str, int], *, backlog: int, shared: bool) -> socket.socket:
     """Open a listening socket that does not block. `shared`: other routers listen at the same address.
 
     Raises:
         OSError: the address cannot be bound.
     """
-    listener = socket.socket()
+    listener = bind(address, shared=shared)
     try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
-        listener.bind(address)
         listener.listen(backlog)
     except OSError:
         listener.close()
@@ -73,11 +111,8 @@ def claim(address: tuple[str, int]) -> socket.socket:
 
 def can_share(address: tuple[str, int]) -> bool:
     """Whether a router can bind a claimed address. Linux allows it, but a sandbox that emulates Linux may not."""
-    with socket.socket() as trial:
-        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        try:
-            trial.bind(address)
-        except OSError:
-            return False
+    try:
+        bind(address, shared=True).close()
+    except OSError:
+        return False
     return True

@@ -30,6 +30,7 @@ from nokv.proto.ids import ClusterId, PeerId, RegionId, StoreId
 from nokv.proto.key_text import HEX, key_text
 from nokv.proto.labels import NO_LABELS, Labels, label_fault
 from nokv.proto.region import FIRST_EPOCH, KEY_BYTES_MAX, Peer, PeerRole, Region, RegionEpoch
+from nokv.proto.stores import ipv6_host
 from nokv.region.presplit import REGIONS_MAX as PRESPLIT_MAX
 from nokv.region.presplit import split_ranges
 from nokv.region.spread import Spread
@@ -294,7 +295,8 @@ def _labels(listed: list[_Store]) -> dict[StoreId, Labels]:
 
 def _check_address(where: str, address: str) -> None:
     host, _, port = address.rpartition(":")
-    _require(bool(host) and ":" not in host, where, f"{address!r} is not host:port")
+    is_host = bool(ipv6_host(host) if ":" in host else host)
+    _require(is_host, where, f"{address!r} is not host:port")
     valid = port.isascii() and port.isdigit() and 0 < int(port) < 65536
     _require(valid, where, f"{address!r} has an invalid port: use 1 to 65535")
 

@@ -123,6 +123,7 @@ class ProblemDetector:
 _ADDRESS: Final = "restart store {id} with the --peer-advertise HOST:PORT at which other nodes reach it"
 _REMEDIES: Final = {
     DialFault.BAD_ADDRESS: _ADDRESS,
+    DialFault.WRONG_NODE: f"correct the address of its name (DNS, /etc/hosts), or {_ADDRESS}",
     DialFault.NO_NAME: f"have the other nodes look the name up (DNS, /etc/hosts), or {_ADDRESS}",
     DialFault.NO_ANSWER: f"open the port in firewalls, or {_ADDRESS}",
     DialFault.NO_HANDSHAKE: f"{_ADDRESS}; if its key is new, put it into the topology file of all nodes",

@@ -114,6 +114,7 @@ class DialFault(Enum):
     BAD_ADDRESS = "that is no address"
     ONE_SIDED_CURVE = "only one of the two stores uses CURVE encryption"
     KEY_REFUSED = "it refuses the CURVE key of the other store"
+    WRONG_NODE = "another node answers there"
     NO_NAME = "its host name cannot be looked up"
     NO_ANSWER = "nobody accepts connections there"
     NO_HANDSHAKE = "another program answers there, or its CURVE key has changed"

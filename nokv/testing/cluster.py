@@ -73,6 +73,7 @@ class LocalCluster:
         clocks: bool = False,
         fixed_layout: bool = True,
         zones: Sequence[str] = (),
+        ipv6: bool = False,
     ) -> None:
         """Reserve ports and write the topology file. Nothing is started yet.
 
@@ -90,10 +91,13 @@ class LocalCluster:
             fixed_layout: regions are not split, merged or moved unless `settings` switch that on. False: the nodes
                 have the default settings.
             zones: the zone of each node, for the topology file.
+            ipv6: the nodes listen on `[::1]` instead of 127.0.0.1. Not with `relayed`.
         """
         assert nodes > 0
         assert workers > 0
         assert len(zones) in (0, nodes)
+        assert not (ipv6 and relayed)
+        self._host = "[::1]" if ipv6 else "127.0.0.1"
         self.workers = workers
         self._keep = keep
         self.run_root = Path(tempfile.mkdtemp(prefix="nokv-", dir="/tmp"))
@@ -101,10 +105,10 @@ class LocalCluster:
         self._lease = None if ports is not None else PortLease((3 if http else 2) * nodes)
         if self._lease is not None:
             free = list(self._lease.ports)
-            https = [f"127.0.0.1:{free.pop()}" if http else "off" for _ in range(nodes)]
+            https = [f"{self._host}:{free.pop()}" if http else "off" for _ in range(nodes)]
             ports = list(zip(free[::2], free[1::2], strict=True))
         else:
-            https = [f"127.0.0.1:{client + HTTP_AUTO_STEP}" if http else "off" for client, _peer in ports or ()]
+            https = [f"{self._host}:{client + HTTP_AUTO_STEP}" if http else "off" for client, _peer in ports or ()]
         self._https = https
         assert ports is not None
         assert len(ports) == nodes
@@ -130,8 +134,8 @@ class LocalCluster:
         stores = tuple(
             StoreInfo(
                 StoreId(at),
-                f"127.0.0.1:{client}",
-                f"127.0.0.1:{peer}",
+                f"{self._host}:{client}",
+                f"{self._host}:{peer}",
                 self._https[at - 1].replace("off", ""),
                 public[at - 1],
             )
@@ -193,7 +197,7 @@ class LocalCluster:
         """
         lease = PortLease(2)
         self._joined_leases.append(lease)
-        client, peer = (f"127.0.0.1:{port}" for port in lease.ports)
+        client, peer = (f"{self._host}:{port}" for port in lease.ports)
         name = f"node-joined-{len(self._joined_leases)}"
         seeds, server_key = ",".join(node.client_addr for node in self.nodes), ""
         arguments = ["--listen", client]

@@ -7,11 +7,12 @@ processes never choose the same port.
 
 import fcntl
 import os
-import socket
 import tempfile
 from pathlib import Path
 from random import SystemRandom
 from typing import Final
+
+from nokv.runtime.ports import bind
 
 PORT_MIN: Final = 12_000
 PORT_MAX: Final = 30_000
@@ -65,12 +66,10 @@ class PortLease:
             os.close(handle)
 
 
-def is_free(port: int) -> bool:
-    """Whether a listener can use this port of 127.0.0.1 now."""
-    with socket.socket() as trial:
-        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            trial.bind(("127.0.0.1", port))
-        except OSError:
-            return False
+def is_free(port: int, host: str = "127.0.0.1") -> bool:
+    """Whether a listener can use this port now."""
+    try:
+        bind((host, port)).close()
+    except OSError:
+        return False
     return True

@@ -217,7 +217,9 @@ class Worker:
         """The first frame of each message to another store. The frame identifies the sending store."""
         frame = self._hellos.get(store_id)
         if frame is None:
-            hello = PeerHello(VERSION, self.cluster_id, self.store_id, store_id, self._nonce, self._node_run)
+            hello = PeerHello(
+                VERSION, self.cluster_id, self.store_id, store_id, self._nonce, self._node_run, reconnects=True
+            )
             frame = self._hellos[store_id] = encode(Kind.HELLO, 0, 0, encode_body(hello))
         return frame
 

@@ -123,6 +123,9 @@ class _Tap:
     def writable(self) -> None:
         self._listener.writable()
 
+    def restarted(self) -> None:
+        raise AssertionError("the simulated network has no IP versions")
+
     def looks_up(self, ongoing: bool) -> None:
         self._listener.looks_up(ongoing)
 

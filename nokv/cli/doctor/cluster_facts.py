@@ -118,7 +118,7 @@ def connection_error(address: str, timeout_s: float) -> str:
     router does not count a failed handshake."""
     try:
         host, port = parse_address("address", address)
-        with socket.create_connection((host, port), timeout=timeout_s) as connection:
+        with socket.create_connection((host.strip("[]"), port), timeout=timeout_s) as connection:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             connection.settimeout(min(timeout_s, GREETING_S))
             with suppress(OSError):

@@ -93,7 +93,7 @@ def gateway_figures(place: str, timeout: float) -> dict[str, object]:
     host, _, port = place.removeprefix("http://").partition("/")[0].rpartition(":")
     if not host or not port.isdecimal():
         raise CommandError(f"--redis {place!r:.80} is not an address: give HOST:PORT", EXIT_USAGE)
-    connection = http.client.HTTPConnection(host, int(port), timeout=timeout)
+    connection = http.client.HTTPConnection(host.strip("[]"), int(port), timeout=timeout)
     try:
         connection.request("GET", VARS_PATH, headers=token_headers())
         answer = connection.getresponse()

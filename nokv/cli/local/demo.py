@@ -91,6 +91,7 @@ class Report(Struct):
     default="fixed",
     help="Use the ports 6658, 6668, 6678..., or free ports.  [default: fixed]",
 )
+@click.option("--ipv6", is_flag=True, help="Listen on [::1] instead of 127.0.0.1.")
 @json_option
 def demo(
     nodes: int,
@@ -102,6 +103,7 @@ def demo(
     keep: bool,
     data_dir: Path | None,
     ports: str,
+    ipv6: bool,
     as_json: bool,
 ) -> int:
     """Run a small cluster, kill a leader, check every acknowledged write."""
@@ -110,9 +112,9 @@ def demo(
         warn_of_ignored("with fewer than 3 nodes", "--chaos")
     began = time.monotonic()
     with exit_on(ClusterError, code=EXIT_UNEXPECTED):
-        pairs = choose_ports(nodes, ports)
+        pairs = choose_ports(nodes, ports, "[::1]" if ipv6 else "127.0.0.1")
         made = LocalCluster(
-            nodes, workers, regions=regions, ports=pairs, http=True, data_dir=data_dir, fixed_layout=False
+            nodes, workers, regions=regions, ports=pairs, http=True, data_dir=data_dir, fixed_layout=False, ipv6=ipv6
         )
         with made as cluster:
             report = Report(nodes, workers, time.monotonic() - began)
@@ -130,16 +132,18 @@ def demo(
     return EXIT_FINE if report.passed else EXIT_DEGRADED
 
 
-def choose_ports(nodes: int, how: str) -> list[tuple[int, int]] | None:
+def choose_ports(nodes: int, how: str, host: str = "127.0.0.1") -> list[tuple[int, int]] | None:
     """(client, peer) ports for each node; None: choose free ones.
 
     Raises:
         CommandError: a fixed port is in use.
     """
+    if not is_free(0, host):
+        raise CommandError(f"this machine does not have the address {host}", EXIT_PORT)
     if how == "auto":
         return None
     pairs = [(PORT + PORT_STRIDE * at, PORT + PORT_STRIDE * at + 1) for at in range(nodes)]
-    taken = [port for pair in pairs for port in (*pair, pair[0] + HTTP_AUTO_STEP) if not is_free(port)]
+    taken = [port for pair in pairs for port in (*pair, pair[0] + HTTP_AUTO_STEP) if not is_free(port, host)]
     if taken:
         raise CommandError(f"port {', '.join(map(str, taken))} is in use: give --ports auto", EXIT_PORT)
     return pairs

@@ -103,6 +103,7 @@ class AsyncClient:
         zone: the zone in which the program runs. Follower reads go to a replica in this zone.
         client_name: name in the nodes' lists of clients.
         cluster_id: refuse nodes of other clusters.
+        discover: ask for new nodes in the background, also while the client makes no calls. On by default.
         topology: path of the static topology file, instead of a URL.
         server_key, key_file, curve: encryption: the nodes' public key, the client's key file, and whether it is on.
         hooks: objects that are informed about calls, retries and errors.
@@ -135,6 +136,7 @@ class AsyncClient:
         zone: str | None = None,
         reserve_timeout: float | str | None = None,
         call_window: int | str | None = None,
+        discover: bool | str | None = None,
     ) -> None:
         given = {
             "timeout": timeout,
@@ -151,6 +153,7 @@ class AsyncClient:
             "isolation": isolation,
             "zone": zone,
             "call_window": call_window,
+            "discover": discover,
             "reserve_timeout": reserve_timeout,
         }
         self.config = config_of(url, given)

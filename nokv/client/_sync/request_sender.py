@@ -19,6 +19,7 @@ from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
 from nokv.client.older_nodes import OlderNodes
 from nokv.client.routing.attempt_timeout import AttemptTimeout
+from nokv.client.routing.discovery import Discovery
 from nokv.client.routing.local_reads import LocalReads
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
@@ -63,11 +64,14 @@ class RequestSender:
         self.config: Final = config
         self.dial: Final = dial
         self.random: Final = random
-        self.session: Final = Session(client_name=config.client_name, cluster_id=config.cluster_id)
         self.cache: Final = RegionCache([Endpoint(seed, key) for seed, key in config.keyed_seeds.items()])
+        self.session: Final = Session(
+            client_name=config.client_name, cluster_id=config.cluster_id, is_wrong_node=self.cache.is_wrong_node
+        )
         if config.topology:
             learn_topology(config.topology, self.cache, self.session)
-        self.net: Final = BlockingNet(NetSettings.of(config, random), self.session, dial)
+        on_connect = Discovery(self.cache, self.session).begin if config.discover else None
+        self.net: Final = BlockingNet(NetSettings.of(config, random), self.session, dial, on_connect)
         self.routes: Final = RouteLoader(
             self.net, self.cache, self._ask_routes, connect_timeout_s=config.connect_timeout
         )

@@ -27,7 +27,7 @@ from nokv.client.connections.async_write_window import WINDOW_IS_FULL, WriteWind
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
-from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, Request
+from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, OnConnect, Request
 from nokv.client.connections.zmq_socket import CurveKey, ZmqConnection
 from nokv.client.errors import ClientClosedError, NokvError, WrongThreadError
 from nokv.client.limits import EXPIRY_TS_AGE_S_MAX
@@ -46,12 +46,15 @@ _READY: Final = LinkState.READY
 class AsyncNet(Forkable):
     """The connections of one AsyncClient."""
 
-    def __init__(self, settings: NetSettings, session: Session, dial: Dial | None = None) -> None:
+    def __init__(
+        self, settings: NetSettings, session: Session, dial: Dial | None = None, on_connect: OnConnect | None = None
+    ) -> None:
         # Constant
         self._settings = settings
         self._session = session
         self._max_inflight = settings.max_inflight
         self._dial = dial
+        self._on_connect = on_connect
         self._close_callbacks: list[Callable[[float], Awaitable[None]]] = []
         self._users: list[Forkable] = []
 
@@ -268,6 +271,8 @@ class AsyncNet(Forkable):
         self._wake_at(self.now() + timeout_s)
         if self._dial is not None:
             return self._dial(endpoint, listener)
+        if self._on_connect is not None:
+            self._on_connect(self, self._curve)
         return ZmqConnection(self.loop, timeout_s, self._curve, endpoint, listener)
 
     async def _wait_for_handshake(self, endpoint: Endpoint, due: float) -> bool:

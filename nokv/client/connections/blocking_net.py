@@ -33,7 +33,7 @@ from nokv.client.connections.forks import Forkable, notice_fork, restart_after_f
 from nokv.client.connections.guard import Guard
 from nokv.client.connections.latch import Latch
 from nokv.client.connections.link import Answer, Session
-from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, Request
+from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, OnConnect, Request
 from nokv.client.connections.thread_loop import ThreadLoop
 from nokv.client.connections.zmq_socket import ZmqConnection
 from nokv.client.errors import ClientClosedError, NokvError
@@ -142,11 +142,18 @@ class _Local(threading.local):
 class BlockingNet(Forkable):
     """The connections of one Client, separate for each thread."""
 
-    def __init__(self, settings: NetSettings, session: Session, dial: BlockingDial | None = None) -> None:
+    def __init__(
+        self,
+        settings: NetSettings,
+        session: Session,
+        dial: BlockingDial | None = None,
+        on_connect: OnConnect | None = None,
+    ) -> None:
         # Constant
         self._settings = settings
         self._session = session
         self._dial = dial
+        self._on_connect = on_connect
         self._curve = settings.curve_key()
         self._close_callbacks: list[Callable[[float], None]] = []
 
@@ -271,7 +278,8 @@ class BlockingNet(Forkable):
                 if self.is_closing and self._closed.is_set():
                     links.close()
                 elif None in answers:
-                    wake_at = links.expire(now := time.monotonic())
+                    now = time.monotonic()
+                    wake_at = min(links.expire(now), loop.expire(now))
         except BaseException:
             links.close()  # a signal handler may have raised anywhere, so their state is unknown
             raise
@@ -301,6 +309,8 @@ class BlockingNet(Forkable):
         dial: Dial = partial(ZmqConnection, loop, self._settings.connect_timeout_s, self._curve)
         if self._dial is not None:
             dial = partial(DirectConnection, loop, self._dial)
+        elif self._on_connect is not None:
+            self._on_connect(self, self._curve)
         return loop, Links(self._settings, self._session, dial, BlockingNet.now)
 
     # ---- calls and closing ------------------------------------------------------------------------------------------

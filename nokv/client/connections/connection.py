@@ -20,10 +20,17 @@ class Endpoint(Struct, frozen=True):
     server_key: str = ""
 
 
+class Timer(Protocol):
+    """A callback that a loop will call later."""
+
+    def cancel(self) -> None: ...
+
+
 class Loop(Protocol):
     """The methods of an event loop that connections need. A thread of a blocking client has a `ThreadLoop`."""
 
     def call_soon(self, callback: Callable[[], object], /) -> object: ...
+    def call_later(self, delay_s: float, callback: Callable[[], object], /) -> Timer: ...
     def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> object: ...
     def remove_reader(self, descriptor: int, /) -> object: ...
 
@@ -39,6 +46,9 @@ class Listener(Protocol):
 
     def looks_up(self, ongoing: bool) -> None:
         """The lookup of the host name has started (`ongoing`) or finished."""
+
+    def restarted(self) -> None:
+        """The attempt to connect has begun again with another IP version. The messages sent so far were dropped."""
 
     def lost(self, reason: str, *, refused_key: bool = False) -> None:
         """The connection has failed or ended. `refused_key`: the other side has not accepted our key."""

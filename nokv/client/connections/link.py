@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from nokv.client.connections.connection import Connection
+from nokv.client.connections.connection import Connection, Endpoint
 from nokv.client.errors import AuthError, ConnectError, NokvError, ProtocolError, error_of
 from nokv.client.limits import Limits
 from nokv.client.priority import DRAINS_TRACE, LOW_PRIORITY_TRACE
@@ -70,6 +70,8 @@ NOT_YET: Final = b"not connected yet"
 
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """Requests are combined into messages of about this size. A larger request is sent alone."""
+WRONG_NODE_S: Final = 1.0
+"""How long a link to the wrong node of the cluster gets requests, before the name is resolved again."""
 EXPIRY_SLACK_S: Final = 0.001
 """Timers of event loops fire up to a millisecond early, so a deadline this close counts as passed."""
 
@@ -78,10 +80,22 @@ _ERROR: Final = int(Kind.ERROR)
 _decode_hello_reply: Final = msgspec.msgpack.Decoder(HelloReply).decode
 
 
+def _is_never_wrong(_address: str, _store_id: int) -> bool:
+    return False
+
+
 class Session:
     """What all links of a client have in common: the cluster and its limits."""
 
-    def __init__(self, *, client_name: str = "", cluster_id: int = 0) -> None:
+    def __init__(
+        self,
+        *,
+        client_name: str = "",
+        cluster_id: int = 0,
+        is_wrong_node: Callable[[str, int], bool] = _is_never_wrong,
+    ) -> None:
+        self.is_wrong_node = is_wrong_node
+        """See RegionCache."""
         self.client_name = client_name
         self.cluster_id = cluster_id
         self.limits = Limits()
@@ -103,8 +117,8 @@ class Session:
         """The body of the Hello."""
         return Hello(VERSION, ClusterId(self.cluster_id), self.client_name)
 
-    def accept(self, reply: HelloReply) -> ProtocolError | None:
-        """Check a node's reply and take its limits. Returns the reason if the node does not match."""
+    def mismatch(self, reply: HelloReply) -> ProtocolError | None:
+        """Why the client must not use a node, or None."""
         if reply.protocol != VERSION:
             return _other_protocol(reply.protocol)
         if self.cluster_id and reply.cluster_id != self.cluster_id:
@@ -112,6 +126,12 @@ class Session:
             return ProtocolError(text, code="cluster_mismatch", ours=self.cluster_id, theirs=reply.cluster_id)
         if self.is_lost(reply.store_id, reply.directory):
             return _lost_node(reply.store_id)
+        return None
+
+    def accept(self, reply: HelloReply) -> ProtocolError | None:
+        """Check a node's reply and take its limits. Returns the reason if the node does not match."""
+        if (mismatch := self.mismatch(reply)) is not None:
+            return mismatch
         self.lost_nodes.update(reply.lost)
         self.cluster_id = reply.cluster_id
         self.take_limits(reply)
@@ -183,6 +203,10 @@ class Link:
         self.state = LinkState.HANDSHAKE
         self.refusal: NokvError | None = None
         """Why the link has ended."""
+        self.checked: Endpoint | None = None
+        """The endpoint whose node this open link is known to reach. Each list of stores brings new endpoint objects."""
+        self.replace_at = math.inf
+        """When a new link takes the place of this one, because it has reached the wrong node."""
         self.pending: dict[int, tuple[Deliver, float]] = {}
         """The requests that have not ended, by id, with their deadlines."""
         self.outbox: dict[int, bytes] = {}
@@ -195,7 +219,17 @@ class Link:
     def open(self, connection: Connection) -> None:
         """Begin the handshake on a connection that was dialled with this link as its listener."""
         self._connection = connection
-        connection.send(encode(Kind.HELLO, self._hello_id, 0, encode_body(self._session.hello())))
+        self.restarted()
+
+    def check_node(self, endpoint: Endpoint, now: float) -> None:
+        """Set `checked` or `replace_at`, if the handshake is complete."""
+        if self.state is not _READY:
+            return
+        if self._session.is_wrong_node(self.address, self._node[0]):
+            self.replace_at = min(self.replace_at, now + WRONG_NODE_S)
+        else:
+            self.replace_at = math.inf
+            self.checked = endpoint
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
@@ -247,6 +281,11 @@ class Link:
         """See Listener."""
         self._silence = UNKNOWN_HOST if ongoing else NO_REPLY
 
+    def restarted(self) -> None:
+        """See Listener. Only the Hello can have been sent."""
+        assert self._connection is not None
+        self._connection.send(encode(Kind.HELLO, self._hello_id, 0, encode_body(self._session.hello())))
+
     def lost(self, reason: str, *, refused_key: bool = False) -> None:
         """See Listener. All requests end now."""
         error = (AuthError if refused_key else ConnectError)(f"{self.address}: {reason}", address=self.address)
@@ -281,6 +320,7 @@ class Link:
     def _end(self, state: LinkState, refusal: NokvError) -> None:
         if self.refusal is not None:
             return
+        self.checked = None
         self.state, self.refusal = state, refusal
         ended, self.pending = self.pending, {}
         for request_id, (deliver, _due) in ended.items():

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from random import Random
-from typing import Final
+from typing import Final, Protocol
 
 import zmq
 
@@ -35,6 +35,16 @@ BUSY: Final = -4
 
 
 _log: Final = logging.getLogger("nokv.net")
+
+
+class Closable(Protocol):
+    """Either net."""
+
+    is_closing: bool
+
+
+OnConnect = Callable[[Closable, CurveKey | None], None]
+"""Called before a net opens sockets, with the net and its key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +82,11 @@ class NetSettings:
 
 
 class Links:
-    """The links of one event loop or thread. A link that has ended is replaced after a pause, by the next request."""
+    """The links of one event loop or thread. A link that has ended is replaced after a pause, by the next request.
+
+    So is a link that has reached another node of the cluster than that of its address. Such a link still carries
+    requests: each node refuses what it cannot serve, and a proxy may never lead to another node.
+    """
 
     def __init__(self, settings: NetSettings, session: Session, dial: Dial, clock: Callable[[], float]) -> None:
         # Constant
@@ -87,13 +101,15 @@ class Links:
         """What to call when the handshake of a link has succeeded or failed."""
         self._pauses: dict[str, tuple[float, Backoff[float]]] = {}
         """For each address whose last link has ended: when to connect again, and the next pauses."""
+        self._replaced: list[Link] = []
+        """Links to wrong nodes, which stay open until their requests have ended."""
         self._ids = count(1)
 
     def start(self, request: Request, deliver: Deliver, now: float) -> tuple[Link, int]:
         """Add a request to the outbox of its link. Returns the link and the id of the request."""
         endpoint, kind, region_id, body, due, trace = request
         link = self.by_address.get(endpoint.address)
-        if link is None or link.refusal is not None:
+        if link is None or link.checked is not endpoint:
             link = self.connect(endpoint)
         request_id = next(self._ids)
         link.add(request_id, request_frame(request_id, kind, region_id, body, due - now, trace), deliver, due)
@@ -103,6 +119,13 @@ class Links:
         """The link to a node, or a new link. During the pause after a failure, this is the link that has ended."""
         address, now = endpoint.address, self._clock()
         link, pause = self.by_address.get(address), self._pauses.get(address)
+        if link is not None and link.refusal is None:
+            link.check_node(endpoint, now)
+            if now >= link.replace_at:
+                _log.info("%s leads to another node of the cluster: connecting again", address)
+                link.writable()
+                self._replaced.append(link)
+                link = None
         if link is None or (link.refusal is not None and (pause is None or now >= pause[0])):
             link = Link(address, self._session, self._changed, next(self._ids), now + self._settings.connect_timeout_s)
             self.by_address[address] = link
@@ -125,20 +148,30 @@ class Links:
 
     def expire(self, now: float) -> float:
         """End the requests and handshakes that are due. Returns when the next one is due."""
-        return min([link.expire(now) for link in self.by_address.values()], default=math.inf)
+        dues = [link.expire(now) for link in self.by_address.values()]
+        for link in self._replaced.copy():
+            dues.append(link.expire(now))
+            if not link.pending:
+                link.lost("the connection was replaced")
+                self._replaced.remove(link)
+        return min(dues, default=math.inf)
 
     def close(self) -> None:
         """Close all connections. Each request learns whether it was sent."""
+        while self._replaced:
+            self._replaced.pop().lost("the client was closed")
         while self.by_address:
             self.by_address.popitem()[1].lost("the client was closed")
 
     def _changed(self, link: Link) -> None:
         for callback in self.after_handshake.pop(link, []):
             callback()
+        if self.by_address.get(link.address) is not link:
+            return
         _, backoff = self._pauses.pop(link.address, (0.0, retry_backoff()))
         if link.refusal is None:
             _log.debug("connected to %s", link.address)
-        elif link.address in self.by_address:
+        else:
             _log.info("no connection to a node: %s", link.refusal)
             if warning := link.take_warning():
                 _log.warning("%s", warning)

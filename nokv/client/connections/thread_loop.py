@@ -1,7 +1,9 @@
 """The smallest event loop that connections can run on. A thread of a blocking client runs it while it waits for
 answers, so both clients have the same links and sockets, and a blocking client does not load asyncio."""
 
+import math
 import select
+import time
 from collections import deque
 from collections.abc import Callable
 from types import BuiltinFunctionType
@@ -18,6 +20,15 @@ POLL_MS_MAX: Final = 100
 """A thread that waits for sockets checks at this interval whether the client was closed. Nothing else can wake it."""
 
 
+class _Timer:
+    def __init__(self, callback: Callable[[], object], timers: "dict[_Timer, float]") -> None:
+        self.callback = callback
+        self._timers = timers
+
+    def cancel(self) -> None:
+        self._timers.pop(self, None)
+
+
 class ThreadLoop(Forkable):
     """See connection.Loop."""
 
@@ -26,6 +37,7 @@ class ThreadLoop(Forkable):
         self._is_forked = False
         self._ready: deque[Callable[[], object]] = deque()
         self._readers: dict[object, Callable[[], object]] = {}
+        self._timers: dict[_Timer, float] = {}
         # libzmq polls twice for each wait. It stands in on Windows, and if gevent or eventlet has replaced `poll`.
         poll = getattr(select, "poll", None)
         self._poller: Any = poll() if isinstance(poll, BuiltinFunctionType) else zmq.Poller()
@@ -35,6 +47,22 @@ class ThreadLoop(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. If a signal handler has forked, the interrupted request belongs to the parent."""
         self._is_forked = True
+
+    def call_later(self, delay_s: float, callback: Callable[[], object]) -> _Timer:
+        """Call `callback` after a delay; see `expire`."""
+        timer = _Timer(callback, self._timers)
+        self._timers[timer] = time.monotonic() + delay_s
+        return timer
+
+    def expire(self, now: float) -> float:
+        """Pass the timers that are due to the next `run_once`. Returns when the next one is due."""
+        if not self._timers:
+            return math.inf
+        for timer, due in list(self._timers.items()):
+            if due <= now:
+                del self._timers[timer]
+                self._ready.append(timer.callback)
+        return min(self._timers.values(), default=math.inf)
 
     def add_reader(self, descriptor: int, callback: Callable[[], object]) -> None:
         """Call `callback` whenever the descriptor is readable."""

@@ -16,7 +16,6 @@ import os
 import sys
 from contextlib import ExitStack, suppress
 from functools import partial
-from ipaddress import ip_address
 from socket import IPPROTO_TCP
 from socket import socket as tcp_socket
 from typing import Final, NamedTuple, cast
@@ -30,13 +29,16 @@ from nokv.client.connections.forks import leave_to_parent
 from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.client.errors import UsageError
 from nokv.proto.frame import FRAME_BYTES_MAX
-from nokv.runtime.io_threads import IO_THREADS, affinity_of
+from nokv.runtime.io_threads import IO_THREADS, affinity_of, host_name_of
+from nokv.runtime.ip_versions import connect_again, has_wrong_version, set_version
 from nokv.runtime.socket_events import events_of, has_message
 
 STALL_MS: Final = 6_000
 """A connection ends when the other machine has acknowledged nothing for this long."""
 SEND_HWM: Final = 4_096
 """Messages in the socket's queue. `max_inflight` limits requests long before."""
+LOOKUP_POLL_S: Final = 0.02
+"""Time between two checks of a connection whose host name is not resolved yet."""
 KEEPALIVE_IDLE_S: Final = 2
 KEEPALIVE_INTERVAL_S: Final = 1
 KEEPALIVE_PROBES: Final = (STALL_MS // 1000 - KEEPALIVE_IDLE_S) // KEEPALIVE_INTERVAL_S
@@ -118,7 +120,8 @@ class ZmqConnection:
         self._listener = listener
         self._closed = False
         self._wanted_events = POLLIN
-        self._looks_up = has_host_name(endpoint)
+        self._address = endpoint.address
+        self._looks_up = bool(host_name_of(endpoint.address))
         self._descriptors = [cast("int", socket.getsockopt(zmq.FD)) for socket in (self._dealer, self._monitor)]
         try:
             for descriptor, drain in zip(self._descriptors, (self._drain, self._drain_monitor), strict=True):
@@ -130,6 +133,7 @@ class ZmqConnection:
                 f"{type(loop).__name__} cannot watch sockets; on Windows run AsyncClient on another loop: "
                 "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
             ) from None
+        self._timer = loop.call_later(LOOKUP_POLL_S, self._check_version) if self._looks_up else None
 
     def send(self, message: bytes) -> bool:
         """Send a message. False: the queue is full, or the connection has ended and the monitor will tell why."""
@@ -145,6 +149,8 @@ class ZmqConnection:
     def close(self) -> None:
         """Stop watching and close the sockets."""
         self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
         while self._descriptors:
             self._loop.remove_reader(self._descriptors.pop())
         self._close_sockets()
@@ -177,6 +183,16 @@ class ZmqConnection:
         elif self._looks_up:
             self._looks_up = not progress.found
             self._listener.looks_up(self._looks_up)
+
+    def _check_version(self) -> None:
+        """libzmq does not report a failed lookup. While it has found no address, the name may need IPv6."""
+        self._drain_monitor()
+        if self._closed or not self._looks_up:
+            return
+        if has_wrong_version(self._dealer, self._address):
+            connect_again(self._dealer, self._address)
+            self._listener.restarted()
+        self._timer = self._loop.call_later(LOOKUP_POLL_S, self._check_version)
 
 
 def shared_context() -> "zmq.Context[zmq.Socket[bytes]]":
@@ -214,8 +230,7 @@ def open_socket(
     dealer.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_S)
     dealer.setsockopt(zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_INTERVAL_S)
     dealer.setsockopt(zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES)
-    if endpoint.address.startswith("["):
-        dealer.setsockopt(zmq.IPV6, 1)
+    set_version(dealer, endpoint.address)
     if curve is not None:
         dealer.curve_serverkey = endpoint.server_key.encode()
         dealer.curve_publickey = curve.public
@@ -290,12 +305,3 @@ def _limit_retransmissions(descriptor: int, port: int) -> None:
                 connection.setsockopt(IPPROTO_TCP, TCP_RXT_CONNDROPTIME, STALL_MS // 1000)
         finally:
             connection.detach()
-
-
-def has_host_name(endpoint: Endpoint) -> bool:
-    """Whether the address has a host name that must be resolved, instead of an IP address."""
-    try:
-        ip_address(endpoint.address.rpartition(":")[0].strip("[]").partition("%")[0])
-    except ValueError:
-        return True
-    return False

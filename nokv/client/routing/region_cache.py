@@ -48,6 +48,8 @@ class RegionCache(Forkable):
 
         # Learned
         self._stores: dict[StoreId, StoreInfo] = {}
+        self.newest_stores: tuple[StoreInfo, ...] = ()
+        """The last list of stores. `discovery` replaces it without the lock, and without changing any route."""
         self._labels: Mapping[StoreId, Labels] = {}
         self._suspected: frozenset[StoreId] = frozenset()
         self._control: RegionRoute | None = None
@@ -110,11 +112,20 @@ class RegionCache(Forkable):
             return self._control if route.region.id == GROUP_ZERO else self._table.get(route.region.id)
 
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """The nodes that can be asked for routes: stores as in `stores`, then seeds with other addresses."""
+        """The nodes that can be asked for routes: stores that have joined since the routes were loaded, stores as in
+        `stores`, then other addresses of seeds and stores."""
+        newest = {one.id: Endpoint(one.client_addr, one.server_key) for one in self.newest_stores if one.client_addr}
+        joined = [endpoint for store_id, endpoint in newest.items() if store_id not in self._stores]
         found: dict[str, Endpoint] = {}
-        for endpoint in (*self._endpoints.values(), *self._seeds):
+        for endpoint in (*joined, *self._endpoints.values(), *self._seeds, *newest.values()):
             found.setdefault(endpoint.address, endpoint)  # a new store may have the address of one that has left
         return tuple(found.values())
+
+    def is_wrong_node(self, address: str, store_id: int) -> bool:
+        """Whether a store has answered at the address of another store. Any store may answer at the address of a seed,
+        which may be a load balancer."""
+        owners = [store.id for store in self.newest_stores if store.client_addr == address]
+        return bool(owners) and store_id not in owners
 
     def stores(self) -> tuple[StoreInfo, ...]:
         """All known stores: first those of the newest list, by id, then the others."""
@@ -165,6 +176,7 @@ class RegionCache(Forkable):
         """Take a list of all stores. Other stores stay known, but do not count as members of group 0 any more."""
         listed = {store.id: store for store in sorted(stores, key=lambda store: store.id)}
         with self._lock:
+            self.newest_stores = tuple(listed.values()) or self.newest_stores
             self._stores = listed | {store.id: store for store in self._stores.values() if store.id not in listed}
             self._endpoints = {
                 store.id: Endpoint(store.client_addr, store.server_key)

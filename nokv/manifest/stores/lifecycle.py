@@ -21,6 +21,7 @@ from nokv.control.store_lifecycle import (
     DecommissionContext,
     address_fault,
     decommission_fault,
+    ipv6_fault,
 )
 from nokv.control.voters import SILENT_MS, GroupZeroMembers, next_steps, spread_voters, successor, surplus_voters
 from nokv.manifest.stores.labels import StoreLabels
@@ -108,7 +109,8 @@ class StoreLifecycle:
             return errors.ClusterMismatch(ours=self._cluster_id, theirs=request.cluster_id)
         if request.store.id > STORE_ID_MAX:
             return errors.InvalidArgument("store", f"store id {request.store.id} is above {STORE_ID_MAX}")
-        wrong, key = address_fault(request.store), request.store.server_key
+        key = request.store.server_key
+        wrong = address_fault(request.store) or ipv6_fault(request.store, self._known_formats())
         if wrong:
             return errors.InvalidArgument("store", wrong)
         if self._may_join is not None and not self._may_join(key):
@@ -116,6 +118,10 @@ class StoreLifecycle:
                 request.store.id, StoreRefusalReason.KEY_NOT_LISTED, KEY_NOT_LISTED.format(key=key)
             )
         return RegisterStore(request.store, request.nonce, request.known_format)
+
+    def _known_formats(self) -> dict[StoreId, int]:
+        seen = {info.id: self._heartbeats.store(info.id) for info in self._state.stores()}
+        return {store_id: one.heartbeat.node.formats.highest for store_id, one in seen.items() if one is not None}
 
     def _decommission(self, request: DecommissionRequest, now_ms: int) -> ChangeStore | errors.ErrorDetail:
         store_id, record = request.store_id, self._state.store_record(request.store_id)

@@ -8,7 +8,6 @@
 """
 
 import errno
-import socket
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -144,12 +143,10 @@ def check_ports(config: NodeConfig) -> None:
     addresses = {f"listen.{name}": getattr(config.listen, name) for name in names} | gateway_addresses(config)
     for path, address in addresses.items():
         host, port = parse_address(path, address)
-        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((host, port))
-            except OSError as error:
-                raise _port_refusal(path, host, port, error) from error
+        try:
+            ports.bind((host, port)).close()
+        except OSError as error:
+            raise _port_refusal(path, host, port, error) from error
 
 
 @contextmanager
@@ -203,7 +200,7 @@ def warn_of_network_file_systems(
 def _process_on(port: int) -> str:
     """The process that listens on a port, as far as this user may see it."""
     try:
-        connections = psutil.net_connections(kind="tcp4")
+        connections = psutil.net_connections(kind="tcp")
     except psutil.Error:
         return "in use"
     for connection in connections:

@@ -8,6 +8,7 @@ key of this store yet, or when another program used the port for a moment.
 - A store is reported as unreachable after FAILURES_MAX failed attempts in a row, until a handshake succeeds.
 - A socket counts as given up by libzmq if it has lost its connection and reports no new attempt between two calls of
   `update`.
+- A socket that receives a message has reached the wrong node. It is given up, so that the name is resolved again.
 - No call blocks. libzmq pauses between its attempts, which limits the number of events.
 """
 
@@ -20,6 +21,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from nokv.proto.ids import StoreId
+from nokv.runtime.socket_events import has_message
 from nokv.status.process_status import DialFault, DialMetrics
 
 FAILURES_MAX: Final = 3
@@ -62,7 +64,7 @@ class _Watched:
     ended: bool = False
     """Whether the last event was the end of an attempt or a connection, without another attempt."""
     given_up: bool = False
-    """Whether `ended` was already true at the previous call of `update`."""
+    """Whether `ended` was already true at the previous call of `update`, or the socket has reached a wrong node."""
 
 
 class ConnectionMonitor:
@@ -109,6 +111,11 @@ class ConnectionMonitor:
                 message = parse_monitor_message(watched.events.recv_multipart())
                 self._note(store_id, watched, message["event"], message["value"])
                 watched.given_up = False
+            if has_message(watched.socket):
+                watched.connected = False
+                watched.given_up = True
+                self._fail(store_id, DialFault.WRONG_NODE)
+                self.refuse(store_id, DialFault.WRONG_NODE)
         reasons = {store_id: why for store_id, (count, why) in self._failures.items() if count >= FAILURES_MAX}
         connected = sorted(store_id for store_id, watched in self._sockets.items() if watched.connected)
         return DialMetrics(
@@ -141,6 +148,8 @@ class ConnectionMonitor:
         self._failed += 1
         self._failed_ms = time.time_ns() // 1_000_000
         failures, known = self._failures.get(store_id, (0, fault))
+        if known is DialFault.WRONG_NODE:  # that node does not answer any more
+            known = fault
         self._failures[store_id] = failures + 1, min(fault, known, key=_RANKS.__getitem__)
 
 

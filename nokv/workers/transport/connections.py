@@ -9,7 +9,8 @@ and never get the entry.
 - All frames of a pass for the same store and connection are sent as one message, up to
   `peer_message_bytes_max`.
 - Each message begins with the hello frame, so the receiver knows the cluster and the store after any reconnect.
-- Sockets that libzmq has given up are replaced. An invalid address or key of a store does not end the process.
+- A socket is replaced if libzmq has given it up, if it has reached the wrong node, or if it has the wrong IP version.
+- An invalid address or key of a store does not end the process.
 """
 
 import logging
@@ -21,6 +22,7 @@ import zmq
 from nokv.config import NodeConfig
 from nokv.proto.control import StoreInfo, Stores
 from nokv.proto.ids import StoreId
+from nokv.runtime.ip_versions import has_wrong_version
 from nokv.status.process_status import DialFault, DialMetrics
 from nokv.workers.transport.connection_monitor import CannotConnectError, ConnectionMonitor
 from nokv.workers.transport.large_frame import LargeFrame
@@ -75,12 +77,20 @@ class Connections:
         if self._monitor is None:
             return DialMetrics()
         metrics = self._monitor.update()
-        for store_id in self._monitor.given_up():
-            self._given_up[store_id] = self._close(store_id, again=True)
+        given_up = self._monitor.given_up()
+        for store_id in sorted(self._sockets.keys() - metrics.connected):
+            info, socket = self._sockets[store_id]
+            if store_id in given_up or has_wrong_version(socket, info.peer_addr):
+                self.give_up(store_id)
         waiting, self._given_up = self._given_up, {}
         for info in waiting.values():
             self._open(info)
         return metrics
+
+    def give_up(self, store_id: StoreId) -> None:
+        """Close the socket of a store, if it has one. `update` opens a new one."""
+        if store_id in self._sockets:
+            self._given_up[store_id] = self._close(store_id, again=True)
 
     def close(self) -> None:
         """Close all sockets. Unsent messages are dropped."""
@@ -175,8 +185,12 @@ class Transport:
 
     def update(self) -> DialMetrics:
         """Return the metrics of the connections (see Connections.update). Called once a second."""
+        metrics = self._normal.update()
+        for store_id, fault in metrics.reasons.items():
+            if fault is DialFault.WRONG_NODE:
+                self._large.give_up(store_id)  # it would notice the wrong node only by losing a message
         self._large.update()
-        return self._normal.update()
+        return metrics
 
     def close(self) -> None:
         """Close all connections. Unsent messages are dropped."""

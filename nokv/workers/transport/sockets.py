@@ -12,6 +12,7 @@ from nokv.config import NodeConfig
 from nokv.proto.control import StoreInfo
 from nokv.router.curve import KeyPair
 from nokv.runtime.io_threads import IO_THREADS, affinity_of
+from nokv.runtime.ip_versions import set_version
 from nokv.status.process_status import DialFault
 from nokv.workers.transport.connection_monitor import CannotConnectError
 
@@ -44,8 +45,9 @@ def open_peer_sender(context: Context, config: NodeConfig, keys: KeyPair | None,
     socket = context.socket(zmq.DEALER)
     socket.linger = 0
     socket.affinity = affinity_of(info.peer_addr)
+    set_version(socket, info.peer_addr)
     socket.sndhwm = router.send_hwm
-    socket.rcvhwm = 1  # no replies arrive on this connection
+    socket.rcvhwm = 1  # only a wrong node replies
     socket.handshake_ivl = router.handshake_ms
     socket.tcp_maxrt = router.heartbeat_timeout_ms  # also applies to keepalive probes
     socket.reconnect_ivl = router.reconnect_ms

@@ -1,13 +1,13 @@
 """Generates the files for Docker Compose and Kubernetes from a topology file.
 
     python ops/render.py compose    TOPOLOGY > ops/docker/compose.yaml
-    python ops/render.py kubernetes TOPOLOGY > ops/kubernetes/nokv.yaml
+    python ops/render.py kubernetes TOPOLOGY [PODS] > ops/kubernetes/nokv.yaml
 
 So addresses and ports are edited in one place.
 
 - Kubernetes: the StatefulSet names the pods, so the hosts become nokv-0.nokv, nokv-1.nokv and so on, in the order of
   the store ids. All pods have the ports of the first store. Kubernetes decides where a pod runs, so the zone and host
-  of a pod replace the labels in the topology file.
+  of a pod replace the labels in the topology file. PODS may exceed the number of stores: further pods join the cluster.
 - Compose: each store should have ports of its own. They are published under the same numbers, so that programs on the
   host reach the store at the address that it advertises.
 """
@@ -170,16 +170,20 @@ def _health(port: int, path: str) -> str:
 # ---- kubernetes -----------------------------------------------------------------------------------------------------
 
 
-def kubernetes(topology: Topology) -> str:
-    """A ConfigMap with the topology, a headless Service, a StatefulSet and a disruption budget.
+def kubernetes(topology: Topology, pods: int = 0) -> str:
+    """A ConfigMap with the topology, a headless Service, a StatefulSet and a disruption budget. `pods` 0: one for each
+    store.
 
     Raises:
-        SystemExit: the ids of the stores are not 1, 2, 3, ...
+        SystemExit: the ids of the stores are not 1, 2, 3, ..., or there are fewer pods than stores.
     """
     if [store.id for store in topology.stores] != list(range(1, len(topology.stores) + 1)):
         raise SystemExit(
             "error: the store ids are not 1, 2, 3, ...: renumber the stores, because pod N runs store N + 1"
         )
+    pods = pods or len(topology.stores)
+    if pods < len(topology.stores):
+        raise SystemExit(f"error: {pods} pods cannot run the {len(topology.stores)} stores of the topology file")
     topology = _in_pods(topology)
     indented = "".join(f"    {line}\n" for line in encode(topology).decode().splitlines())
     config = f"""\
@@ -191,7 +195,7 @@ metadata:
 data:
   topology.json: |
 {indented}"""
-    return "---\n".join((config, _service_yaml(topology.stores[0]), _budget(), _stateful_set(topology)))
+    return "---\n".join((config, _service_yaml(topology.stores[0]), _budget(), _stateful_set(topology, pods)))
 
 
 def _in_pods(topology: Topology) -> Topology:
@@ -250,24 +254,26 @@ def _way_back(stores: Sequence[StoreInfo], client_port: int) -> str:
     if len(stores) < STORES_TO_LOSE_ONE:
         return ""
     last = len(stores) - 1
+    seed = "nokv://?topology=/etc/nokv/topology.json" if stores[0].server_key else f"nokv-0.nokv:{client_port}"
     return f"""\
 # A store that has lost its volume cannot start. Replace it by a new one, here nokv-{last} (see serve_from_config):
-#   kubectl patch configmap nokv-topology -p '{{"data":{{"join":"nokv-0.nokv:{client_port}"}}}}'
+#   kubectl patch configmap nokv-topology -p '{{"data":{{"join":"{seed}"}}}}'
 #   kubectl delete pvc/data-nokv-{last} pod/nokv-{last}
 #   kubectl exec nokv-0 -- nokv-node decommission {last + 1} --force --wait
+#   kubectl wait --for=condition=Ready --timeout=1h pod/nokv-{last}
 #   kubectl patch configmap nokv-topology -p '{{"data":{{"join":null}}}}'
 #   kubectl delete pod/nokv-{last}
 """
 
 
-def _keys(stores: Sequence[StoreInfo]) -> tuple[str, str, str]:
+def _keys(stores: Sequence[StoreInfo], pods: int) -> tuple[str, str, str]:
     """Environment variables, mount and volume for CURVE keys; empty if the topology has no keys.
 
     One Secret has the keys of all nodes. Each pod sees only its own directory.
     """
     if not any(store.server_key for store in stores):
         return "", "", ""
-    names = [f"{at}.{file}" for at in range(len(stores)) for file in (NODE_KEY, CLIENTS_ALLOW, PEERS_ALLOW)]
+    names = [f"{at}.{file}" for at in range(pods) for file in (NODE_KEY, CLIENTS_ALLOW, PEERS_ALLOW)]
     items = "".join(f"              - {{key: nokv-{name}, path: nokv-{name.replace('.', '/', 1)}}}\n" for name in names)
     environ = """\
             - {name: SERVE_CURVE_DIR, value: /etc/nokv-keys}
@@ -288,9 +294,9 @@ def _keys(stores: Sequence[StoreInfo]) -> tuple[str, str, str]:
     return environ, mount, volume
 
 
-def _stateful_set(topology: Topology) -> str:
+def _stateful_set(topology: Topology, pods: int) -> str:
     store = topology.stores[0]
-    keys_environ, keys_mount, keys_volume = _keys(topology.stores)
+    keys_environ, keys_mount, keys_volume = _keys(topology.stores, pods)
     ports = "".join(f"            - {{name: {name}, containerPort: {port}}}\n" for name, port in _ports(store).items())
     return f"""\
 {_way_back(topology.stores, port_of(store.client_addr))}apiVersion: apps/v1
@@ -299,7 +305,7 @@ metadata:
   name: nokv
 spec:
   serviceName: nokv
-  replicas: {len(topology.stores)}
+  replicas: {pods}
   podManagementPolicy: Parallel # no pod is ready before a majority runs
   # With Parallel, a rolling update can delete a healthy pod while another pod is down, whatever the disruption budget
   # says. So pods get a changed template when ops/kubernetes/restart_pods restarts them.
@@ -392,13 +398,16 @@ spec:
 
 def main(arguments: list[str]) -> None:
     """Run the command."""
-    if len(arguments) != 2 or arguments[0] not in ("compose", "kubernetes"):
+    pods = 0
+    if len(arguments) == 3 and arguments[0] == "kubernetes" and arguments[2].isdecimal():
+        pods = int(arguments[2])
+    elif len(arguments) != 2 or arguments[0] not in ("compose", "kubernetes"):
         raise SystemExit(__doc__)
     topology = read_topology(Path(arguments[1]))
     if arguments[0] == "compose":
         sys.stdout.write(compose(topology, "../deploy/" + Path(arguments[1]).name))
     else:
-        sys.stdout.write(kubernetes(topology))
+        sys.stdout.write(kubernetes(topology, pods))
 
 
 if __name__ == "__main__":

@@ -164,6 +164,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("regions", "--operations", "30", "--seconds", "60", *seed),
             ("crashes", "--rounds", "2", "--kill", rng.choice(("all", "children", "child")), *seed),
             ("network", "--seconds", "2"),
+            ("kubernetes", *rng.sample(("--ipv6", "--keys"), rng.randrange(3)), *seed),
             ("watches", "--changes", "3000", "--kills", "1", *seed),
             ("cached-space", "--seconds", "15", "--keys", "2000", *seed),
             ("point-in-time", "--moments", "6", "--seconds", "12", "--kills", "1", "--keys", "2000", *seed),

@@ -175,13 +175,22 @@ def _has_data(config: NodeConfig, cwd: Path) -> bool:
 
 def join_target(join: str) -> ClientConfig:
     """Parse `node.join`: "host:port,host:port", or a client URL, which may contain a server key and a cluster id.
+    A URL without hosts takes all three from its topology file.
 
     Raises:
         ConfigError: it is neither.
     """
     try:
-        return config_of(join if "://" in join else f"nokv://{join}", {})
-    except UsageError as error:
+        target = config_of(join if "://" in join else f"nokv://{join}", {})
+        if target.seeds:
+            return target
+        topology = parse(Path(target.topology).read_bytes())
+        return ClientConfig(
+            seeds=tuple(store.client_addr for store in topology.stores),
+            seed_keys=tuple(store.server_key for store in topology.stores),
+            cluster_id=target.cluster_id or topology.cluster_id,
+        )
+    except (UsageError, OSError, TopologyError) as error:
         raise ConfigError("node.join", str(error)) from error
 
 

@@ -83,6 +83,7 @@ spec:
 #   kubectl patch configmap nokv-topology -p '{"data":{"join":"nokv-0.nokv:6658"}}'
 #   kubectl delete pvc/data-nokv-2 pod/nokv-2
 #   kubectl exec nokv-0 -- nokv-node decommission 3 --force --wait
+#   kubectl wait --for=condition=Ready --timeout=1h pod/nokv-2
 #   kubectl patch configmap nokv-topology -p '{"data":{"join":null}}'
 #   kubectl delete pod/nokv-2
 apiVersion: apps/v1

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 import nokv
 from nokv.cli.local.redis import redis
 from nokv.config import ConfigError, NodeConfig, labels_of
-from nokv.node.settings import load, read_topology
+from nokv.node.settings import join_target, load, read_topology
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.labels import Labels
@@ -167,6 +167,37 @@ def test_the_number_of_a_host_can_begin_with_zeros(tmp_path: Path, node_command:
         uname.write_text(f"#!/bin/sh\necho nokv-{number}\n")
         told = script("serve_from_config", str(path), "hostname", SERVE_FIRST=first, **serve)
         assert f"--store-id {store} " in told.stdout, told.stderr
+
+
+def test_a_host_beyond_the_topology_joins_with_the_domain_and_ports_of_its_siblings(tmp_path: Path) -> None:
+    node = tmp_path / "node"
+    node.write_text('#!/bin/sh\n[ "$1" = start ] && echo "$*" || echo "1 db-0.db:1 db-0.db:2 db-0.db:3 - rack=r1"\n')
+    node.chmod(0o755)
+    uname = tmp_path / "uname"
+    uname.touch(0o755)
+    serve = {"NODE_COMMAND": str(node), "PATH": f"{tmp_path}:{os.environ['PATH']}", "SERVE_JOIN": "for-founders:1"}
+    uname.write_text("#!/bin/sh\necho db-10\n")
+    assert script("serve_from_config", "t.json", "hostname", **serve).stdout == (
+        "start --data-dir nokv-data-11 --listen db-10.db:1 --peer-listen db-10.db:2 --set listen.http=db-10.db:3 "
+        "--join nokv://?topology=t.json\n"
+    )
+    uname.write_text("#!/bin/sh\necho web-10\n")
+    assert script("serve_from_config", "t.json", "hostname", **serve).returncode == 5
+
+
+def test_a_node_joins_only_the_cluster_of_its_topology_file() -> None:
+    target = join_target(f"nokv://?topology={OPS}/deploy/topology.json")
+    assert target.cluster_id == 6658
+    assert target.seeds == ("nokv-1:6658", "nokv-2:6668", "nokv-3:6678")
+
+
+def test_further_pods_get_keys_but_are_no_founders() -> None:
+    topology = read_topology(OPS / "deploy" / "topology.json")
+    stores = tuple(replace(store, server_key="k" * 40) for store in topology.stores)
+    text = kubernetes(replace(topology, stores=stores), 5)
+    assert "replicas: 5\n" in text
+    assert "nokv-4/node.key" in text
+    assert "nokv-3.nokv" not in text
 
 
 def test_kubernetes_needs_ids_from_one() -> None:

@@ -1,0 +1,1 @@
+"""Runs the files of ops/kubernetes in namespaces of Linux, without a real Kubernetes."""

@@ -515,7 +515,7 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     balance_leaders: bool = False
     """Let all nodes lead equally many regions or, once they are busy, be equally busy."""
     balance_replicas: bool = True
-    """Let all nodes store equally many bytes."""
+    """Let all nodes store equally many bytes, or equal shares of unequal disks. Replicas leave a full disk."""
     balance_workers: bool = True
     """Let all workers be equally busy, and the workers of a node store equally many bytes. Load goes to other nodes as
     leaderships if `schedule.spread_leaders` is on, and as replicas if `schedule.balance_replicas` is on."""
@@ -527,6 +527,9 @@ class ScheduleSection(Struct, frozen=True, forbid_unknown_fields=True):
     repair_damage: bool = True
     """Replace the replicas of a worker whose files have failed a check, if the other replicas are an intact majority.
     It needs `schedule.repair`."""
+    repair_full_disk: bool = True
+    """Followers keep a reserve on a full disk. If necessary, their node gives up replicas that an intact majority has,
+    and gets them again when they fit. Needs `schedule.repair`."""
     store_gone_s: float = 1800.0
     """Silence after which a node counts as gone. It should be longer than any restart, or data is copied for
     nothing."""

@@ -189,6 +189,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("hot-region", "--seconds", "200"),
             ("growth", *SMALL_GROWTH, "--timeout-s=30", "--p99-ratio=0"),
             ("disk-space", "--megabytes", "200", "--deletion", rng.choice(("random", "range", "expiry")), *NO_LIMIT),
+            ("unequal-disks", "--order", rng.choice(("ascending", "random"))),
             ("worker-counts", "--keys", "20000", "--regions", "16", "--counts", "4,2,4"),
         ]
         rng.shuffle(programs)

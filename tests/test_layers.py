@@ -188,6 +188,7 @@ PURE = [
     "workers.compaction.commands",
     "workers.compaction.idle_logs",
     "workers.compaction.policy",
+    "workers.disk_reserve",
     "workers.effects",
     "workers.fairness",
     "workers.gc.collector",

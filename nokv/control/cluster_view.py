@@ -9,7 +9,7 @@ can run schedulers on any cluster.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -23,12 +23,14 @@ from nokv.proto.labels import NO_LABELS, Labels
 from nokv.proto.placement.repairs import NO_NEEDS, RepairNeeds
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.region import PeerRole, Region
+from nokv.proto.stats import WorkerStats
 from nokv.region.structures import Structure
 
 INFINITE_MS: Final = 1 << 62
 """Age of an event that has never happened."""
-FRESH_MS: Final = 10_000
-"""A region or store without a report for longer than this is not changed, because its present state is unknown."""
+ROOM_BYTES: Final = 1 << 30
+"""Free space that is ample for growth. It must remain after a copy whose size is unknown."""
+UNLIMITED_BYTES: Final = 1 << 62
 NO_LOAD: Final[Mapping[RegionId, RegionLoad]] = {}
 
 
@@ -76,6 +78,18 @@ class StoreView(Struct, frozen=True, dict=True):
     up_ms: int = INFINITE_MS
     """Time since the node started. 0 while one of its workers does not serve."""
     repairs: RepairNeeds = NO_NEEDS
+    kept_bytes: int = ROOM_BYTES
+    """Free space that must remain after the store has received a replica."""
+    capacity_bytes: int = 0
+    """Size that the files of its workers can have before the disk is full; 0 if unknown."""
+    byte_weight: float = 1.0
+    """How much more a byte counts here than on the largest disks (see disk_shares)."""
+    allowed_bytes: int = UNLIMITED_BYTES
+    """Further data that a store may get whose disk was full repeatedly (see disk_shares)."""
+
+    def weigh(self, size_bytes: int) -> int:
+        """An amount of data on this store, for comparisons with other stores."""
+        return round(size_bytes * self.byte_weight)
 
     @cached_property
     def worker_costs(self) -> Mapping[WorkerId, float]:
@@ -188,7 +202,7 @@ class ClusterView(Struct, frozen=True, dict=True):
         return counts
 
     def replica_bytes(self) -> Work[dict[StoreId, int]]:
-        """The sum of `replica_weight` of all replicas on each store."""
+        """The sum of `replica_weight` of all replicas on each store, as the store weighs it."""
         sums = dict.fromkeys(self.stores, 0)
         for region in self.regions.values():
             yield
@@ -196,7 +210,7 @@ class ClusterView(Struct, frozen=True, dict=True):
             for peer in region.description.peers:
                 if peer.store_id in sums:
                     sums[peer.store_id] += weight
-        return sums
+        return {store_id: self.stores[store_id].weigh(held) for store_id, held in sums.items()}
 
     @cached_property
     def _ordered(self) -> list[RegionView]:
@@ -213,6 +227,14 @@ class ClusterView(Struct, frozen=True, dict=True):
         """The stores that ask for the removal of their present replica of a region."""
         peers = (peer for peer in region.description.peers if peer.store_id in self.stores)
         return [one.store_id for one in peers if self.stores[one.store_id].repairs.given_up.get(region.id) == one.id]
+
+    def is_too_small(self, store_id: StoreId) -> bool:
+        """Whether the disk of a store is full although another store has space, which it cannot have on the same file
+        system."""
+        store = self.stores.get(store_id)
+        if store is None or not store.disk_full:
+            return False
+        return any(not other.disk_full and other.free_bytes >= store.kept_bytes for other in self.stores.values())
 
     def has_border(self, key: bytes) -> bool:
         """Whether a region begins at a key."""
@@ -270,7 +292,22 @@ def after_copy(store: StoreView, region: RegionView) -> StoreView:
     """The view of a store after it has received a replica of a region."""
     if store.free_bytes < 0:
         return store
-    return msgspec.structs.replace(store, free_bytes=max(0, store.free_bytes - copy_bytes(region)))
+    free_bytes = max(0, store.free_bytes - copy_bytes(region))
+    return msgspec.structs.replace(store, free_bytes=free_bytes, allowed_bytes=store.allowed_bytes - region.size_bytes)
+
+
+def kept_bytes_of(workers: Iterable[WorkerStats]) -> int:
+    """See StoreView. Workers of older versions do not report at which free space they accept writes again."""
+    marks = (max(one.free_bytes_min, min(one.free_bytes_resume or ROOM_BYTES, ROOM_BYTES)) for one in workers)
+    return max(marks, default=ROOM_BYTES)
+
+
+def capacity_of(workers: Sequence[WorkerStats]) -> int:
+    """See StoreView. It stays the same while replicas come and go."""
+    if not workers or any(one.free_bytes < 0 or not one.file_bytes for one in workers):
+        return 0
+    usable_bytes = min(one.free_bytes - one.free_bytes_min for one in workers)
+    return max(usable_bytes + sum(one.file_bytes + one.wal_bytes for one in workers), REPLICA_BYTES)
 
 
 def copy_bytes(region: RegionView) -> int:

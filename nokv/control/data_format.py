@@ -23,11 +23,11 @@ from typing import Final
 from msgspec import Struct
 
 from nokv.control.heartbeats import Heartbeats
-from nokv.control.voters import SILENT_MS
 from nokv.proto.errors import StoreRefused
 from nokv.proto.formats import FIRST_FORMAT, NodeFormats
 from nokv.proto.ids import StoreId
 from nokv.proto.stores import StoreRefusalReason
+from nokv.proto.vitals import ABSENT_MS
 
 _NOT_REPORTED: Final = NodeFormats(known=0)
 
@@ -66,7 +66,7 @@ def obstacles_to(
             continue
         if 0 < formats.highest < data_format:
             outdated.append(store_id)
-        elif now_ms - seen_ms >= SILENT_MS:
+        elif now_ms - seen_ms >= ABSENT_MS:
             silent.append(store_id)
         elif not formats.known:
             starting.append(store_id)

@@ -20,6 +20,8 @@ from nokv.control.resync_backoff import ResyncBackoff
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import RegionLoad
+from nokv.proto.stats import SERVING
+from nokv.proto.vitals import Space, StoreSpace, space_of
 
 NEVER_MS: Final = -1
 """Age of a store without a heartbeat."""
@@ -95,6 +97,16 @@ class Heartbeats:
                 for one in seen.heartbeat.node.workers
             )
         )
+
+    def space(self, since_ms: int) -> dict[StoreId, StoreSpace]:
+        """The disk space of the stores that have reported since a time, and that serve or are exhausted. Empty if no
+        disk is exhausted."""
+        nodes = {id_: seen.heartbeat.node.workers for id_, seen in self._stores.items() if seen.seen_ms > since_ms}
+        if not any(one.stats.disk_exhausted for workers in nodes.values() for one in workers):
+            return {}
+        levels = {store_id: space_of([one.stats for one in workers]) for store_id, workers in nodes.items()}
+        serving = {store_id for store_id, workers in nodes.items() if all(one.state in SERVING for one in workers)}
+        return {id_: space for id_, space in levels.items() if id_ in serving or space.level is Space.EXHAUSTED}
 
     def clock_ms(self, store_id: StoreId, now_ms: int) -> int | None:
         """The current time on a store's wall clock, computed from its last heartbeat. None if the store has sent no

@@ -14,7 +14,7 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from nokv.control.cluster_view import FRESH_MS, INFINITE_MS, ClusterView, RegionView
+from nokv.control.cluster_view import INFINITE_MS, ClusterView, RegionView
 from nokv.proto import control
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import GROUP_ZERO, RegionId, StoreId, WorkerId
@@ -22,6 +22,7 @@ from nokv.proto.placement.moves import MoveWorkerRequest
 from nokv.proto.region import PeerRole, printable
 from nokv.proto.replication import region_changes
 from nokv.proto.replication.region_changes import ChangePeersRequest, MergeRequest, PeerChange, PeerChangeKind
+from nokv.proto.vitals import FRESH_MS
 
 
 class TransferLeader(Struct, frozen=True):
@@ -148,6 +149,8 @@ def step_fault(step: Step, region_id: RegionId, view: ClusterView) -> str:
                     return f"the replica on store {store_id} is gone"
                 if peer.role is PeerRole.LEARNER and _leaves(store_id, view):
                     return f"store {store_id} is leaving, so its replica cannot become a voter"
+                if peer.role is PeerRole.LEARNER and view.is_too_small(store_id):
+                    return f"the disk of store {store_id} has become full"
         case RemovePeer():
             if step.on_request and step.store not in given_up:
                 return f"store {step.store} keeps its replica"

@@ -33,14 +33,13 @@ from nokv.proto.labels import Labels
 from nokv.proto.region import Peer, PeerRole, Region
 from nokv.proto.replication.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
+from nokv.proto.vitals import ABSENT_MS
 from nokv.region.spread import Spread, losses_survived
 
 CAUGHT_UP_ENTRIES: Final = 64
 """Maximum number of entries that a learner may lack when it becomes a voter. A busy control plane writes this many
 entries in about a second."""
 
-SILENT_MS: Final = 4000
-"""Time without a heartbeat after which a store is not considered alive. It equals four heartbeat intervals."""
 
 SPREAD_VOTERS_MIN: Final = 3
 """Fewer voters survive no failure, wherever they are."""
@@ -64,11 +63,11 @@ class GroupZeroMembers(Struct, frozen=True):
 
     def is_alive(self, store_id: StoreId) -> bool:
         """Whether a store has sent a heartbeat lately."""
-        return store_id == self.own or 0 <= self.silent_ms.get(store_id, -1) < SILENT_MS
+        return store_id == self.own or 0 <= self.silent_ms.get(store_id, -1) < ABSENT_MS
 
     def is_gone(self, store_id: StoreId, gone_ms: int) -> bool:
         """Whether a store has been silent for so long that it should lose its vote."""
-        return store_id != self.own and self.silent_ms.get(store_id, 0) >= max(gone_ms, SILENT_MS)
+        return store_id != self.own and self.silent_ms.get(store_id, 0) >= max(gone_ms, ABSENT_MS)
 
     @property
     def voters(self) -> frozenset[StoreId]:

@@ -868,7 +868,8 @@ class ManifestCore:
         if self._usage.has_news(heartbeat.store.id, heartbeat.role_rates):
             self._update_usage(now_ms)
         degraded_disks = self.heartbeats.degraded_disks()
-        self.processes.set_degraded_disks(degraded_disks, self.host.effects)
+        space = self.heartbeats.space(since_ms=now_ms - self._config.manifest.down_after_ms)
+        self.processes.set_disks(degraded_disks, space, self.host.effects)
         # A store that leaves would give the leadership back at once (nokv.control.voters.successor).
         leaving = self._store_lifecycle.others_leaving()
         self.host.leader_eviction.set_degraded_stores((*degraded_disks, *leaving), self.store_id)
@@ -893,7 +894,7 @@ class ManifestCore:
     def _worker_frame(self, frame: Frame, now_ms: int) -> None:
         if frame.kind == Kind.WORKER_HEARTBEAT:
             heartbeat = _worker_heartbeat.decode(frame.body)
-            self.repairs.heartbeat(heartbeat)
+            self._has_news |= self.repairs.heartbeat(heartbeat)
             if self.host.checkpoint.blocks_engine:
                 self._deferred_heartbeats.append(heartbeat)
             self._worker_heartbeat(heartbeat, now_ms)

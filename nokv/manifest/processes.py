@@ -30,6 +30,7 @@ from nokv.proto.replication.cluster_records import ClusterRecords
 from nokv.proto.replication.link import TO_ROUTER, worker_address
 from nokv.proto.replication.region_changes import PeerRemoved
 from nokv.proto.stores import StoreStart
+from nokv.proto.vitals import StoreSpace
 from nokv.region.membership import without_peers
 from nokv.settings.cluster import Effective
 from nokv.workers.effects import Effects
@@ -71,6 +72,7 @@ class Processes:
         self.stores = stores
         self.blocked: tuple[StoreId, ...] = ()
         self._degraded_disks: tuple[StoreId, ...] = ()
+        self._space: dict[StoreId, StoreSpace] = {}
         self._data_format = FIRST_FORMAT
         self._records = records
         self._freshness = Freshness.UNCONFIRMED if self._config.curve.dir else Freshness.CURRENT
@@ -128,10 +130,11 @@ class Processes:
         self.blocked = stores
         self.push_stores(self.stores, effects)
 
-    def set_degraded_disks(self, stores: tuple[StoreId, ...], effects: Effects) -> None:
-        """Tell the workers which stores have a slow or full disk and should not lead."""
-        if stores != self._degraded_disks:
-            self._degraded_disks = stores
+    def set_disks(self, degraded: tuple[StoreId, ...], space: dict[StoreId, StoreSpace], effects: Effects) -> None:
+        """Tell the workers which stores have a slow or full disk and should not lead, and how full they are."""
+        if degraded != self._degraded_disks or space != self._space:
+            self._degraded_disks = degraded
+            self._space = space
             self._send_stores(effects)
 
     def set_data_format(self, data_format: int, effects: Effects) -> None:
@@ -179,6 +182,7 @@ class Processes:
             self._data_format,
             self._records,
             self._overrides,
+            space=self._space,
         )
         for worker in range(self._workers):
             self._send(worker, Kind.STORES, stores, effects)

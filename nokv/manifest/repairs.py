@@ -15,6 +15,10 @@ removed it. Here the rule applies to one worker, so the rest of the node continu
   known to be on another worker.
 - Only the worker stores the damage, so a new manifest process begins at step 1. If it has missed step 3, the scheduler
   `add-replicas` takes the place of step 5.
+
+A worker on a full disk (full_workers.py) takes the same steps, but runs until step 3, and gives up only the replicas
+whose intact majority has space. It deletes them as usual. That needs some space, so its files are deleted as a whole
+if no replica is left and the disk is still full.
 """
 
 from collections.abc import Iterable
@@ -24,11 +28,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.config import NodeConfig
-from nokv.control.cluster_view import FRESH_MS
 from nokv.control.heartbeats import Heartbeats
-from nokv.control.schedulers.repair import is_majority
 from nokv.control.state import ControlState
 from nokv.manifest.catalog import Catalog
+from nokv.manifest.full_workers import FullWorkers
 from nokv.proto.control import WorkerHeartbeat
 from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
@@ -38,7 +41,8 @@ from nokv.proto.region import Region, RegionState
 from nokv.proto.replication.link import worker_address
 from nokv.proto.replication.scrub import Difference
 from nokv.proto.stats import Problem
-from nokv.region.membership import conf_state_of
+from nokv.proto.vitals import FRESH_MS, Space, space_of
+from nokv.region.membership import conf_state_of, is_majority
 from nokv.runtime.fault_sites import site
 from nokv.workers.effects import Effects
 from nokv.workers.replica.replica import Replica
@@ -63,13 +67,12 @@ class _Obstacle(Struct, frozen=True):
 class _DamagedWorker(Struct, frozen=True):
     """The last report of a worker."""
 
-    incarnation: Incarnation
     serves: bool
     is_usable: bool = True
 
 
 class Repairs:
-    """The damaged workers of this node. Times are monotonic milliseconds."""
+    """The damaged and full workers of this node. Times are monotonic milliseconds."""
 
     def __init__(
         self,
@@ -93,6 +96,12 @@ class Repairs:
         self._opened_index: Final = replica.log.last_index()
 
         self._damaged: Final[dict[WorkerId, _DamagedWorker]] = {}
+        self._full: Final = FullWorkers(config)
+        self._incarnations: Final[dict[WorkerId, Incarnation]] = {}
+        self._closed: Final[set[WorkerId]] = set()
+        """The workers that have closed intact files."""
+        self._lacked_space = False
+        """Whether the last replicas were given up for space, and not for damage."""
         self._former: dict[RegionId, Region] = {}
         """The regions in which the store has given up a vote, as they were before."""
         self._next_ms = 0
@@ -102,30 +111,42 @@ class Repairs:
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a worker may be waiting for durable tombstones."""
-        return bool(self._damaged) and self._catalog.has_unsaved
+        return bool(self._damaged or self._closed) and self._catalog.has_unsaved
 
     def report(self, report: DamageReport) -> None:
         """Handle the report of a worker that keeps its files closed."""
-        self._damaged[report.worker_id] = _DamagedWorker(report.incarnation, serves=False, is_usable=report.is_usable)
+        self._full.forget(report.worker_id)
+        self._incarnations[report.worker_id] = report.incarnation
+        if report.is_intact:
+            self._closed.add(report.worker_id)
+            return
+        self._closed.discard(report.worker_id)
+        self._damaged[report.worker_id] = _DamagedWorker(serves=False, is_usable=report.is_usable)
 
-    def heartbeat(self, heartbeat: WorkerHeartbeat) -> None:
-        """Handle the heartbeat of a worker that serves."""
+    def heartbeat(self, heartbeat: WorkerHeartbeat) -> bool:
+        """Handle the heartbeat of a worker that serves. Returns whether other stores need its news at once."""
+        lacked_space = self._full.lacks_space(heartbeat.worker_id)
+        self._full.report(heartbeat.worker_id, heartbeat.stats)
+        self._incarnations[heartbeat.worker_id] = heartbeat.incarnation
+        self._closed.discard(heartbeat.worker_id)
         if heartbeat.is_damaged:
-            self._damaged[heartbeat.worker_id] = _DamagedWorker(heartbeat.incarnation, serves=True)
+            self._damaged[heartbeat.worker_id] = _DamagedWorker(serves=True)
         else:
             self._damaged.pop(heartbeat.worker_id, None)
+        return heartbeat.stats.disk_exhausted and not lacked_space
 
     def decide(self, directory_format: int, effects: Effects, now_ms: int) -> bool:
-        """Send each damaged worker its order. Returns whether `needs` has changed.
+        """Send each damaged or full worker its order. Returns whether `needs` has changed.
 
         REQUIRES: the engine can be written.
         """
-        if now_ms < self._next_ms or not (self._damaged or self._former or self.problems):
+        has_work = self._damaged or self._former or self.problems or self._closed or self._full.has_work
+        if now_ms < self._next_ms or not has_work:
             return False
         self._next_ms = now_ms + DECIDE_MS
         self.problems = []
         damaged: dict[RegionId, PeerId] = {}
-        given_up: dict[RegionId, PeerId] = {}
+        given_up = self._free_space(effects, now_ms)
         for worker_id, worker in sorted(self._damaged.items()):
             regions = self._regions_of(worker_id)
             damaged |= self._own_peers(regions)
@@ -134,18 +155,26 @@ class Repairs:
             if obstacle is None and not worker.serves:
                 given_up |= self._own_peers(regions)
                 self._remember(regions)
+                self._lacked_space = False
                 if self.is_dispensable(worker_id):
                     action = self._write_tombstones(worker_id)
-            order = encode_body(DamageOrder(worker.incarnation, action))
-            effects.local.append((worker_address(worker_id), encode(Kind.DAMAGE, 0, 0, order)))
+            self._order(worker_id, action, effects)
             self.problems.append(self._problem(worker_id, obstacle))
-        wanted = () if self._damaged else self._update_wanted()
-        if wanted:
+        wanted = () if self._damaged or given_up else self._update_wanted()
+        if wanted and self._lacked_space:
+            cause = f"node {self._store_id} has given up {len(wanted)} replicas because its disk was full"
+            remedy = "they return when they fit: delete data, enlarge the disk, or add a node"
+            self.problems.append(Problem("repairing", cause, remedy, self._store_id))
+        elif wanted:
             cause = f"node {self._store_id} gets {len(wanted)} replicas again after damage"
             self.problems.append(Problem("repairing", cause, "wait: nokv-node ctl operations", self._store_id))
         before = self.needs
         self.needs = RepairNeeds(tuple(sorted(self._damaged)), damaged, given_up, wanted)
         return self.needs != before
+
+    def _order(self, worker_id: WorkerId, action: Action, effects: Effects) -> None:
+        order = encode_body(DamageOrder(self._incarnations[worker_id], action))
+        effects.local.append((worker_address(worker_id), encode(Kind.DAMAGE, 0, 0, order)))
 
     def _problem(self, worker_id: WorkerId, obstacle: _Obstacle | None) -> Problem:
         cause = f"node {self._store_id}: the data of worker {worker_id} are damaged"
@@ -220,6 +249,47 @@ class Repairs:
         if store_id == self._store_id or seen is None or now_ms - seen.seen_ms >= self._silent_ms:
             return set()
         return {load.region_id for load in seen.heartbeat.loads} - seen.heartbeat.repairs.damaged.keys()
+
+    # ---- full disks ------------------------------------------------------------------------------------------------
+
+    def _free_space(self, effects: Effects, now_ms: int) -> dict[RegionId, PeerId]:
+        """Send the orders for a full disk. Returns the replicas that are given up for space."""
+        for worker_id in sorted(self._closed):
+            action = self._write_tombstones(worker_id) if self.is_dispensable(worker_id) else Action.SERVE
+            self._order(worker_id, action, effects)
+        self._full.choose(lambda one: self._can_free(one, now_ms), int(1000 * self.settings.store_gone_s), now_ms)
+        chosen = self._full.chosen
+        if chosen is None:
+            return {}
+        if self.is_dispensable(chosen):
+            self._order(chosen, Action.CLOSE, effects)
+        regions = self._spare_regions(chosen, now_ms)
+        self._remember(regions)
+        self._lacked_space = True
+        return self._own_peers(regions)
+
+    def _can_free(self, worker_id: WorkerId, now_ms: int) -> bool:
+        is_on = self.settings.repair and self.settings.repair_full_disk and self._state.data_format >= SCRUB_FORMAT
+        if not is_on or worker_id in self._damaged:
+            return False
+        if self._spare_regions(worker_id, now_ms):
+            return True
+        return self._full.has_large_files(worker_id) and self.is_dispensable(worker_id)
+
+    def _spare_regions(self, worker_id: WorkerId, now_ms: int) -> list[Region]:
+        """The regions of a worker with equal replicas, and an intact majority on other stores that have space."""
+        reports = filter(None, (self._heartbeats.store(info.id) for info in self._state.stores()))
+        nodes = {seen.heartbeat.store.id: seen.heartbeat.node for seen in reports}
+        differing = {one.region_id for node in nodes.values() for one in node.differences}
+        intact = {
+            store_id: self._intact_regions(store_id, now_ms)
+            for store_id, node in nodes.items()
+            if space_of([one.stats for one in node.workers]).level is Space.ENOUGH
+        }
+        if not intact:
+            return []
+        regions = (region for region in self._regions_of(worker_id) if region.id not in differing)
+        return [one for one in regions if is_majority(one, {id_ for id_ in intact if one.id in intact[id_]})]
 
     # ---- replacing the files ---------------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from nokv.proto.replication.scrub import ScrubStatus
 from nokv.proto.stats import NodeStatus, NodeSummary, RouterStats, WorkerStats
 from nokv.proto.stores import ChangeStore, FoundingReport, LogExtent, RegisterStore, StoreLocation, StoreStart
 from nokv.proto.stores import StoreInfo as StoreInfo
+from nokv.proto.vitals import StoreSpace
 
 # ---- stores and routes ----------------------------------------------------------------------------------------------
 
@@ -553,6 +554,8 @@ class Stores(Struct, array_like=True, frozen=True):
     records: ClusterRecords = field(default_factory=ClusterRecords)
     settings: dict[str, Any] = {}
     """Values that replace those of the node's configuration (nokv.settings.cluster)."""
+    space: dict[StoreId, StoreSpace] = {}
+    """The disk space of the stores that are running. Empty while no disk is exhausted."""
 
 
 class Routing(Struct, array_like=True, frozen=True):

@@ -88,6 +88,12 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
     """The free space below which the worker refuses writes."""
     disk_wait_percent: int = 0
     """Share of the last seconds in which the worker waited for data that was not in memory."""
+    free_bytes_resume: int = 0
+    """The free space at which the worker accepts writes again."""
+    disk_exhausted: bool = False
+    """Whether the disk has only its reserve left, so that the worker takes no new data as a follower either."""
+    snapshot_lacks_space: bool = False
+    """Whether a voter needs a snapshot, which the full disk does not accept."""
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):

@@ -17,7 +17,7 @@ nokv.workers.region_changes proposes and applies membership changes; nokv.raft.p
 """
 
 from collections import Counter
-from collections.abc import Sequence, Set
+from collections.abc import Container, Sequence, Set
 from typing import Final
 
 import msgspec
@@ -108,6 +108,11 @@ def _fault_of(peer: Peer | None, change: PeerChange) -> str:
     if change.kind is _DEMOTE and peer.role is not PeerRole.VOTER:
         return f"the replica on {store} is not a voter"
     return ""
+
+
+def is_majority(region: Region, store_ids: Container[StoreId]) -> bool:
+    """Whether the replicas on these stores can commit entries without the other replicas."""
+    return quorum_fault(region, {peer.id for peer in region.peers if peer.store_id in store_ids}) is None
 
 
 def quorum_fault(after: Region, answering: Set[PeerId]) -> Fault | None:

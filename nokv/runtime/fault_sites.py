@@ -89,6 +89,7 @@ SITES: Final[dict[str, str]] = {
     "snapshot.taken": "a chunk is part of the data and removed from the staging area",
     "snapshot.finished": "all chunks are part of the data; description and applied index are about to be written",
     "repair.tombstone": "a replica of a damaged worker is a tombstone in the catalog's open transaction",
+    "repair.truncated": "the data file of a worker on a full disk is truncated, and nothing records that",
     "repair.aside": "a damaged file is about to be put aside",
     "repair.created": "the worker has new files, but its directory still records the replacement",
     "identity.write": "the identity of a new store is about to be written",

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Self
 
 from nokv.proto.control import StatusReply, StoreInfo
-from nokv.status.events import STORE_DOWN_MS
+from nokv.proto.vitals import SILENT_MS
 
 KEY_REFUSED: Final = "key-refused"
 """A node does not accept the key of the command, or only one of the two uses CURVE. Waiting does not help."""
@@ -44,4 +44,4 @@ def reply_of(store: StoreInfo, answers: Answers) -> StatusReply | str:
 def heard_stores(answers: Iterable[StatusReply | str]) -> frozenset[int]:
     """The stores from which an answering node has a recent heartbeat."""
     seen = (pair for answer in answers if isinstance(answer, StatusReply) for pair in answer.node.peers_seen_ms)
-    return frozenset(store_id for store_id, age_ms in seen if 0 <= age_ms < STORE_DOWN_MS)
+    return frozenset(store_id for store_id, age_ms in seen if 0 <= age_ms < SILENT_MS)

@@ -17,6 +17,7 @@ from nokv.proto.control import RegionRoute
 from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import Region
 from nokv.proto.stats import Event, RouterStats, wall_fault
+from nokv.proto.vitals import SILENT_MS
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import DOWN, UP, NodeMonitor
 
@@ -25,8 +26,6 @@ EVENTS_MAX: Final = 512
 LINES_MAX: Final = 8
 """Up to this many simultaneous changes of one kind get an event each. For more changes, a single event reports the
 count."""
-STORE_DOWN_MS: Final = 2500
-"""Silence after which another store is shown as down: two heartbeats are lost and the third is late."""
 REFUSALS_EVERY_MS: Final = 10_000
 """Time between two events about the same kind of refusal."""
 
@@ -146,7 +145,7 @@ class EventDetector:
             if info.id == cluster.store_id:
                 continue
             peer = cluster.peers.get(info.id)
-            alive = peer is not None and now_ms - peer.seen_ms < STORE_DOWN_MS
+            alive = peer is not None and now_ms - peer.seen_ms < SILENT_MS
             before = self._stores.get(info.id)
             if before is None and not alive:
                 continue  # not heard of yet: no event while all nodes start together

@@ -34,6 +34,7 @@ from nokv.proto.stats import (
     total_router_stats,
     total_user_loads,
 )
+from nokv.proto.vitals import STATUS_STALE_MS
 from nokv.status.buckets import difference, mean_us, merge, percentile_us
 from nokv.status.process_status import (
     GATEWAY_NAME,
@@ -50,8 +51,6 @@ from nokv.status.process_status import (
     worker_name,
 )
 
-SILENT_MS: Final = 2000
-"""A running process is stalled when its status is this old."""
 BUSY_SHARE: Final = 0.95
 """If a loop is busy for this share of its time, the status names the loop as the reason why requests wait."""
 SUMMARY_REGIONS_MAX: Final = 512
@@ -313,7 +312,7 @@ class NodeMonitor:
 
     def _is_silent(self, name: str) -> bool:
         status = self.status(name)
-        return status is not None and self.now_ms - status.boot_ms >= SILENT_MS
+        return status is not None and self.now_ms - status.boot_ms >= STATUS_STALE_MS
 
     def _live(self, name: str) -> StatusInterval | None:
         """The last two statuses of a process that still writes; else None."""

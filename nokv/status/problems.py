@@ -13,18 +13,17 @@ The problem then appears in `nokv-node status` (exit code 3), `nokv-node top`, t
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
 from typing import Final
 
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import MissingReplicas
 from nokv.proto.stats import SERVING, Problem
+from nokv.proto.vitals import UNHEARD_MS, why_hung
 from nokv.status.cluster_state import ClusterState
 from nokv.status.memory import memory_problem
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.process_status import DialFault, ProcessStatus
-from nokv.status.registry import HUNG_CHECKPOINT_US
 
 UNREACHABLE: Final = "unreachable"
 """No connections are accepted at the address of a store, so its replicas fall behind."""
@@ -47,19 +46,10 @@ PREVENTS_WRITES: Final = frozenset({UNREACHABLE, REFUSES, UNHEARD, LAGGING, DISK
 SETTLE_MS: Final = {UNREACHABLE: 5_000, REFUSES: 5_000, UNHEARD: 5_000, LAGGING: 0, DISK_SLOW: 0, MISSING: 60_000}
 """How long each kind must last until it is reported. Lagging replicas and slow disks are found only after a while. The
 cluster adds missing replicas by itself, starting 30 s after the last change of a region."""
-DISK_LIMITS: Final = (
-    ("sync_running_us", 5_000_000, "a sync of the log has not ended for"),
-    ("checkpoint_running_us", HUNG_CHECKPOINT_US, "a checkpoint has not ended for"),
-    ("slow_syncs_us", 5_000_000, "each sync of the log has taken a second or more for"),
-)
-"""The metrics that show a slow disk, each with its limit and its text. Clients give up after 5 s by default."""
 BLOCKED_SETTLE_MS: Final = 15_000
 """Replaces the settling time of missing replicas if the cluster cannot add them without an administrator."""
 REASONS_MAX: Final = 4
 """Number of reasons for missing replicas that a problem names. Problems are part of each store heartbeat."""
-SILENT_MS: Final = 15_000
-"""A store that accepts connections but has sent nothing for this long cannot reach this store. Stores send a heartbeat
-each second."""
 
 Key = tuple[str, StoreId]
 
@@ -85,7 +75,7 @@ class ProblemDetector:
     def _problems(self, monitor: NodeMonitor, cluster: ClusterState) -> Iterator[Problem]:
         """The current problems, at most one of each kind for each store."""
         serving = {name: status for name, status in monitor.statuses().items() if monitor.state_of(name)[0] in SERVING}
-        yield from islice(_slow_disks(cluster.store_id, serving), 1)
+        yield from _slow_disks(cluster.store_id, serving)
         dials = [status.dials for status in serving.values()]
         stores = {info.id: info for info in cluster.stores}
         for store_id, info in sorted(stores.items()):
@@ -104,7 +94,7 @@ class ProblemDetector:
             yield _missing(cluster.missing)
 
     def _silent_stores(self, monitor: NodeMonitor, cluster: ClusterState) -> list[StoreId]:
-        """Stores that accept connections of this manifest, but have sent nothing for SILENT_MS."""
+        """Stores that accept connections of this manifest, but have sent nothing for UNHEARD_MS."""
         status = monitor.status("manifest")
         if status is None or cluster.store_id not in {info.id for info in cluster.stores}:
             return []
@@ -114,7 +104,7 @@ class ProblemDetector:
             if store_id in since_ms:
                 since_ms[store_id] = max(since_ms[store_id], peer.seen_ms)
         self._silent_since_ms = since_ms
-        return sorted(store_id for store_id, at_ms in since_ms.items() if now_ms - at_ms >= SILENT_MS)
+        return sorted(store_id for store_id, at_ms in since_ms.items() if now_ms - at_ms >= UNHEARD_MS)
 
 
 # ---- messages -------------------------------------------------------------------------------------------------------
@@ -147,11 +137,8 @@ def _unheard(own: StoreInfo, silent: Sequence[StoreId]) -> Problem:
 
 def _slow_disks(own: StoreId, statuses: Mapping[str, ProcessStatus]) -> Iterator[Problem]:
     remedy = f"check the disk of node {own} (dmesg, iostat -x) and what else uses it; if it is broken, replace the node"
-    for field, limit_us, text in DISK_LIMITS:
-        for name, status in statuses.items():
-            if isinstance(us := status.meter.get(field), int) and us >= limit_us:
-                cause = f"the disk of node {own} is too slow: {text} {us // 1_000_000} s ({name.replace('-', ' ')})"
-                yield Problem(DISK_SLOW, cause, remedy, own)
+    if sign := why_hung({name: status.meter for name, status in statuses.items()}):
+        yield Problem(DISK_SLOW, f"the disk of node {own} is too slow: {sign}", remedy, own)
 
 
 def _lagging(store_id: StoreId, replicas: int, entries: int) -> Problem:

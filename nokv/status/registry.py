@@ -32,8 +32,6 @@ from nokv.status.buckets import Latency
 from nokv.status.process_status import RECORD_FIELDS
 
 _Record = TypeVar("_Record", bound=Struct)
-HUNG_CHECKPOINT_US: Final = 15_000_000
-"""Age from which a checkpoint counts as hung. A large checkpoint takes seconds on a healthy disk."""
 
 
 class Export(NamedTuple):

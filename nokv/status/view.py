@@ -2,7 +2,7 @@
 
 The health is assessed by the same function as in `nokv-node status`, so that page, API and command agree.
 
-- Every store of the directory has a row. A store that has been silent for STORE_DOWN_MS is DOWN, and so are its
+- Every store of the directory has a row. A store that has been silent for SILENT_MS is DOWN, and so are its
   workers.
 - The traffic of a region comes from its leader only, so sums over nodes count nothing twice.
 """
@@ -17,9 +17,9 @@ from nokv.proto.control import StatusReply, StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.stats import Histogram, NodeStatus, NodeSummary, RegionTraffic, WorkerSummary
+from nokv.proto.vitals import SILENT_MS
 from nokv.status.buckets import merge, percentile_us
 from nokv.status.cluster_state import ClusterState
-from nokv.status.events import STORE_DOWN_MS
 from nokv.status.health import ClusterHealth, Count, assess_health, count_unhealthy, has_quorum
 from nokv.status.node_monitor import DOWN, sum_txns
 
@@ -115,7 +115,7 @@ def _node(info: StoreInfo, cluster: ClusterState, own: NodeSummary, now_ms: int)
         return NodeView(info, False, NEVER_MS, 0, None, None, ())
     age_ms = max(0, now_ms - peer.seen_ms)
     sent = peer.heartbeat
-    return NodeView(info, age_ms < STORE_DOWN_MS, age_ms, peer.restarts, sent.node, sent.summary, sent.rtt_us)
+    return NodeView(info, age_ms < SILENT_MS, age_ms, peer.restarts, sent.node, sent.summary, sent.rtt_us)
 
 
 def escape_key(key: bytes) -> str:

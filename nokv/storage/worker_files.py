@@ -5,6 +5,7 @@ stays in its place, because it may be a mount point.
 - `damaged/` has only the files of the last replacement, and is deleted when the disk runs short of space.
 """
 
+import os
 import shutil
 from pathlib import Path
 from typing import Final
@@ -14,16 +15,31 @@ from msgspec.structs import replace
 from nokv.runtime.fault_sites import site
 from nokv.storage.datadir import Condition, read_condition, write_condition
 from nokv.storage.disk import Disk, RealDisk, raise_os_error, sync_directory
-from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.segments import encode_header, segment_name
 
 ASIDE: Final = "damaged"
+HEAD_BYTES: Final = 8192
+"""A data file of this size is found to be truncated. An empty file would count as missing."""
 RECORDS_PER_LOG: Final = 1 << 44
 """Each new log begins at the next multiple of this position, which takes 5 years to reach at 100,000 records per
 second. Other stores take a log that has become shorter for a disk that was rolled back."""
 
 
-def replace_files(part: Path) -> None:
+def discard_files(part: Path) -> None:
+    """Like `replace_files`, but keeps nothing, and needs no free space. After a crash the files count as damaged, and
+    their repair completes the work."""
+    condition = replace(read_condition(part), finding="its files were given up on a full disk")
+    try:
+        os.truncate(part / "lmdb" / DATA_FILE, HEAD_BYTES)  # makes space for the record
+    except OSError as error:
+        raise_os_error(error, f"deleting the files of {part}")
+    site("repair.truncated")
+    write_condition(part, condition)
+    replace_files(part, keeps_old=False)
+
+
+def replace_files(part: Path, *, keeps_old: bool = True) -> None:
     """Replace the files of a worker, or complete an interrupted replacement.
 
     REQUIRES: no Raft group relies on the files, and they are not open.
@@ -41,6 +57,8 @@ def replace_files(part: Path) -> None:
             _put_aside(part / name, part / ASIDE / name)
     except OSError as error:
         raise_os_error(error, f"putting the files of {part} aside")
+    if not keeps_old:
+        delete_aside(part)
     LmdbEngine(part / "lmdb").close()
     disk = RealDisk(part / "wal")
     begin_log(disk, condition.replacements)

@@ -23,7 +23,7 @@ from nokv.workers.admission import mvcc_limits
 from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
 from nokv.workers.damage.findings import Findings
-from nokv.workers.damage.process import AsideFiles, load_findings, settle_damage, with_repair_hint
+from nokv.workers.damage.process import AsideFiles, load_findings, offer_files, settle_damage, with_repair_hint
 from nokv.workers.loop import Loop
 from nokv.workers.process_setup import open_part, publisher
 from nokv.workers.transport.connection_monitor import ConnectionMonitor
@@ -116,6 +116,8 @@ def _serve(config: NodeConfig, worker_id: WorkerId, findings: Findings) -> None:
     loop.install_signals()
     process.on_reload(loop.apply_settings)
     loop.run()
+    if core.offers_files:
+        offer_files(config, worker_id, opened.directory)
     opened.directory.close()
     context.term()
 

@@ -10,6 +10,7 @@ that its request cannot be served.
 - While the disk is full, a leader accepts only writes that lead to less data (nokv.access.draining), and refuses the
   others with DiskFull. A follower replies NotLeader. The reserve is half of the free space. Deletes also take space at
   first, so they are refused when they would leave none for garbage collection (compaction/policy.py).
+  disk_reserve.py has the rule for the disks of followers.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
 - The leader takes a timestamp for the kinds in kv.STAMPED_KINDS, and for lookups without one. A small lookup needs none
@@ -64,6 +65,7 @@ from nokv.proto.kv import (
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.replication import memory
+from nokv.workers.disk_reserve import DiskReserve
 from nokv.workers.effects import Effects
 from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.fairness.reply_budget import Allowance, ReplyBudget
@@ -141,6 +143,7 @@ class Admission:
         store_id: StoreId,
         replicas: Mapping[RegionId, Replica],
         meter: Meter,
+        reserve: DiskReserve,
         wait_queues: WaitQueues,
         secondaries: Secondaries,
         held_leases: HeldLeases,
@@ -168,6 +171,7 @@ class Admission:
         self._issued: Final = issued
         self._users: Final = users
         self._replies: Final = replies
+        self._reserve: Final = reserve
         self._user_locks: Final = UserLocks(undecided)
         self._undecided: Final = undecided
         self._not_here: Final = not_here
@@ -354,6 +358,10 @@ class Admission:
             if not replica.leads:
                 return replica.not_leader()
             return errors.DiskFull(self._store_id, self.free_bytes, self._config.storage.free_bytes_resume)
+        if self._reserve.stores and replica.leads and not self.disk_full:
+            lack = self._reserve.refusal(replica.region)
+            if lack is not None and purpose_of(request, drains=frame.drains) is Purpose.ADDS:
+                return lack
         if self.draining and replica.leads and len(replica.region.peers) > 1:
             return errors.ShuttingDown(self._store_id)
         large: Sequence[tuple[bytes, bytes]] = ()

@@ -35,6 +35,7 @@ from nokv.workers.effects import NO_EFFECTS, Effects
 from nokv.workers.environment import Environment, Link, RealEnvironment
 from nokv.workers.metrics.meter import SlowRequest
 from nokv.workers.metrics.status_report import LagTracker
+from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.transport.connections import Transport
 
@@ -42,6 +43,9 @@ log = logging.getLogger("nokv.loop")
 
 DISK_CHECK_MS: Final = 1000
 """Time between two checks of the free disk space."""
+FILL_BYTES_PER_MS: Final = 2 << 20
+EARLY_CHECK_MS_MIN: Final = 10
+"""A worker whose disk could fill up at this rate before the next check makes early checks, at least this far apart."""
 CHECKPOINT_RETRY_MS: Final = 1000
 """Time until the next attempt after a checkpoint failed because the disk was full."""
 COLLECT_PAUSE_FACTOR: Final = 10
@@ -215,6 +219,7 @@ class Loop:
 
         self._tick_timer: Final = TickTimer(config.raft.tick_ms)
         self._next_disk_check_ms = 0
+        self._next_early_check_ms = NOTHING_DUE_MS
         self._disk_full = False
         self._needs_flush = False
         self._checkpoint_began_ns = 0
@@ -294,6 +299,8 @@ class Loop:
         if self._stop_requested.fd in ready:
             self._stop_requested.clear()
             core.stop(now_ms)
+        if now_ms >= self._next_early_check_ms and not core.host.log_full:
+            self._check_disk(now_ms, stays_full=self._disk_full)
         if self._link.fd in ready:
             self._receive(now_ms)
         if now_ms >= self._tick_timer.due_ms:
@@ -341,7 +348,8 @@ class Loop:
         meter.peer_messages_sent = self._transport.sent
         meter.peer_messages_dropped = self._transport.dropped
         if now_ms >= self._next_disk_check_ms:
-            self._check_disk(now_ms)
+            self._next_disk_check_ms = now_ms + DISK_CHECK_MS
+            self._check_disk(now_ms, stays_full=core.host.log_full)
             self._publish_usage(now_ms)
         if self._reclaimer.unfinished and not core.host.log_full and now_ms >= self._next_collect_ms:
             self._collect()
@@ -464,14 +472,16 @@ class Loop:
         for slow in meter.take_slow():
             log_slow_request(slow)
 
-    def _check_disk(self, now_ms: int) -> None:
+    def _check_disk(self, now_ms: int, *, stays_full: bool) -> None:
         """Check the free space of the disk. The disk counts as full when less than `free_bytes_min` is free or the log
-        cannot be written. It stays full until `free_bytes_resume` is free."""
-        self._next_disk_check_ms = now_ms + DISK_CHECK_MS
+        cannot be written. It stays full until `free_bytes_resume` is free at a regular check."""
         storage = self._config.storage
         free_bytes = self._free_bytes()
         mark = storage.free_bytes_resume if self._disk_full else storage.free_bytes_min
-        self._set_disk(free_bytes=free_bytes, full=self._core.host.log_full or free_bytes < mark)
+        self._set_disk(free_bytes=free_bytes, full=stays_full or free_bytes < mark)
+        fill_ms = max(free_bytes // FILL_BYTES_PER_MS, EARLY_CHECK_MS_MIN)
+        is_urgent = fill_ms < DISK_CHECK_MS and self._compactor is not None
+        self._next_early_check_ms = now_ms + fill_ms if is_urgent else NOTHING_DUE_MS
 
     def _set_disk(self, *, free_bytes: int, full: bool) -> None:
         if full != self._disk_full:

@@ -20,11 +20,12 @@ from nokv.proto.frame import DECODE_ERRORS, Frame, Kind
 from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId
 from nokv.proto.raft import Message, MessageType, decode_ack, decode_chunk, decode_message
 from nokv.proto.region import Region
-from nokv.status.registry import HUNG_CHECKPOINT_US
+from nokv.proto.vitals import HUNG_CHECKPOINT_US
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
+from nokv.workers.disk_reserve import DiskReserve
 from nokv.workers.effects import NO_EFFECTS, Effects, Pending
 from nokv.workers.fairness.reply_budget import ReplyBudget
 from nokv.workers.jobs import Jobs
@@ -97,6 +98,7 @@ class ReplicaHost:
         self.snapshot_receiver: Final = SnapshotReceiver(
             config, engine, self.replicas, neighbours, self.meter, self.pacer, self.jobs, self.checkpoint, self.touch
         )
+        self.reserve: Final = DiskReserve(StoreId(config.node.store_id))
         self.leader_eviction: Final = LeaderEviction(config.raft, self.replicas, self.touch)
 
         self._touched: dict[RegionId, Replica] = {}  # replicas to visit in this pass
@@ -224,6 +226,10 @@ class ReplicaHost:
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
             if message.type is MessageType.TIMEOUT_NOW and self._cannot_lead:
                 return False  # the leader picks another successor after an election timeout
+            if self.reserve.is_exhausted and message.type is MessageType.APP:
+                lacks_committed = message.commit > replica.log.last_index()
+                if self.reserve.ignores_entries(replica.region, lacks_committed=lacks_committed):
+                    return True
             return self._step(replica, message, now_ms)
         return self._handle_other(replica, frame, now_ms)
 

@@ -53,6 +53,7 @@ from nokv.proto.replication.link import (
 )
 from nokv.proto.replication.memory import LARGE_BYTES, NO_MEMORY, UnreadReplies
 from nokv.proto.stores import StoreStart
+from nokv.proto.vitals import is_exhausted
 from nokv.runtime.fault_sites import site
 from nokv.settings.values import with_overrides
 from nokv.storage.engine import CorruptionError, Engine
@@ -150,6 +151,7 @@ class Worker:
             self.store_id,
             host.replicas,
             host.meter,
+            host.reserve,
             self.wait_queues,
             self._secondaries,
             self._held_leases,
@@ -180,6 +182,8 @@ class Worker:
         self._counts_sizes = self._drained = self.assigned = self.stopped = False
         self.stores: Stores = Stores(())
         self.stores_changed = False
+        self.offers_files = False
+        """Whether the worker has stopped so that the manifest can have its files deleted."""
         self._next_register_ms = self._next_heartbeat_ms = self._drain_until_ms = 0
 
     def apply_settings(self, now: NodeConfig) -> None:
@@ -258,10 +262,29 @@ class Worker:
     def set_disk(self, *, free_bytes: int, full: bool) -> None:
         """Use the result of the loop's check of the disk. While the disk is `full`, writes that need space are
         refused."""
+        exhausted = full and self._is_exhausted(free_bytes)
+        if exhausted != self.host.reserve.is_exhausted:
+            self.host.reserve.is_exhausted = exhausted
+            self._next_heartbeat_ms = 0  # leaders on other stores may have to refuse writes
         self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
         is_unfit = full or self.findings.is_damaged  # damaged files get no leaderships and no copies either
         self.host.leader_eviction.disk_full = is_unfit
         self.host.snapshot_receiver.disk_full = self._changes.moves.disk_full = is_unfit
+
+    def _is_exhausted(self, free_bytes: int) -> bool:
+        """Whether a full disk has only its reserve left. A worker keeps a reserve only if its store can give up the
+        replicas that fall behind."""
+        host = self.host
+        schedule = host.config.schedule
+        if self.admission.data_format < SCRUB_FORMAT or not (schedule.repair and schedule.repair_full_disk):
+            return False
+        if not host.meter.file_bytes:
+            return False  # the files are not measured yet
+        if host.log_full or host.checkpoint.lacks_space:
+            return True
+        own_bytes = host.meter.file_bytes + host.meter.wal_bytes
+        free_bytes_min = host.config.storage.free_bytes_min
+        return is_exhausted(free_bytes, free_bytes_min, own_bytes, was_exhausted=host.reserve.is_exhausted)
 
     # ---- input -------------------------------------------------------------------------------------------------------
 
@@ -565,7 +588,8 @@ class Worker:
             self.host.pacer.node_serving = self.stores.serving
             self._learn_format(self.stores.data_format)
             self._follow_access()
-            self.admission.degraded_disks = self.stores.degraded_disks
+            self.host.reserve.stores = self.stores.space
+            self.host.reserve.degraded = self.admission.degraded_disks = self.stores.degraded_disks
             self.host.leader_eviction.set_degraded_stores(self.stores.degraded_disks, self.store_id)
         elif frame.kind == Kind.SAFE_POINTS:
             self.gc.safe_points = _safe_points_decoder.decode(frame.body)
@@ -578,6 +602,8 @@ class Worker:
             order = decode_damage_order(frame.body)
             if order.incarnation == self._incarnation and order.action is Action.WAIT and self.findings.is_damaged:
                 self.stopped = True  # the next process keeps the files closed
+            elif order.incarnation == self._incarnation and order.action is Action.CLOSE:
+                self.stopped = self.offers_files = True
         elif frame.kind == Kind.COMPACTION:
             report = self.compactions.receive(decode_request(frame.body))
             self.host.effects.local.append((TO_MANIFEST, encode(Kind.COMPACTION, 0, 0, encode_body(report))))

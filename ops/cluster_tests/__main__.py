@@ -24,6 +24,7 @@ PROGRAMS: Final = {
     "hot-region": "one region gets nearly all requests, and the schedulers distribute them",
     "growth": "one node with much data grows to four nodes under load, and the schedulers distribute the data",
     "disk-space": "the data directory shrinks after most keys are deleted, and crashes of a compaction lose nothing",
+    "unequal-disks": "disks of different sizes are filled: none runs out of space, and all recover after a deletion",
     "worker-counts": "a node keeps its data when it restarts with other numbers of workers",
     "upgrade": "a rolling upgrade from the last release under load, with old and new clients",
     "watches": "watchers get every change once and in order, while regions change and leaders are killed",

@@ -13,6 +13,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.region import PeerRole, Region, printable
 from nokv.proto.settings import SettingsReply
 from nokv.proto.stats import COLD_WAIT_PERCENT, ORACLE_CLOCK, RECLAIMABLE_BYTES_NOTED, SERVING, NodeStatus, wall_fault
+from nokv.proto.vitals import STALLED_MS
 from nokv.settings.dependent_defaults import switch_doubts
 from nokv.settings.useful_ranges import doubt
 from nokv.settings.values import schema
@@ -33,7 +34,6 @@ LOG_BYTES_MAX: Final = 1 << 30
 """Log size of one worker above which the doctor warns: 64 segments of the default size. The log is usually cut to a few
 segments, unless a replica is behind."""
 MAP_FULL_SHARE: Final = 0.90
-STALLED_MS: Final = 3_000
 LAG_ENTRIES: Final = 4_096
 """Number of entries that every log keeps anyway (raft.log_retain_entries). If a replica lacks more entries, the logs of
 the other replicas grow."""

@@ -4,6 +4,7 @@ from typing import Final
 
 from nokv.cli.doctor.facts import DiskFacts, HostFacts, ProcessFacts
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
+from nokv.proto.vitals import Speed, speed_of
 
 PYTHON_MIN: Final = (3, 11)
 OPEN_FILES_MIN: Final = 4096
@@ -12,7 +13,6 @@ OPEN_FILES_GOOD: Final = 65_536
 STEAL_MAX: Final = 0.05
 """Share of the CPU time that a hypervisor may take. Above it, delays cause needless elections."""
 SWAP_USED_MAX: Final = 64 << 20
-SYNC_SLOW_US: Final = 10_000
 PROBE: Final = "sync-time"
 MIB: Final = 1 << 20
 SLOW_FILESYSTEMS: Final = frozenset({"overlay", "overlayfs", "aufs", "nfs", "nfs4", "cifs", "fuse", "9p"})
@@ -164,7 +164,7 @@ def _disk(disk: DiskFacts) -> list[Finding]:
         p99_us, mean_us = sorted(disk.sync_us)[int(0.99 * (count - 1))], sum(disk.sync_us) // count
         worst_us, measure = max((p99_us, "p99"), (mean_us, "mean"))
         text = f"{disk.path}: a synced write takes {worst_us / 1000:.1f} ms ({measure} of {count})"
-        slow = worst_us > SYNC_SLOW_US
+        slow = speed_of(worst_us) >= Speed.MODEST
         fix = "nokv-node start --data-dir DIR   # on a faster disk"
         found.append(warn(PROBE, f"{text}: commits are slow", fix) if slow else ok(PROBE, text))
     return found

@@ -11,15 +11,12 @@ from msgspec.structs import replace
 from nokv.cli.top.rows import OLD_VERSIONS, Board, RegionRow, WorkerRow
 from nokv.config import ScheduleSection
 from nokv.proto.stats import COLD_WAIT_PERCENT
+from nokv.proto.vitals import SILENT_MS, Speed, speed_of
 
-SILENT_MS: Final = 2_500
-"""The worker has missed two heartbeats. Its process is stuck or stopped, or gets no CPU."""
 LAG_US: Final = 200_000
 """A tick that is late by this delays the heartbeats of all regions. Five times this delay causes elections."""
 LOOP_FULL_SHARE: Final = 0.90
 """If a loop uses more than this share of one core, requests spend most of their time in its queue."""
-SYNC_SLOW_US: Final = 20_000
-"""With log syncs of this length, each client that waits for its writes gets at most 50 commits a second."""
 MAP_FULL_SHARE: Final = 0.90
 BACKLOG_ENTRIES: Final = 1_000
 QUEUE_LONG: Final = 2_000
@@ -105,7 +102,7 @@ def _full(row: WorkerRow) -> str:
 
 
 def _slow_disk(row: WorkerRow) -> str:
-    if row.sync_us_mean < SYNC_SLOW_US:
+    if speed_of(row.sync_us_mean) < Speed.SLOW:
         return ""
     return f"log syncs take {_ms(row.sync_us_mean)} (worst {_ms(row.sync_us_max)}): commits wait for the disk"
 

@@ -66,7 +66,7 @@ DESCRIPTIONS: Final[dict[str, str]] = {
     "add-replicas": "adds replicas until regions have schedule.replicas of them",
     "spread-replicas": "moves replicas of a region out of a shared zone, rack or host",
     "prefer-zone": "moves leaders to the stores in schedule.leader_zone",
-    "balance-replicas": "makes stores hold equal amounts of data",
+    "balance-replicas": "makes stores hold equal amounts of data, or equal shares of unequal disks",
     "balance-workers": "relieves busy workers, and spreads the data of a node over its workers",
     "merge-small": "merges neighbours with little load and less than schedule.merge_bytes",
     "limit-leaders": "keeps stores from leading more than schedule.max_leaders regions",

@@ -123,7 +123,8 @@ class _Placement:
             yield
             size_bytes = max(region.size_bytes, self._filled_bytes if region.announced else 0)
             for store_id in region.stores:
-                self._store_bytes[store_id] += size_bytes
+                store = self._view.stores.get(store_id)
+                self._store_bytes[store_id] += size_bytes if store is None else store.weigh(size_bytes)
                 self._worker_bytes[store_id, worker_of(region.id, store_id, self._view)] += size_bytes
 
     def plan(self, region: RegionView) -> OperationPlan | None:
@@ -146,11 +147,15 @@ class _Placement:
         targets.sort(key=lambda id_: (held[id_], id_))
         for source in fullest:
             target = next((id_ for id_ in targets if self._spread.allows(voters, source, id_)), None)
-            if target is not None and self._helps(held[source], held[target]):
+            if target is None:
+                continue
+            removed = stores[source].weigh(self._filled_bytes)
+            added = stores[target].weigh(self._filled_bytes)
+            if _helps((removed + added) // 2, held[source], held[target]):
                 targets.remove(target)
                 voters ^= {source, target}
-                held[source] -= self._filled_bytes
-                held[target] += self._filled_bytes
+                held[source] -= removed
+                held[target] += added
                 steps += [AddLearner(target), Replace(target, source)]
         return tuple(steps)
 
@@ -162,11 +167,12 @@ class _Placement:
                 continue
             source = store.id, worker_of(region.id, store.id, self._view)
             target = min(((store.id, WorkerId(index)) for index in range(store.workers)), key=lambda one: held[one])
-            if self._helps(held[source], held[target]):
+            if _helps(self._filled_bytes, held[source], held[target]):
                 held[source] -= self._filled_bytes
                 held[target] += self._filled_bytes
                 steps.append(MoveToWorker(*target))
         return tuple(steps)
 
-    def _helps(self, source_bytes: int, target_bytes: int) -> bool:
-        return source_bytes - self._filled_bytes - target_bytes >= self._filled_bytes / 2
+
+def _helps(size_bytes: int, source_bytes: int, target_bytes: int) -> bool:
+    return source_bytes - size_bytes - target_bytes >= size_bytes / 2

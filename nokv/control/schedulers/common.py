@@ -3,11 +3,12 @@
 from typing import Final
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import FRESH_MS, ClusterView, RegionView, StoreView, copy_bytes
+from nokv.control.cluster_view import ROOM_BYTES, ClusterView, RegionView, StoreView, copy_bytes
 from nokv.control.operations import TIMEOUT_MS
 from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
-from nokv.proto.placement.scheduling import OperationKind, RegionLoad
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES, OperationKind, RegionLoad
+from nokv.proto.vitals import FRESH_MS
 from nokv.region.spread import Spread
 from nokv.region.structures import structure_cut_by
 
@@ -18,9 +19,6 @@ COPIES_MAX: Final = 8
 """Maximum number of replicas that are created at the same time. Copying competes with requests for CPU, disk and
 network."""
 
-ROOM_BYTES: Final = 1 << 30
-"""Free space that must remain on a store after it has received a replica, for its own growth and for further
-replicas."""
 
 COPY_TIMEOUT_PAUSE_MS: Final = 3_600_000
 """After a store has failed to create a replica in time, it gets no new replica for this long, or until it does create
@@ -114,7 +112,10 @@ def has_replica(store: StoreView, region_id: RegionId) -> bool:
 
 def has_room(store: StoreView, region: RegionView) -> bool:
     """Whether a store has enough disk space for a replica of a region. Unknown space counts as enough."""
-    return store.free_bytes < 0 or store.free_bytes - copy_bytes(region) >= ROOM_BYTES
+    if store.free_bytes < 0:
+        return True
+    kept_bytes = max(store.kept_bytes, ROOM_BYTES) if region.size_bytes == UNKNOWN_BYTES else store.kept_bytes
+    return store.free_bytes - copy_bytes(region) >= kept_bytes and region.size_bytes <= store.allowed_bytes
 
 
 def may_split(region: RegionView, view: ClusterView) -> bool:

@@ -15,7 +15,6 @@ from nokv.control.cluster_view import ClusterView, RegionView, StoreView
 from nokv.control.operations import Operation
 from nokv.control.schedulers.common import (
     COPIES_MAX,
-    ROOM_BYTES,
     can_change,
     had_copy_timeout,
     has_room,
@@ -119,6 +118,7 @@ def _refusal(store: StoreView, region: RegionView) -> str:
         (bool(store.repairs.damaged_workers), "has damaged files"),
         (store.disk_full, "has a full disk"),
         (had_copy_timeout(store), "has failed to create a replica in time within the last hour"),
-        (not has_room(store, region), f"has less free space than twice the region plus {ROOM_BYTES >> 30} GiB"),
+        (region.size_bytes > store.allowed_bytes, "has repeatedly filled its disk with this much data"),
+        (not has_room(store, region), f"has less free space than twice the region plus {store.kept_bytes >> 20:,} MiB"),
     )
     return next((why for applies, why in checks if applies), "")

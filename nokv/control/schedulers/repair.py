@@ -11,7 +11,8 @@ administrator.
 - A learner that an interrupted replacement has left behind takes the place of the lost replica. A learner is not
   removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
   even begun to copy in time, and another store accepts a replica, the learner is removed.
-- A learner that a scheduler has added is removed if its operation was lost and the region has all its voters.
+- A learner that a scheduler has added is removed if its operation was lost and the region has all its voters, or
+  its disk is full.
 - A replica that its store has given up is removed first, as on a store that was rolled back. When the store asks for
   the region again, it gets a learner with a new peer id (nokv.manifest.repairs). Neither step has a cooldown.
 """
@@ -39,8 +40,8 @@ from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace
 from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
 from nokv.proto.placement.scheduling import OperationKind
-from nokv.proto.region import PeerRole, Region
-from nokv.region.membership import quorum_fault
+from nokv.proto.region import PeerRole
+from nokv.region.membership import is_majority
 from nokv.region.spread import Spread
 
 ABANDONED_MS: Final = 10_000
@@ -74,7 +75,9 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
         elif region.differs:
             continue  # only proven damage justifies a removal
         elif has_learner:
-            plan = _learner_plan(region, bad, stores) or _cleanup_plan(region, bad, voters_possible(view, settings))
+            unfit = dict.fromkeys(filter(view.is_too_small, set(region.abandoned) - set(region.voters)), "is full")
+            plan = _learner_plan(region, unfit | bad, stores)
+            plan = plan or _cleanup_plan(region, bad, voters_possible(view, settings))
         else:
             plan = _replacement_plan(region, bad, stores, weights, spread)
         if plan is not None:
@@ -97,11 +100,6 @@ def _removal_plan(region: RegionView, store_id: StoreId, stores: Mapping[StoreId
     steps = (RemovePeer(store_id, on_request=True),)
     why = f"store {store_id} cannot use its replica"
     return OperationPlan(OperationKind.REMOVE_PEER, region.id, steps, "repair", why, is_urgent=True)
-
-
-def is_majority(region: Region, store_ids: Set[StoreId]) -> bool:
-    """Whether the replicas on these stores can commit entries without the other replicas."""
-    return quorum_fault(region, {peer.id for peer in region.peers if peer.store_id in store_ids}) is None
 
 
 def _returning_stores(region: RegionView, stores: Mapping[StoreId, StoreView]) -> list[StoreId]:
@@ -149,7 +147,7 @@ def _replacement_plan(
         return None
     staying = [store_id for store_id in region.voters if store_id not in lost]
     (new,) = spread.choose(staying, sorted(possible, key=lambda store_id: (weights[store_id], store_id)), 1)
-    weights[new] += replica_weight(region)
+    weights[new] += stores[new].weigh(replica_weight(region))
     stores[new] = after_copy(stores[new], region)
     steps = (AddLearner(new), Replace(new, gone))
     why = f"store {gone} {bad.get(gone, 'is unknown')}"

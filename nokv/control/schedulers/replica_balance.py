@@ -1,15 +1,25 @@
-"""Moves replicas so that all stores hold about the same amount of data.
+"""Moves replicas so that all stores hold about the same amount of data, or the same share of unequal disks.
 
 The fullest disk limits how much a cluster can hold, and a new store is useful only when it has data. A replica moves
 only if the difference between the two stores becomes clearly smaller, so no replica ever moves back. Learners stay
 where they are, and so do regions that will soon be merged, and busy replicas that `balance-workers` would bring back.
 No move narrows the spread of a region over failure domains, so the stores of a small zone hold more than the others.
+
+A full store comes first. Its replicas move to any store with room, until it is no longer full.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 
 from nokv.config import ScheduleSection
-from nokv.control.cluster_view import REPLICA_BYTES, ClusterView, RegionView, StoreView, after_copy, replica_weight
+from nokv.control.cluster_view import (
+    REPLICA_BYTES,
+    UNLIMITED_BYTES,
+    ClusterView,
+    RegionView,
+    StoreView,
+    after_copy,
+    replica_weight,
+)
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import (
     COPIES_MAX,
@@ -24,7 +34,7 @@ from nokv.control.schedulers.merges import merging_soon
 from nokv.control.schedulers.worker_loads import WorkerLoads
 from nokv.control.steps import AddLearner, Replace
 from nokv.control.work import Work, ranked, select
-from nokv.proto.ids import StoreId
+from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.placement.scheduling import OperationKind
 
 
@@ -33,17 +43,21 @@ def balance_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[
     plans: list[OperationPlan] = []
     held = yield from view.replica_bytes()
     weights = {id_: score for id_, score in held.items() if accepts_replicas(view.stores[id_])}
+    full = {id_ for id_, store in view.stores.items() if view.is_too_small(id_) and not store.leaving}
+    weights |= {id_: UNLIMITED_BYTES + held[id_] for id_ in full}
     if len(weights) < 2 or not evens_bytes(REPLICA_BYTES, max(weights.values()), min(weights.values())):
         return []  # the usual case, checked before visiting thousands of regions
     room = COPIES_MAX // 2 - pending_copies(view)
     if room <= 0:
         return []
-    staying, loads = (yield from merging_soon(view, settings)), WorkerLoads(view, settings)
+    staying = set[RegionId]() if any(held[id_] for id_ in full) else (yield from merging_soon(view, settings))
+    loads = WorkerLoads(view, settings)
     stores = dict(view.stores)
 
     def movable(source: StoreId) -> Work[Iterator[RegionView]]:
+        region_ids = view.regions if source in full else view.stores[source].loads  # a full store may miss splits
         regions = yield from select(
-            filter(None, map(view.regions.get, view.stores[source].loads)),
+            filter(None, map(view.regions.get, region_ids)),
             lambda one: one.id not in staying and source in one.voters and is_settled(one, view),
         )
         regions = yield from select(regions, lambda one: may_change_stores(one, view, settings))
@@ -51,14 +65,22 @@ def balance_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[
 
     while len(plans) < room and (move := (yield from _best(movable, weights, stores, loads))):
         region, source, target = move
-        why = f"store {source} holds {weights[source] >> 20} MiB, store {target} {weights[target] >> 20}"
+        why = _reason(stores[source], stores[target], weights)
         steps = (AddLearner(target), Replace(target, source))
         plans.append(OperationPlan(OperationKind.REPLACE_PEER, region.id, steps, "balance-replicas", why))
-        weights[source] -= replica_weight(region)
-        weights[target] += replica_weight(region)
+        weights[source] -= stores[source].weigh(replica_weight(region))
+        weights[target] += stores[target].weigh(replica_weight(region))
         stores[target] = after_copy(stores[target], region)
         staying.add(region.id)
     return plans
+
+
+def _reason(source: StoreView, target: StoreView, weights: Mapping[StoreId, int]) -> str:
+    if source.disk_full:
+        return f"the disk of store {source.id} is full"
+    if source.byte_weight > 1 or target.byte_weight > 1:
+        return f"store {source.id} uses a larger share of its disk than store {target.id}"
+    return f"store {source.id} holds {weights[source.id] >> 20} MiB, store {target.id} {weights[target.id] >> 20}"
 
 
 def _best(
@@ -82,9 +104,14 @@ def _best(
                     id_ for id_ in emptiest if id_ not in voters and loads.spread.allows(voters, source, id_)
                 ]
             others = (store_id for store_id in allowed[voters] if store_id not in region.stores)
-            target = next((store_id for store_id in others if has_room(stores[store_id], region)), None)
-            if target is None or not evens_bytes(replica_weight(region), weights[source], weights[target]):
-                continue
-            if not loads.disturbs_store(region, source, target):
+            with_room = (id_ for id_ in others if not stores[id_].disk_full and has_room(stores[id_], region))
+            target = next((id_ for id_ in with_room if _evens(region, stores[source], stores[id_], weights)), None)
+            if target is not None and (stores[source].disk_full or not loads.disturbs_store(region, source, target)):
                 return region, source, target
     return None
+
+
+def _evens(region: RegionView, source: StoreView, target: StoreView, weights: Mapping[StoreId, int]) -> bool:
+    size_bytes = replica_weight(region)
+    mean_weight = (source.weigh(size_bytes) + target.weigh(size_bytes)) // 2
+    return evens_bytes(mean_weight, weights[source.id], weights[target.id])

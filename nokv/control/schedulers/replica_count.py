@@ -61,7 +61,7 @@ def add_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[Oper
         added = [store_id for store_id in new if store_id not in region.stores]
         room -= len(new)
         for store_id in added:
-            weights[store_id] += replica_weight(region)
+            weights[store_id] += stores[store_id].weigh(replica_weight(region))
             stores[store_id] = after_copy(stores[store_id], region)
         steps: list[Step] = [AddLearner(store_id) for store_id in added]
         steps.append(GiveVotes(tuple(new)))

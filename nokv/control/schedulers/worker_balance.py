@@ -14,12 +14,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from nokv.config import MIB, ScheduleSection
-from nokv.control.cluster_view import ClusterView, StoreView, Worker
+from nokv.control.cluster_view import ROOM_BYTES, ClusterView, StoreView, Worker
 from nokv.control.operations import OperationPlan
 from nokv.control.schedulers.common import (
     BATCH,
     COPIES_MAX,
-    ROOM_BYTES,
     evens_bytes,
     format_cores,
     is_fresh,

@@ -61,8 +61,8 @@ def spread_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[O
         if move is None:
             continue
         source, target = move
-        weights[source] -= replica_weight(region)
-        weights[target] += replica_weight(region)
+        weights[source] -= stores[source].weigh(replica_weight(region))
+        weights[target] += stores[target].weigh(replica_weight(region))
         stores[target] = after_copy(stores[target], region)
         why = f"the voters on stores {', '.join(map(str, region.voters))} are placed better with store {target}"
         steps = (AddLearner(target), Replace(target, source))

@@ -20,7 +20,16 @@ from nokv.access.rights import Caller
 from nokv.config import NodeConfig, ScheduleSection
 from nokv.control.added_learners import AddedLearners
 from nokv.control.change_detector import ChangeDetector
-from nokv.control.cluster_view import FRESH_MS, INFINITE_MS, NO_LOAD, ClusterView, RegionView, StoreView
+from nokv.control.cluster_view import (
+    INFINITE_MS,
+    NO_LOAD,
+    ClusterView,
+    RegionView,
+    StoreView,
+    capacity_of,
+    kept_bytes_of,
+)
+from nokv.control.disk_shares import Overflows, with_byte_weights
 from nokv.control.heartbeats import Heartbeats
 from nokv.control.load_history import LoadHistory
 from nokv.control.operations import Operation, OperationQueue
@@ -62,6 +71,7 @@ from nokv.proto.region import FIRST_EPOCH, PeerRole, Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreInfo, StoreState
+from nokv.proto.vitals import FRESH_MS
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.scheduler_steps import outcome_frame
 from nokv.workers.replica.replica import Replica
@@ -110,6 +120,7 @@ class SchedulerDriver:
         self._stopwatch_us: Final = stopwatch_us
         self.learners: Final = AddedLearners()
         self._trials: Final = SplitTrials()
+        self._overflows: Final = Overflows()
 
         # State of one leadership
         self._applied_settings = self.settings
@@ -241,6 +252,7 @@ class SchedulerDriver:
             return 0
         if (
             has_peaks
+            or any(store.disk_full for store in view.stores.values())
             or (yield from impaired_regions(view, vacated))
             or (yield from underreplicated_regions(view, settings))
             or (yield from waits_for_zones(view, settings))
@@ -265,6 +277,8 @@ class SchedulerDriver:
         if not same or now_ms >= self._skip_until_ms or queue.pending() or len(fresh) < len(stores):
             return False
         if any(one.repairs.given_up or one.repairs.wanted for one in fresh):
+            return False
+        if any(worker.state == "disk_full" for one in fresh for worker in one.node.workers):
             return False
         records = (self._state.store_record(info.id) for info in stores)
         are_up = all(one is None or (one.state is StoreState.UP and not one.disk_reverted) for one in records)
@@ -346,6 +360,7 @@ class SchedulerDriver:
         for info in sorted(self._state.stores(), key=lambda info: info.id):
             yield
             stores[info.id] = self._store_view(info, now_ms)
+        stores = with_byte_weights(stores)
         yield from select(stores.values(), lambda store: store.worker_costs)  # fills the caches, one store at a time
         for region in listed:
             yield
@@ -357,7 +372,8 @@ class SchedulerDriver:
             del self._epochs[region_id]
         for region_id in self._differing_regions() & regions.keys():
             regions[region_id] = replace(regions[region_id], differs=True)
-        return (yield from self._bulk_loads.annotate(ClusterView(stores, regions), self._applied_settings))
+        view = yield from self._overflows.annotate(ClusterView(stores, regions), now_ms)
+        return (yield from self._bulk_loads.annotate(view, self._applied_settings))
 
     def _differing_regions(self) -> set[RegionId]:
         reports = (self._heartbeats.store(info.id) for info in self._state.stores())
@@ -407,6 +423,8 @@ class SchedulerDriver:
             labels=seen.heartbeat.labels,
             up_ms=seen.heartbeat.node.uptime_ms if all(one.state == "up" for one in workers) else 0,
             repairs=seen.heartbeat.repairs,
+            kept_bytes=kept_bytes_of(one.stats for one in workers),
+            capacity_bytes=capacity_of([one.stats for one in workers]),
         )
 
     def _region_view(self, region: Region, stores: Mapping[StoreId, StoreView], now_ms: int) -> RegionView:

@@ -26,11 +26,11 @@ from msgspec import Struct
 
 from nokv.control.state import ControlState
 from nokv.manifest.identity import LostDataError, StoreIdentity, write_founded
-from nokv.manifest.stores.runs import SILENT_MS
 from nokv.proto.control import PutStore, StoreHeartbeat
 from nokv.proto.ids import StoreId
 from nokv.proto.stats import AWAITS_FOUNDERS, RECOVER_REMEDY, Problem
 from nokv.proto.stores import FoundingReport, StoreInfo
+from nokv.proto.vitals import SILENT_MS
 from nokv.storage.engine import Engine
 
 LOG_FIRST_MS: Final = 3000

@@ -11,9 +11,9 @@ from collections.abc import Callable, Container
 from typing import Final
 
 from nokv.config import NodeConfig
+from nokv.control.cluster_view import kept_bytes_of
 from nokv.control.data_format import outdated_fault
 from nokv.control.heartbeats import NEVER_MS, Heartbeats
-from nokv.control.schedulers.common import ROOM_BYTES
 from nokv.control.state import ControlState
 from nokv.control.store_lifecycle import (
     STORE_ID_MAX,
@@ -23,7 +23,7 @@ from nokv.control.store_lifecycle import (
     decommission_fault,
     ipv6_fault,
 )
-from nokv.control.voters import SILENT_MS, GroupZeroMembers, next_steps, spread_voters, successor, surplus_voters
+from nokv.control.voters import GroupZeroMembers, next_steps, spread_voters, successor, surplus_voters
 from nokv.manifest.stores.labels import StoreLabels
 from nokv.manifest.stores.runs import Runs
 from nokv.proto import errors
@@ -49,6 +49,7 @@ from nokv.proto.stores import (
     StoreState,
     StoreView,
 )
+from nokv.proto.vitals import ABSENT_MS
 from nokv.region.membership import change_fault, quorum_fault, with_changes
 from nokv.status.health import has_quorum
 from nokv.workers.replica.replica import Replica
@@ -241,8 +242,10 @@ class StoreLifecycle:
         if not self.settings.repair:
             return f"{text}; schedule.repair is off, so move the replicas by hand"
         receivers = [other.id for other in self._state.stores() if self._state_of(other.id) is StoreState.UP]
-        if receivers and all(0 <= self._free_bytes(receiver) < ROOM_BYTES for receiver in receivers):
-            return f"{text}, and no other store has {ROOM_BYTES >> 20:,} MiB of free disk space"
+        reports = filter(None, map(self._heartbeats.store, receivers))
+        kept_bytes = kept_bytes_of(one.stats for seen in reports for one in seen.heartbeat.node.workers)
+        if receivers and all(0 <= self._free_bytes(receiver) < kept_bytes for receiver in receivers):
+            return f"{text}, and no other store has {kept_bytes >> 20:,} MiB of free disk space"
         return text
 
     # ---- what is done ----------------------------------------------------------------------------------------------
@@ -325,7 +328,7 @@ class StoreLifecycle:
     def _members(self, now_ms: int) -> GroupZeroMembers:
         stores = [info.id for info in self._state.stores()]
         ages = {store_id: self._silent_ms(store_id, now_ms) for store_id in stores}
-        never_ms = max(SILENT_MS, now_ms - self._since_ms)  # silent since this process began to listen, or longer
+        never_ms = max(ABSENT_MS, now_ms - self._since_ms)  # silent since this process began to listen, or longer
         silent_ms = {store_id: never_ms if age == NEVER_MS else age for store_id, age in ages.items()}
         replica = self._replica
         states = {store_id: self._state_as_voter(store_id) for store_id in stores}
@@ -370,7 +373,7 @@ class StoreLifecycle:
         return all(region.peer_on(store_id) is None for region in self._state.directory)
 
     def _is_alive(self, store_id: StoreId, now_ms: int) -> bool:
-        return 0 <= self._silent_ms(store_id, now_ms) < SILENT_MS
+        return 0 <= self._silent_ms(store_id, now_ms) < ABSENT_MS
 
     def _silent_ms(self, store_id: StoreId, now_ms: int) -> int:
         seen = self._heartbeats.store(store_id)

@@ -28,9 +28,8 @@ from msgspec import Struct
 from nokv.proto.control import StoreInfo
 from nokv.proto.ids import StoreId
 from nokv.proto.stores import LogExtent, StoreLocation, StoreStart
+from nokv.proto.vitals import SILENT_MS
 
-SILENT_MS: Final = 2500
-"""A run counts as ended after this time without a heartbeat: a little more than two heartbeat intervals."""
 GONE_MS: Final = 2 * SILENT_MS
 """After the accepted run has been silent for this long, another run may ask for the removal of the store's replicas. A
 mere pause of the accepted run must not allow that."""

@@ -30,6 +30,8 @@ class DamageReport(Struct, array_like=True, frozen=True):
     worker_id: WorkerId
     incarnation: Incarnation
     is_usable: bool
+    is_intact: bool = False
+    """The files have no damage, and were closed by the order CLOSE."""
 
 
 class Action(IntEnum):
@@ -43,6 +45,8 @@ class Action(IntEnum):
     """Like SERVE, but no repair is to be expected. If the files are unusable, the start of the node fails."""
     REPLACE = 3
     """Put them aside, because no region relies on them."""
+    CLOSE = 4
+    """Close intact files whose space is needed, and ask for the next order."""
 
 
 class DamageOrder(Struct, array_like=True, frozen=True):

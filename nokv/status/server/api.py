@@ -19,7 +19,7 @@ from nokv.proto.stats import SERVING
 from nokv.status.buckets import trimmed
 from nokv.status.cluster_state import REGIONS_MAX, ClusterState
 from nokv.status.events import EventLog
-from nokv.status.health import problem_lines
+from nokv.status.health import DISK_FULL, problem_lines
 from nokv.status.history import METRICS, Column, HeatMap, Rows, Series
 from nokv.status.metrics import CONTENT_TYPE, render
 from nokv.status.node_monitor import NodeMonitor
@@ -188,7 +188,8 @@ class Api:
             )
         ready = all(fault == "" for fault in checks.values())
         if "verbose" in options:
-            lines = [f"[{'-' if fault else '+'}] {name}: {fault or 'ok'}" for name, fault in checks.items()]
+            notes = dict.fromkeys(checks, "ok") | {"disk": _disk_note(sample)}
+            lines = [f"[{'-' if fault else '+'}] {name}: {fault or notes[name]}" for name, fault in checks.items()]
             text = "\n".join([*lines, "ready" if ready else "not ready", *_cluster_lines(sample)])
         else:
             text = "ok" if ready else "; ".join(fault for fault in checks.values() if fault)
@@ -220,6 +221,17 @@ def readiness(sample: Sample | None) -> dict[str, str]:
         "control": "" if node.control_leader else "no leader of group 0 is known",
         "disk": slow_disk if survives and survives.has_majorities else "",
     }
+
+
+def _disk_note(sample: Sample | None) -> str:
+    """The state of a disk that does not keep the node from being ready. A full node serves reads and deletes."""
+    if sample is None or sample.cluster is None:
+        return "ok"
+    node = sample.cluster.own.node
+    notes = [problem.cause for problem in node.problems if problem.kind == DISK_SLOW]
+    if any(worker.state == DISK_FULL for worker in node.workers):
+        notes.append("full, so the node accepts no new data")
+    return "; ".join(notes) or "ok"
 
 
 def _spoken(router: str) -> str:

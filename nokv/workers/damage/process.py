@@ -1,6 +1,7 @@
 """The steps of a repair that use the files and links of a real worker process."""
 
 import logging
+import signal
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -8,14 +9,14 @@ from threading import Thread
 from typing import Final
 
 from nokv.config import NodeConfig
-from nokv.control.schedulers.common import ROOM_BYTES
+from nokv.control.cluster_view import ROOM_BYTES
 from nokv.proto.ids import Incarnation, WorkerId
 from nokv.proto.placement.repairs import Action, DamageReport
 from nokv.runtime.clocks import boot_ms
 from nokv.storage import datadir
 from nokv.storage.damage import forget_damage
 from nokv.storage.engine import REJOIN_REMEDY
-from nokv.storage.worker_files import ASIDE, aside_bytes, delete_aside, replace_files
+from nokv.storage.worker_files import ASIDE, aside_bytes, delete_aside, discard_files, replace_files
 from nokv.workers.damage.findings import Findings
 from nokv.workers.damage.quarantine import REPORT_MS, Quarantine
 from nokv.workers.transport.process_links import ProcessLinks
@@ -67,10 +68,24 @@ def settle_damage(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action
     return action
 
 
-def _wait_for_order(config: NodeConfig, worker_id: WorkerId, part: Path) -> Action:
+def offer_files(config: NodeConfig, worker_id: WorkerId, directory: datadir.DataDir) -> None:
+    """Delete the closed files of a worker on a full disk, if the manifest confirms that no region relies on them.
+
+    Raises:
+        StorageError: the file system failed.
+    """
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the loop has ended
+    action = _wait_for_order(config, worker_id, directory.path, is_intact=True)
+    if action is Action.REPLACE and not directory.displaced():
+        discard_files(directory.path)
+        log.warning("the regions have removed the replicas on the full disk: the worker restarts with empty files")
+
+
+def _wait_for_order(config: NodeConfig, worker_id: WorkerId, part: Path, *, is_intact: bool = False) -> Action:
     incarnation = Incarnation(SystemRandom().getrandbits(63))
     link = ProcessLinks(config, worker_id)
-    quarantine = Quarantine(DamageReport(worker_id, incarnation, load_findings(part).is_usable), link)
+    is_usable = is_intact or load_findings(part).is_usable
+    quarantine = Quarantine(DamageReport(worker_id, incarnation, is_usable, is_intact), link)
     has_bad_head = bool(datadir.database_fault(part))
     while quarantine.action is Action.WAIT:
         if has_bad_head and not datadir.database_fault(part):  # the operator has restored the file

@@ -29,6 +29,7 @@ from nokv.proto.kv import (
     WriteRequest,
 )
 from nokv.proto.stats import Histogram
+from nokv.proto.vitals import SYNC_US, Speed
 from nokv.status.buckets import Latency, bucket_of
 from nokv.status.process_status import OK_OUTCOME, DialMetrics, OpMetrics
 from nokv.status.registry import Registry
@@ -51,8 +52,6 @@ would make a slow process even slower."""
 NEVER_SLOW_US: Final = 1 << 62
 WAIT_US_PER_BYTE_MAX: Final = 3
 """12 ms for a page, as on a rotating disk. A longer wait has another cause than reads."""
-SLOW_SYNC_US: Final = 1_000_000
-"""A write waits for up to two syncs. From this duration on, clients repeat every write, and elections time out."""
 SLOW_SYNCS_KEPT_US: Final = 30_000_000
 """Time after which an idle process forgets its slow syncs, because it cannot know whether the disk is still slow."""
 
@@ -128,7 +127,7 @@ class Meter(Registry):
         """Count a log sync."""
         self.sync.add(us)
         self.wal_sync_us_max = max(self.wal_sync_us_max, us)
-        self.slow_syncs_us = self.slow_syncs_us + us if us >= SLOW_SYNC_US else 0
+        self.slow_syncs_us = self.slow_syncs_us + us if us >= SYNC_US[Speed.LAGGING] else 0
         self.synced_us = self.now_us
 
     def note_running(self, sync_us: int, checkpoint_us: int) -> None:

@@ -94,7 +94,7 @@ class RegionChanges:
         self.splits: Final = Splits(config, host.replicas, host.touch, host.jobs)
         self.merges: Final = Merges(config, worker_id, engine, host)
         self.membership: Final = MembershipChanges(
-            config, host.replicas, partial(self.obstacle, Operation.MEMBERS), host.touch
+            config, host.replicas, partial(self.obstacle, Operation.MEMBERS), host.touch, host.reserve
         )
         self.moves: Final = WorkerMoves(
             config, limits, engine, wal, host, worker_id, partial(self.obstacle, Operation.MOVE), start_region

@@ -34,17 +34,16 @@ from typing import Final
 from nokv.config import RaftSection
 from nokv.proto.ids import LogIndex, RegionId, StoreId
 from nokv.proto.region import PeerRole
+from nokv.proto.vitals import SLOW_SYNC_TICKS, SYNC_US, Speed
 from nokv.workers.replica.replica import Replica
 
-BLOCKED_MS: Final = 1000
+BLOCKED_MS: Final = SYNC_US[Speed.LAGGING] // 1000
 """A sync of the log counts as blocked after this time, or after an election timeout if that is longer. On busy disks,
 a sync sometimes takes some hundred milliseconds."""
 
 COMPARED_TICKS: Final = 30
 """The disk is compared with those of other stores after this many ticks with a sync in progress. With a
 disk that is always busy, the comparison begins after 3 s."""
-SLOW_SYNC_TICKS: Final = 2
-"""Minimum duration of a slow sync, in ticks."""
 SLOW_SYNCS_MAX: Final = 8
 """Number of slow syncs after which a store that leads no region considers its own disk slow. This many slow syncs take
 at least 2 s."""

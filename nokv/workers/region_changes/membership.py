@@ -45,6 +45,7 @@ from nokv.proto.replication.region_changes import (
 from nokv.raft import ProposalDropped
 from nokv.raft.peers.progress import Flow
 from nokv.region.membership import Fault, change_fault, quorum_fault, remaining_changes, takes_vote_of, with_changes
+from nokv.workers.disk_reserve import DiskReserve
 from nokv.workers.effects import Effects, ask_control_plane
 from nokv.workers.region_changes.conf_changes import propose_change
 from nokv.workers.region_changes.requests import decode_or_refuse, refuse
@@ -127,6 +128,7 @@ class MembershipChanges:
         replicas: Mapping[RegionId, Replica],
         obstacle: Callable[[Replica], str],
         touch: Callable[[Replica], None],
+        reserve: DiskReserve,
     ) -> None:
         """Create it.
 
@@ -138,6 +140,7 @@ class MembershipChanges:
         self._replicas: Final = replicas
         self._obstacle: Final = obstacle
         self._touch: Final = touch
+        self._reserve: Final = reserve
 
         self._pending: dict[RegionId, _PendingChange] = {}
         self._joint: dict[RegionId, int] = {}  # region in a joint configuration -> ticks since it became joint
@@ -266,6 +269,8 @@ class MembershipChanges:
         after = with_changes(replica.region, changes)
         progress = replica.node.status().progress
         answering = {replica.peer_id, *(id for id, one in progress.items() if one.recent_active)}
+        behind = {id for id, one in progress.items() if one.match < replica.commit and id != replica.peer_id}
+        answering -= behind & self._reserve.exhausted_peers(after)  # they would ignore the change
         fault = self._learner_fault(replica, pending, ticked=ticked) or quorum_fault(after, answering)
         if fault is not None:
             return fault

@@ -41,6 +41,7 @@ from nokv.proto.raft import (
 )
 from nokv.proto.region import Region
 from nokv.raft import StepError
+from nokv.region.membership import conf_state_of
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import CorruptionError, Engine
 from nokv.storage.snapshot import (
@@ -164,6 +165,16 @@ class SnapshotReceiver(Job):
         self.disk_full = False
         """Whether the disk is full. On a full disk, no chunk is staged or installed, because the open transaction
         could not be made durable and would only grow. No chunk is requested either, so that the sender gives up."""
+        self._postponed: set[RegionId] = set()
+        """The replicas that were sent a chunk since the disk is full."""
+
+    @property
+    def lacks_space(self) -> bool:
+        """Whether the full disk keeps a voter from getting its snapshot."""
+        if not self.disk_full:
+            return False
+        waiting = (self._replicas[region_id] for region_id in (*self._postponed, *self._incoming))
+        return any(one.peer_id in conf_state_of(one.region).voters for one in waiting)
 
     @property
     def has_work(self) -> bool:
@@ -225,6 +236,7 @@ class SnapshotReceiver(Job):
     def remove(self, region_id: RegionId) -> None:
         """End the transfer to a replica that this worker no longer serves. The caller deletes the staged chunks."""
         self._incoming.pop(region_id, None)
+        self._postponed.discard(region_id)
         self._obsolete = [(id, staged) for id, staged in self._obsolete if id != region_id]
 
     # ---- chunks ----------------------------------------------------------------------------------------------------
@@ -234,6 +246,8 @@ class SnapshotReceiver(Job):
         if chunk.to_peer != replica.peer_id:
             return False
         self._jobs.add(self)
+        if self.disk_full:
+            self._postponed.add(replica.region_id)
         snapshot = self._incoming.get(replica.region_id)
         if snapshot is None or (snapshot.staged.id, snapshot.staged.sender) != (chunk.id, chunk.sender):
             if chunk.head is None or chunk.number:
@@ -425,6 +439,8 @@ class SnapshotReceiver(Job):
 
     def tick(self, now_ms: int) -> None:
         """Repeat acknowledgements, and drop refused and stalled snapshots."""
+        if not self.disk_full:
+            self._postponed.clear()
         for snapshot in tuple(self._incoming.values()):
             if snapshot.replica.state is State.RESTORING:
                 continue

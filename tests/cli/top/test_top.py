@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 import nokv
 from nokv.cli.common.reach import Reach
-from nokv.cli.top.causes import LAG_US, SYNC_SLOW_US, with_causes
+from nokv.cli.top.causes import LAG_US, with_causes
 from nokv.cli.top.command import Output
 from nokv.cli.top.detail import describe
 from nokv.cli.top.events import events
@@ -29,6 +29,7 @@ from nokv.proto.ids import PeerId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import Peer, PeerRole, RegionEpoch, printable
 from nokv.proto.stats import Event, Histogram, HotKey, NodeSummary, RegionTraffic, Skew, UserLoad, WorkerSummary
+from nokv.proto.vitals import SYNC_US, Speed
 from nokv.tables.values import encode
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.lost_writes.writers import key_of
@@ -206,7 +207,7 @@ def test_a_region_is_shown_with_the_key_that_has_the_most_old_versions() -> None
         ("up", 0, {"loop_lag_us_max": LAG_US, "wal_sync_us_max": LAG_US}, "by a log sync of 200 ms"),
         ("up", 0, {"loop_busy_us_total": 980_000, "cpu_us_total": 950_000, "requests": 5000}, "this core is full"),
         ("up", 0, {"loop_busy_us_total": 980_000, "cpu_us_total": 200_000}, "its core is shared or its disk slow"),
-        ("up", 0, {"wal_syncs": 10, "wal_sync_us_total": 10 * SYNC_SLOW_US}, "commits wait for the disk"),
+        ("up", 0, {"wal_syncs": 10, "wal_sync_us_total": 10 * SYNC_US[Speed.SLOW]}, "commits wait for the disk"),
         ("up", 0, {"disk_wait_percent": 70, "loop_busy_us_total": 980_000}, "waits 70% of the time for disk reads"),
         ("up", 0, {"apply_backlog": 5000}, "5,000 committed entries wait"),
         ("up", 0, {"map_bytes": 100, "map_used_bytes": 95}, "map 95% full"),

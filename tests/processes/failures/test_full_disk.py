@@ -16,9 +16,10 @@ import nokv
 from nokv.node.supervision.children import module_command
 from nokv.proto import errors
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import Ts
+from nokv.proto.ids import StoreId, Ts
 from nokv.proto.kv import Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.region import FIRST_EPOCH
+from nokv.region.membership import conf_state_of
 from nokv.runtime.process import FAULT_SITE
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.faults import deaths_at, kill_everything, start_doomed
@@ -294,3 +295,42 @@ def test_a_compaction_is_given_up_cleanly(disk: Path, monkeypatch: pytest.Monkey
         retry(lambda: db.put(b"later", b"accepted"))
         assert dict(db.scan(b"k", b"l")) == kept
         assert not cluster.status(node).node.workers[0].restarts
+
+
+# ---- one small disk -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("site", ["", "repair.truncated"])
+def test_a_follower_without_a_free_byte_gives_up_its_replica_and_gets_it_when_it_fits(disk: Path, site: str) -> None:
+    data_dir = disk.parent / "nodes"
+    data_dir.mkdir()
+    (disk / "node-1").mkdir()
+    (data_dir / "node-1").symlink_to(disk / "node-1")
+    pairs = {b"k%03d" % number: b"%03d" % number * 100_000 for number in range(150)}
+    with (
+        LocalCluster(nodes=3, workers=1, regions=1, data_dir=data_dir, settings=BY_COMMAND) as cluster,
+        nokv.Client(cluster.url, timeout=60.0) as db,
+    ):
+        node = cluster.nodes[0]
+        if site:
+            node.stop()
+            start_doomed(node, site)
+            cluster.wait_ready()
+        db.loader(pairs).run()
+        wait_until(lambda: cluster.status(node).node.workers[0].stats.file_bytes > 40 * MIB, "the data")
+        wait_until(lambda: cluster.status(node).node.workers[0].stats.wal_bytes < 4 * MIB, "a short log")
+        fill(disk, leave=0)
+        retry(lambda: db.put(b"later", b"accepted"))
+
+        wait_until(lambda: cluster.routes()[0].region.peer_on(StoreId(1)) is None, "the removal")
+        wait_until(lambda: states(cluster) == {"up"} and free_bytes(disk) > 24 * MIB, "space")
+        assert any("has given up 1 replicas" in one.cause for one in cluster.status(node).node.problems) or site
+        assert dict(db.scan(b"k", b"l")) == pairs
+
+        db.delete_range(b"k001", b"l")
+        wait_until(lambda: len(conf_state_of(cluster.routes()[0].region).voters) == 3, "the new replica")
+        db.cluster.transfer_leader(cluster.topology.regions[0].id, 1)
+        assert dict(db.scan()) == {b"k000": pairs[b"k000"], b"later": b"accepted"}
+        assert deaths_at(node, site) == bool(site)

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from nokv.config import MIB, ScheduleSection
-from nokv.control.cluster_view import FRESH_MS, ClusterView
+from nokv.control.cluster_view import ClusterView
 from nokv.control.operations import Operation, OperationPlan, OperationQueue
 from nokv.control.schedulers import SCHEDULERS, configured_on
 from nokv.control.schedulers.common import (
@@ -22,6 +22,7 @@ from nokv.control.steps import AddLearner, GiveVotes, RemovePeer, Replace, Step,
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.proto.region import Peer, PeerRole
+from nokv.proto.vitals import FRESH_MS
 from tests.server.control.builders import finish
 from tests.server.control.model import Model
 

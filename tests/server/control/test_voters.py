@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from nokv.control.voters import (
     CAUGHT_UP_ENTRIES,
-    SILENT_MS,
     GroupZeroMembers,
     next_steps,
     spread_voters,
@@ -18,6 +17,7 @@ from nokv.proto.ids import GROUP_ZERO, PeerId, StoreId
 from nokv.proto.region import FIRST_EPOCH, Peer, PeerRole, Region
 from nokv.proto.replication.region_changes import PeerChange, PeerChangeKind
 from nokv.proto.stores import StoreState
+from nokv.proto.vitals import ABSENT_MS
 from nokv.region.membership import with_changes
 from tests.server.control.builders import labelled
 
@@ -57,7 +57,7 @@ UP, LEAVING, OFFLINE = StoreState.UP, StoreState.LEAVING, StoreState.OFFLINE
     [
         (members(zero(1, 2, 3)), None),
         (members(zero(1, 2, 3), states={4: UP}), (ADD, 4)),
-        (members(zero(1, 2, 3), states={4: UP}, silent={4: SILENT_MS}), None),
+        (members(zero(1, 2, 3), states={4: UP}, silent={4: ABSENT_MS}), None),
         (members(zero(1, 2, 3), states={4: OFFLINE}), None),
         (members(zero(1, 2, 3, learners=(4,))), None),
         (members(zero(1, 2, 3, learners=(4, 5))), (PROMOTE, 4)),
@@ -65,7 +65,7 @@ UP, LEAVING, OFFLINE = StoreState.UP, StoreState.LEAVING, StoreState.OFFLINE
         (members(zero(1, 2, 3, 4, learners=(5,)), lag=CAUGHT_UP_ENTRIES + 1), None),
         (members(zero(1, 2, 3, 4, learners=(5,)), lag=1000), None),
         (members(zero(1, 2, 3, 4, learners=(5,)), states={5: LEAVING}), None),
-        (members(zero(1, 2, 3, 4, learners=(5,)), silent={5: SILENT_MS}), None),
+        (members(zero(1, 2, 3, 4, learners=(5,)), silent={5: ABSENT_MS}), None),
         (members(zero(1, learners=(2,))), None),
         (members(zero(1, learners=(2, 3))), (PROMOTE, 2)),
         (members(zero(1, learners=(2,)), states={1: LEAVING}), (PROMOTE, 2)),
@@ -83,7 +83,7 @@ UP, LEAVING, OFFLINE = StoreState.UP, StoreState.LEAVING, StoreState.OFFLINE
         (members(zero(1, 2, 3), states={3: LEAVING}), None),
         (members(zero(1, 2, 3), states={3: OFFLINE}), (DEMOTE, 3)),
         (members(zero(1, 2, learners=(3,)), states={3: OFFLINE}), None),
-        (members(zero(1, 2, learners=(3,)), states={3: OFFLINE}, silent={3: SILENT_MS}), (REMOVE, 3)),
+        (members(zero(1, 2, learners=(3,)), states={3: OFFLINE}, silent={3: ABSENT_MS}), (REMOVE, 3)),
         (members(zero(1, 2, 3), states={1: OFFLINE}), None),
     ],
 )
@@ -104,7 +104,7 @@ def test_a_change_that_is_impossible_does_not_block_others() -> None:
 def test_a_leader_that_leaves_transfers_its_leadership_first() -> None:
     assert successor(members(zero(1, 2, 3))) is None
     assert successor(members(zero(1, 2, 3), states={1: LEAVING})) == 2
-    assert successor(members(zero(1, 2, 3), states={1: LEAVING}, silent={2: SILENT_MS, 3: SILENT_MS})) is None
+    assert successor(members(zero(1, 2, 3), states={1: LEAVING}, silent={2: ABSENT_MS, 3: ABSENT_MS})) is None
     assert successor(members(zero(1, learners=(2,)), states={1: LEAVING})) is None
 
 
@@ -121,7 +121,7 @@ def test_two_leaving_stores_do_not_transfer_the_leadership_back_and_forth() -> N
 
 def at_rest(start: Region, states: dict[int, StoreState], *, dead: set[int], voters_max: int = 5) -> Region:
     """The members of group 0 after all changes. Each change affects at most one vote, and never that of the leader."""
-    silent = {id_: SILENT_MS for id_, one in states.items() if one is OFFLINE} | dict.fromkeys(dead, 60_000)
+    silent = {id_: ABSENT_MS for id_, one in states.items() if one is OFFLINE} | dict.fromkeys(dead, 60_000)
     now, steps = start, 0
     while True:
         group = members(now, states=states, silent=silent)
@@ -221,7 +221,7 @@ def settled(group: GroupZeroMembers) -> GroupZeroMembers:
         ("a a b b c c", (1, 2, 3, 5, 6), {5: 59_999, 6: 59_999}, {1, 2, 3, 5, 6}),
         ("a a b b c c", (1, 2, 3, 4, 5), {5: 60_000}, {1, 2, 3, 4, 6}),
         ("a a b b c c", (1, 2, 3, 5, 6), {5: 60_000, 6: 60_000}, {1, 2, 3}),
-        ("a a a b b c", (1, 2, 3, 4, 5, 6), {6: SILENT_MS}, {1, 2, 3, 4, 5, 6}),
+        ("a a a b b c", (1, 2, 3, 4, 5, 6), {6: ABSENT_MS}, {1, 2, 3, 4, 5, 6}),
     ],
 )
 def test_with_labels_the_voters_survive_the_widest_failure(

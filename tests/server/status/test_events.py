@@ -5,8 +5,9 @@ from msgspec import structs
 from nokv.proto.control import RegionRoute
 from nokv.proto.region import RegionEpoch
 from nokv.proto.stats import WALL_OFF_MS_MAX, Event, RouterStats
-from nokv.status.events import LINES_MAX, STORE_DOWN_MS, EventDetector, EventLog, describe_removal
-from nokv.status.node_monitor import SILENT_MS, NodeMonitor
+from nokv.proto.vitals import SILENT_MS, STATUS_STALE_MS
+from nokv.status.events import LINES_MAX, EventDetector, EventLog, describe_removal
+from nokv.status.node_monitor import NodeMonitor
 from tests.server.status.node_maker import (
     S1,
     S2,
@@ -36,7 +37,7 @@ def test_a_silent_node_causes_one_event_when_it_is_down_and_one_when_it_is_back(
     monitor, watch = NodeMonitor(2), EventDetector(S1)
     healthy(monitor, 1000)
     watch.detect(monitor, cluster_state(1000, heard={2: 1000, 3: 1000}))
-    down_ms = 1000 + STORE_DOWN_MS
+    down_ms = 1000 + SILENT_MS
     healthy(monitor, down_ms)
     heard = {2: 1000, 3: down_ms}
     assert texts(watch.detect(monitor, cluster_state(down_ms, heard=heard))) == ["node 2 is DOWN: silent"]
@@ -91,7 +92,7 @@ def test_a_stalled_worker_and_its_recovery_cause_events() -> None:
     monitor, watch = NodeMonitor(2), EventDetector(S1)
     healthy(monitor, 1000)
     watch.detect(monitor, None)
-    late = 1000 + SILENT_MS
+    late = 1000 + STATUS_STALE_MS
     update(monitor, late, supervisor_status(late), router_status(late), worker_status(0, late), kernel={101: "T"})
     found = [event for event in watch.detect(monitor, None) if "worker 1" in event.text]
     assert texts(found) == ["worker 1 is stalled, was up: stopped by a signal for 2.0 s"]

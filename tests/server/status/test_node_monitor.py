@@ -6,8 +6,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.stats import HotKey, RegionTraffic, RouterStats, WorkerStats
+from nokv.proto.vitals import STATUS_STALE_MS
 from nokv.status.metrics import render
-from nokv.status.node_monitor import SILENT_MS, NodeMonitor, total_txns
+from nokv.status.node_monitor import NodeMonitor, total_txns
 from nokv.status.process_status import DialMetrics, LogMetrics, RaftMetrics, SnapshotMetrics, WorkerMetrics
 from tests.server.status.node_maker import (
     cluster_state,
@@ -53,12 +54,12 @@ def test_a_killed_process_is_down_as_soon_as_the_supervisor_reports_it() -> None
 def test_a_stopped_worker_is_stalled_and_the_kernel_knows_the_reason() -> None:
     monitor = NodeMonitor(2)
     healthy(monitor, 1000)
-    late = 1000 + SILENT_MS
+    late = 1000 + STATUS_STALE_MS
     update(monitor, late - 1, supervisor_status(late - 1))
     assert monitor.worker(0).state == "up"
     update(monitor, late, supervisor_status(late), kernel={100: "T"})
     row = monitor.worker(0)
-    assert (row.state, row.pid, row.age_ms) == ("stalled", 100, SILENT_MS)
+    assert (row.state, row.pid, row.age_ms) == ("stalled", 100, STATUS_STALE_MS)
     assert row.note == "stopped by a signal for 2.0 s"
     assert monitor.silent_pids() == [10, 11, 100, 101]
     healthy(monitor, late + 100)
@@ -110,7 +111,7 @@ def test_rates_are_computed_from_two_statuses() -> None:
 def test_a_stalled_worker_has_no_rates_but_keeps_its_gauges() -> None:
     monitor = NodeMonitor(2)
     two_seconds(monitor)
-    update(monitor, 2000 + SILENT_MS, supervisor_status(2000 + SILENT_MS))
+    update(monitor, 2000 + STATUS_STALE_MS, supervisor_status(2000 + STATUS_STALE_MS))
     row = monitor.worker(0)
     assert (row.reads_per_s, row.writes_per_s, row.loop, row.p99_us) == (0.0, 0.0, 0.0, 0.0)
     assert row.map_used_bytes == 40

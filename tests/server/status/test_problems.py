@@ -7,17 +7,16 @@ import pytest
 from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import MissingReplicas
 from nokv.proto.stats import Problem
+from nokv.proto.vitals import SIGNS_OF_HANGING, UNHEARD_MS
 from nokv.status.cluster_state import ClusterState
 from nokv.status.node_monitor import NodeMonitor
 from nokv.status.problems import (
     BLOCKED_SETTLE_MS,
-    DISK_LIMITS,
     DISK_SLOW,
     LAGGING,
     MISSING,
     REFUSES,
     SETTLE_MS,
-    SILENT_MS,
     UNHEARD,
     UNREACHABLE,
     ProblemDetector,
@@ -103,7 +102,7 @@ def test_a_problem_that_comes_and_goes_is_not_reported() -> None:
 
 
 def test_a_node_that_reaches_others_but_receives_nothing_reports_its_own_address() -> None:
-    node, silent_s = Node(), (SILENT_MS + SETTLE_MS[UNHEARD]) // SECOND_MS
+    node, silent_s = Node(), (UNHEARD_MS + SETTLE_MS[UNHEARD]) // SECOND_MS
     assert set(node.until(silent_s, heard=())) == {()}
     (problem,) = node.second(heard=())
     assert (problem.kind, problem.store_id, problem.others) == (UNHEARD, 1, (2, 3))
@@ -144,7 +143,7 @@ def test_the_last_status_of_a_dead_worker_does_not_count() -> None:
     assert node.watch.detect(node.monitor, drawn(node.now_ms)) == ()
 
 
-@pytest.mark.parametrize(("field", "limit_us", "text"), DISK_LIMITS)
+@pytest.mark.parametrize(("field", "limit_us", "text"), SIGNS_OF_HANGING)
 @pytest.mark.parametrize("status", [manifest_status(0), worker_status(0, 0)], ids=["manifest", "worker"])
 def test_a_slow_disk_of_any_process_is_reported(status: ProcessStatus, field: str, limit_us: int, text: str) -> None:
     def problems(us: int) -> tuple[Problem, ...]:

@@ -6,8 +6,8 @@ import msgspec
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES, RegionLoad
 from nokv.proto.stats import Histogram, NodeSummary, RegionTraffic, WorkerSummary
+from nokv.proto.vitals import SILENT_MS
 from nokv.status.cluster_state import PeerNode
-from nokv.status.events import STORE_DOWN_MS
 from nokv.status.history import Series
 from nokv.status.view import (
     ClusterView,
@@ -51,7 +51,7 @@ def test_the_status_of_a_healthy_cluster_has_its_sums() -> None:
 
 def test_a_silent_node_and_its_workers_are_down_and_its_regions_have_no_leader() -> None:
     """The regions of a silent node have no leader, although the healthy nodes still report the old one."""
-    view = cluster(silent_ms=STORE_DOWN_MS, leaders={1: 1, 2: 3})
+    view = cluster(silent_ms=SILENT_MS, leaders={1: 1, 2: 3})
     document = status_document(view)
     assert (document["state"], document["nodes_up"], document["regions_without_leader"]) == ("DEGRADED", 2, 1)
     rows = {row["store_id"]: row for row in nodes_document(view)["nodes"]}
@@ -117,7 +117,7 @@ def test_the_size_of_a_region_comes_from_its_leader() -> None:
         return [(row["size_bytes"], row["keys"], row["cost_us_per_s"]) for row in rows]
 
     assert seen(now_ms) == [(4096, 7, 12), (None, None, 50)]
-    assert seen(now_ms + STORE_DOWN_MS) == [(4096, 7, 12), (None, None, 0)], "the data of a dead node do not count"
+    assert seen(now_ms + SILENT_MS) == [(4096, 7, 12), (None, None, 0)], "the data of a dead node do not count"
 
 
 def test_size_and_free_space_of_the_disk_are_shown() -> None:

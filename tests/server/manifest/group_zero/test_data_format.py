@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from nokv.control.voters import SILENT_MS
 from nokv.proto.control import Assign, Register, Stores, WorkerHeartbeat
 from nokv.proto.errors import ErrorDetail, FormatTooLow, InvalidArgument, ServerIsBusy, StoreRefused, decode_error
 from nokv.proto.formats import RaiseFormat, RaiseFormatReply, RaiseFormatRequest
@@ -12,6 +11,7 @@ from nokv.proto.ids import Incarnation, StoreId, WorkerId
 from nokv.proto.settings import ChangeSettingsRequest
 from nokv.proto.stats import WorkerStats
 from nokv.proto.stores import JoinReply, JoinRequest, ReadmitRequest, StoreRefusalReason
+from nokv.proto.vitals import ABSENT_MS
 from nokv.workers.effects import Effects
 from tests.server.control.builders import store
 from tests.server.manifest.cores import GROUP, TICK_MS, Cores
@@ -150,7 +150,7 @@ def test_a_node_that_is_down_prevents_the_raise() -> None:
     cores = upgraded()
     away = cores.leader() % 3 + 1
     cores.crash(away)
-    cores.run(SILENT_MS)
+    cores.run(ABSENT_MS)
     assert request(cores) == FormatTooLow(2, silent=(StoreId(away),))
     cores.run(500)
     assert directories(cores) == recorded(cores) == {1}

@@ -3,12 +3,13 @@
 import pytest
 
 from nokv.manifest.identity import OutdatedDataError
-from nokv.manifest.stores.runs import GONE_MS, SILENT_MS, Runs, RunStatus
+from nokv.manifest.stores.runs import GONE_MS, Runs, RunStatus
 from nokv.proto.control import AllocIdsReply, AllocIdsRequest
 from nokv.proto.errors import StoreRefused
 from nokv.proto.frame import Kind
 from nokv.proto.ids import StoreId
 from nokv.proto.stores import LogExtent, ReadmitReply, ReadmitRequest, StoreRefusalReason, StoreStart
+from nokv.proto.vitals import SILENT_MS
 from tests.server.control.builders import region, store
 from tests.server.manifest.cores import GROUP, Cores
 

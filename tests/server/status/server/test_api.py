@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import nokv.status
 from nokv.config import NodeConfig
 from nokv.proto.control import STATUS_FRESH_MS
-from nokv.status.node_monitor import SILENT_MS
+from nokv.proto.vitals import STATUS_STALE_MS
 from nokv.status.server import http
 from nokv.status.server.api import LOOP_HANGS_MS, Api, Response
 from nokv.status.server.http import HttpServer
@@ -86,6 +86,8 @@ def test_readyz_fails_without_a_router_or_a_working_loop() -> None:
 
 def test_a_node_with_a_full_disk_is_ready() -> None:
     assert api_at(states=("disk_full", "up")).get("/readyz").status == 200
+    assert b"[+] disk: full" in api_at(states=("disk_full", "up")).get("/readyz", "verbose").body
+    assert b"[+] disk: ok" in api_at().get("/readyz", "verbose").body
 
 
 def test_a_node_is_ready_in_a_degraded_cluster_and_shows_its_problems() -> None:
@@ -101,13 +103,13 @@ def test_metrics_can_be_parsed_and_show_a_stalled_worker() -> None:
     assert api.sample is not None
     families = {family.name: family for family in text_string_to_metric_families(api.get("/metrics").body.decode())}
     assert {sample.value for sample in families["nokv_process_up"].samples} == {1.0}
-    late = 10_000 + SILENT_MS
+    late = 10_000 + STATUS_STALE_MS
     update(api.sample.monitor, late, supervisor_status(late, "worker 1", restarts=1))
     families = {family.name: family for family in text_string_to_metric_families(api.get("/metrics").body.decode())}
     up = {(s.labels["role"], s.labels["worker"]): s.value for s in families["nokv_process_up"].samples}
     assert up["worker", "0"] == up["worker", "1"] == 0.0
     ages = {s.labels["worker"]: s.value for s in families["nokv_worker_beat_age_seconds"].samples}
-    assert ages["0"] == SILENT_MS / 1000
+    assert ages["0"] == STATUS_STALE_MS / 1000
 
 
 # ---- HTTP ---------------------------------------------------------------------------------------------------------

@@ -1,0 +1,96 @@
+"""Tells the schedulers how much data each store should hold: a share by the size of its disk, and less than the amount
+that has filled the disk again and again.
+
+The free space does not show how much the logs and old versions of a replica will take. So a store that is too small
+could lose a replica and get it back without end. From the second loss on, a limit prevents that for a time that
+doubles. Data that have shrunk fit within the limit, and a larger disk ends it.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from nokv.control.cluster_view import ClusterView, StoreView
+from nokv.control.work import Work, select
+from nokv.proto.ids import RegionId, StoreId
+
+SIMILAR_SHARE: Final = 0.8
+"""A disk counts as equal to a larger one from this share of its capacity on, so that other files move no replicas."""
+SAME_FREE_SHARE: Final = 0.95
+"""Stores on one file system measure its free space at different moments, but agree up to this share."""
+LIMIT_SHARE: Final = 0.75
+"""The share of the data that have filled its disk, which a store may hold while it has a limit."""
+LIMIT_MS: Final = 60_000
+LIMIT_MS_MAX: Final = 86_400_000
+"""Duration of the first limit and of the longest one. The losses are forgotten after twice the longest."""
+
+
+def with_byte_weights(stores: Mapping[StoreId, StoreView]) -> dict[StoreId, StoreView]:
+    """Set `byte_weight` of the stores whose capacity is known. Stores with the same free space keep equal weights: on
+    a shared file system, their capacities differ only by the data that they happen to hold."""
+    known = [store for store in stores.values() if store.capacity_bytes and not store.leaving]
+    free = [store.free_bytes for store in known]
+    if not known or min(free) >= SAME_FREE_SHARE * max(free):
+        return dict(stores)
+    large_bytes = SIMILAR_SHARE * max(store.capacity_bytes for store in known)
+    small = (store for store in known if store.capacity_bytes < large_bytes)
+    return {**stores, **{one.id: replace(one, byte_weight=large_bytes / one.capacity_bytes) for one in small}}
+
+
+class _Overflow:
+    """The last time in which the disk of a store was full."""
+
+    def __init__(self) -> None:
+        self.region_ids: set[RegionId] = set()
+        """The replicas of the store in that time. Empty once it is over."""
+        self.held_bytes = 0
+        self.capacity_bytes = 0
+        self.seen_ms = 0
+        self.limit_until_ms = 0
+        self.next_limit_ms = 0
+
+
+class Overflows:
+    """The full disks that this process has seen as the leader of group 0. Times are monotonic milliseconds."""
+
+    def __init__(self) -> None:
+        self._last: dict[StoreId, _Overflow] = {}
+
+    def annotate(self, view: ClusterView, now_ms: int) -> Work[ClusterView]:
+        """Record the full disks of a view, and set `allowed_bytes` of its stores."""
+        self._last = {id_: last for id_, last in self._last.items() if now_ms - last.seen_ms < 2 * LIMIT_MS_MAX}
+        stores = dict(view.stores)
+        for store in view.stores.values():
+            if store.disk_full:
+                yield from self._record_full(store, view, now_ms)
+            elif store.id in self._last:
+                stores[store.id] = yield from self._with_limit(store, view, now_ms)
+        return replace(view, stores=stores)
+
+    def _record_full(self, store: StoreView, view: ClusterView, now_ms: int) -> Work[None]:
+        last = self._last.setdefault(store.id, _Overflow())
+        last.seen_ms = now_ms
+        if not last.region_ids:
+            sizes = yield from _sizes_on(store.id, view)
+            last.region_ids = set(sizes)
+            last.held_bytes = sum(sizes.values())
+            last.capacity_bytes = store.capacity_bytes
+
+    def _with_limit(self, store: StoreView, view: ClusterView, now_ms: int) -> Work[StoreView]:
+        last = self._last[store.id]
+        if not last.region_ids and now_ms >= last.limit_until_ms:
+            return store
+        sizes = yield from _sizes_on(store.id, view)
+        if (last.region_ids & view.regions.keys()) - sizes.keys():
+            last.limit_until_ms = now_ms + last.next_limit_ms
+            last.next_limit_ms = min(2 * last.next_limit_ms or LIMIT_MS, LIMIT_MS_MAX)
+        last.region_ids.clear()
+        if now_ms >= last.limit_until_ms or last.capacity_bytes < SIMILAR_SHARE * store.capacity_bytes:
+            return store
+        return replace(store, allowed_bytes=int(LIMIT_SHARE * last.held_bytes) - sum(sizes.values()))
+
+
+def _sizes_on(store_id: StoreId, view: ClusterView) -> Work[dict[RegionId, int]]:
+    regions = yield from select(view.regions.values(), lambda region: store_id in region.stores)
+    return {region.id: max(region.size_bytes, 0) for region in regions}

@@ -1,0 +1,79 @@
+"""Chooses the worker that gives its replicas up, when a full disk keeps them from following their leaders. Such
+replicas get no deletes either, so nothing else would return their space. repairs.py does the rest.
+
+- A whole worker is chosen, because a data file on a full disk shrinks only when most of it is free.
+- One worker is chosen at a time, because its space may be enough for the others.
+- The node first waits about as long as a new copy would take. Meanwhile the space may return, or the replicas may move
+  to other stores. This only saves work: no guarantee depends on it.
+- Nothing is given up if the disk would stay full without the files of all workers.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from nokv.config import NodeConfig, StorageSection
+from nokv.proto.ids import WorkerId
+from nokv.proto.stats import WorkerStats
+
+WAIT_MS_MIN: Final = 5_000
+"""In this time, the stores that share the file system have reported that they are full too."""
+COPY_BYTES_PER_MS: Final = 20_000
+"""Assumed rate at which a busy cluster copies replicas."""
+
+
+class FullWorkers:
+    """The space of the workers of this node. Times are monotonic milliseconds."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._empty_bytes: Final = max(config.storage.preallocate_bytes, StorageSection().preallocate_bytes)
+        """The size of a data file after its replacement, which uses the default settings."""
+        self._stats: Final[dict[WorkerId, WorkerStats]] = {}
+        self._since_ms: int | None = None
+        self.chosen: WorkerId | None = None
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `choose` must be called."""
+        return self.chosen is not None or self._since_ms is not None or any(map(self.lacks_space, self._stats))
+
+    def report(self, worker_id: WorkerId, stats: WorkerStats) -> None:
+        """Handle the heartbeat of a worker."""
+        self._stats[worker_id] = stats
+
+    def forget(self, worker_id: WorkerId) -> None:
+        """Handle a worker that has closed its files."""
+        self._stats.pop(worker_id, None)
+
+    def lacks_space(self, worker_id: WorkerId) -> bool:
+        """Whether replicas of a worker cannot follow their leaders."""
+        stats = self._stats.get(worker_id)
+        return stats is not None and (stats.disk_exhausted or stats.snapshot_lacks_space)
+
+    def has_large_files(self, worker_id: WorkerId) -> bool:
+        """Whether new files would be clearly smaller."""
+        return self._gain_bytes(worker_id) > self._empty_bytes
+
+    def choose(self, can_free: Callable[[WorkerId], bool], wait_ms_max: int, now_ms: int) -> None:
+        """Update `chosen`. `can_free`: whether a worker has replicas or files that it may give up."""
+        if self.chosen is not None:
+            stats = self._stats.get(self.chosen)
+            if stats is not None and stats.state == "disk_full" and can_free(self.chosen):
+                return
+            self.chosen = None
+        candidates = [one for one in sorted(self._stats) if self.lacks_space(one) and self._can_resume(one)]
+        largest = max(filter(can_free, candidates), key=self._gain_bytes, default=None)
+        if largest is None:
+            self._since_ms = None
+        elif self._since_ms is None:
+            self._since_ms = now_ms
+        elif now_ms - self._since_ms >= WAIT_MS_MIN + min(self._gain_bytes(largest) // COPY_BYTES_PER_MS, wait_ms_max):
+            self._since_ms = None
+            self.chosen = largest
+
+    def _gain_bytes(self, worker_id: WorkerId) -> int:
+        stats = self._stats[worker_id]
+        return max(stats.file_bytes - self._empty_bytes, 0) + stats.wal_bytes
+
+    def _can_resume(self, worker_id: WorkerId) -> bool:
+        stats = self._stats[worker_id]
+        return stats.free_bytes + sum(map(self._gain_bytes, self._stats)) >= stats.free_bytes_resume

@@ -1,0 +1,63 @@
+"""Keeps the last space of a disk from the writes that leaders on other stores accept. A worker without any space could
+not even delete data.
+
+- A follower on an exhausted disk ignores new entries while its region can commit them without it. To Raft, these are
+  lost messages. If the space does not return, the store gives the replica up (nokv.manifest.full_workers).
+- If the region needs that follower, the follower stores all entries, and the leader refuses new data instead.
+- If the disks of all voters are full, neither rule applies: the leader refuses by its own disk, and every replica must
+  get the deletes.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from nokv.proto.errors import DiskFull
+from nokv.proto.ids import PeerId, StoreId
+from nokv.proto.region import Region
+from nokv.proto.vitals import Space, StoreSpace
+from nokv.region.membership import is_majority
+
+
+class DiskReserve:
+    """What one worker knows about the space of its own disk and of the other stores."""
+
+    def __init__(self, store_id: StoreId) -> None:
+        self._store_id: Final = store_id
+        self.is_exhausted = False
+        """Whether the worker's own disk has only its reserve left."""
+        self.stores: Mapping[StoreId, StoreSpace] = {}
+        """See Stores.space."""
+        self.degraded: tuple[StoreId, ...] = ()
+        """See Stores.degraded_disks."""
+
+    def ignores_entries(self, region: Region, *, lacks_committed: bool) -> bool:
+        """Whether a follower on this exhausted disk ignores an append.
+
+        `lacks_committed`: the leader has committed entries that the follower does not have. That never holds for a
+        majority, so of several exhausted followers, those with the least to store continue.
+        """
+        if not self.stores:
+            # The manifest is about to send the levels. It has already named the disks that were full before.
+            return is_majority(region, {peer.store_id for peer in region.peers} - {self._store_id, *self.degraded})
+        if not self._others(region, Space.ENOUGH):
+            return False
+        return is_majority(region, self._others(region, Space.EXHAUSTED if lacks_committed else Space.FULL))
+
+    def refusal(self, region: Region) -> DiskFull | None:
+        """The refusal of new data by a leader with space, if the region cannot commit without an exhausted disk."""
+        storing = self._others(region, Space.FULL)
+        exhausted = self._others(region, Space.EXHAUSTED) - storing
+        if not exhausted or is_majority(region, storing | {self._store_id}):
+            return None
+        store_id = min(exhausted)
+        return DiskFull(store_id, self.stores[store_id].free_bytes, self.stores[store_id].needed_bytes)
+
+    def exhausted_peers(self, region: Region) -> set[PeerId]:
+        """The replicas of a region that are on exhausted disks."""
+        store_ids = {store_id for store_id, space in self.stores.items() if space.level is Space.EXHAUSTED}
+        return {peer.id for peer in region.peers if peer.store_id in store_ids}
+
+    def _others(self, region: Region, worst: Space) -> set[StoreId]:
+        """The other running stores with a voter, up to a level."""
+        voters = {store_id for quorum in region.quorums() for store_id in quorum} - {self._store_id}
+        return {store_id for store_id in voters & self.stores.keys() if self.stores[store_id].level <= worst}

@@ -304,6 +304,8 @@ class Admission:
     ) -> errors.ErrorDetail | None:
         if type(read) is LookupRequest and read.ts in (0, LATEST):
             return self._offer_unstamped(address, frame, read, replica, effects, now_ms)
+        if self._reserve.is_exhausted and replica.leader and not replica.leads:
+            return replica.not_leader()  # the read could wait for entries that this follower ignores
         if type(read) is ChangesRequest and read.ts != LATEST and replica.leads:
             self.watchers.note(address, read, now_ms)
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)

@@ -6,7 +6,7 @@ from nokv.config import MIB
 from nokv.proto import errors, kv
 from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind
-from nokv.proto.ids import StoreId
+from nokv.proto.ids import LATEST, StoreId
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication.region_changes import ChangePeersRequest, PeerChange, PeerChangeKind
 from nokv.proto.vitals import Space, StoreSpace
@@ -54,6 +54,15 @@ def test_an_exhausted_follower_stores_nothing_and_catches_up_when_it_has_space()
     assert disks.get_a_delete() == [True, False, True]
     disks.set(Space.ENOUGH, Space.ENOUGH, Space.FULL)
     assert all(disks.get_a_delete())
+
+
+def test_an_exhausted_follower_sends_readers_to_the_leader() -> None:
+    disks = Disks()
+    disks.set(Space.ENOUGH, Space.EXHAUSTED, Space.ENOUGH)
+    assert disks.refusal_of_put() is None
+    read = kv.GetRequest(FIRST_EPOCH, b"k", LATEST, mode=kv.ReadMode.FOLLOWER)
+    answer = disks.cluster.answer(disks.cluster.send(disks.store_ids[1], Kind.KV_GET, read))
+    assert isinstance(answer.detail, errors.NotLeader)
 
 
 def test_if_a_second_follower_is_exhausted_it_gets_only_deletes_and_the_first_stays_behind() -> None:

@@ -13,9 +13,11 @@ from nokv.settings.values import DEFAULT_ORIGIN, DEPENDENT_ORIGIN, config_from, 
 
 NODE_BYTES: Final = 100 * MIB
 """The supervisor and the manifest."""
-WORKER_BYTES: Final = 130 * MIB
+WORKER_BYTES: Final = 114 * MIB
 BUFFERS_PER_WORKER: Final = 6
 """A worker with its router: a fixed part, and the queues, caches and copies that follow `node.buffer_bytes`."""
+REQUEST_COPIES: Final = 16
+"""One request may exceed the budgets. It is copied into links, the log, the database and the messages to followers."""
 CONNECTION_BYTES: Final = 8 * MIB
 """The large requests or replies that one connection can have under way."""
 BUFFER_BYTES_MIN: Final = 16 * MIB
@@ -26,9 +28,12 @@ PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
 _UNLIMITED: Final = 1 << 53  # version 1 shows no limit as a huge number
 
 
-def needed_bytes(workers: int, connections: int = 0, buffer_bytes: int = BUFFER_BYTES_MIN) -> int:
-    """The memory of a node at full load, without the page cache."""
-    return NODE_BYTES + workers * (WORKER_BYTES + BUFFERS_PER_WORKER * buffer_bytes) + connections * CONNECTION_BYTES
+def needed_bytes(
+    workers: int, connections: int = 0, *, buffer_bytes: int = BUFFER_BYTES_MIN, request_bytes: int = MIB
+) -> int:
+    """The memory of a node at full load, without the page cache. `request_bytes`: the size of the largest write."""
+    worker_bytes = WORKER_BYTES + BUFFERS_PER_WORKER * buffer_bytes + REQUEST_COPIES * request_bytes
+    return NODE_BYTES + workers * worker_bytes + connections * CONNECTION_BYTES
 
 
 def with_buffers_for(

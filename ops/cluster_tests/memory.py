@@ -33,6 +33,8 @@ WORKERS: Final = 2
 CLIENTS: Final = 4
 STALLED_CLIENTS: Final = 12
 LIMIT_BYTES: Final = memory.needed_bytes(WORKERS, CLIENTS + STALLED_CLIENTS)
+LARGEST_MIB: Final = 15
+"""The size of the requests in the last phase, which has a higher limit."""
 VALUE: Final = os.urandom(MIB)
 TIMEOUT_S: Final = 1200
 SAMPLE_S: Final = 0.05
@@ -72,7 +74,7 @@ class Groups:
         self._groups: Final[list[Path]] = []
         self.peaks_mib: Final = Counter[str]()
 
-    def start(self, start_node: Callable[[], object]) -> None:
+    def start(self, start_node: Callable[[], object], limit_bytes: int = LIMIT_BYTES) -> None:
         """Start a node in a new group, which it inherits from this process."""
         group = self._own / f"nokv-memory-{os.getpid()}-{len(self._groups)}"
         group.mkdir()
@@ -80,7 +82,7 @@ class Groups:
         limits = [file for file in (group / "memory.max", group / "memory.limit_in_bytes") if file.exists()]
         if not limits:
             raise Skipped(f"the children of {self._own} have no memory controller")
-        limits[0].write_text(str(LIMIT_BYTES))
+        limits[0].write_text(str(limit_bytes))
         (group / "cgroup.procs").write_text("0")
         try:
             start_node()
@@ -148,7 +150,7 @@ async def call_at_once(url: str, puts: Iterable[int], gets: Iterable[int], *, wa
 async def make_largest_calls(url: str, first: int) -> None:
     """Write and read requests of nearly the largest size, in several regions at once."""
     async with nokv.AsyncClient(url, timeout=TIMEOUT_S, txn_timeout=TIMEOUT_S) as db:
-        batches = [{key_of(first + at) + bytes([part]): VALUE for part in range(15)} for at in range(4)]
+        batches = [{key_of(first + at) + bytes([part]): VALUE for part in range(LARGEST_MIB)} for at in range(4)]
         await asyncio.gather(*map(db.put_many, batches))
         await asyncio.gather(*(db.get_many(list(batch)) for batch in batches))
 
@@ -178,11 +180,11 @@ def stalled_clients(cluster: LocalCluster, numbers: Iterable[int]) -> Iterator[N
 
 
 @contextmanager
-def limited_cluster(groups: Groups) -> Iterator[LocalCluster]:
+def limited_cluster(groups: Groups, limit_bytes: int = LIMIT_BYTES) -> Iterator[LocalCluster]:
     """A new cluster that is ready."""
     cluster = LocalCluster(3, WORKERS, regions=12)
     for node in cluster.nodes:
-        groups.start(node.start)
+        groups.start(node.start, limit_bytes)
     with cluster:
         yield cluster
 
@@ -207,8 +209,6 @@ def run(options: Options, log: Log) -> Report:
                 asyncio.run(call_at_once(cluster.url, range(values), ()))
             with groups.phase("gets and puts"):
                 asyncio.run(call_at_once(cluster.url, called, called))
-            with groups.phase("largest requests"):
-                asyncio.run(largest_calls(cluster.url))
             with groups.phase("clients that never read"), stalled_clients(cluster, called):
                 asyncio.run(call_at_once(cluster.url, few, called))
             with groups.phase("slow watchers"):
@@ -221,6 +221,9 @@ def run(options: Options, log: Log) -> Report:
         with limited_cluster(groups) as cluster, groups.phase("restore"):
             command(cluster, "restore", backup)
             asyncio.run(call_at_once(cluster.url, (), few))
+        limit_bytes = memory.needed_bytes(WORKERS, CLIENTS, request_bytes=LARGEST_MIB * MIB)
+        with limited_cluster(groups, limit_bytes) as cluster, groups.phase("largest requests"):
+            asyncio.run(largest_calls(cluster.url))
         return Report(LIMIT_BYTES // MIB, values, dict(groups.peaks_mib), groups.kills())
 
 

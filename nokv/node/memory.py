@@ -8,8 +8,9 @@ from typing import Final
 
 from nokv.config import MIB, NodeConfig
 from nokv.node.cgroups import PROC_SELF, directories, read_kernel_file
-from nokv.settings.dependent_defaults import RULES, with_rules
-from nokv.settings.values import DEFAULT_ORIGIN, DEPENDENT_ORIGIN, config_from, flatten
+from nokv.node.settings import unchosen_settings
+from nokv.settings.dependent_defaults import with_rules
+from nokv.settings.values import DEPENDENT_ORIGIN, config_from, flatten
 
 NODE_BYTES: Final = 100 * MIB
 """The supervisor and the manifest."""
@@ -40,15 +41,15 @@ def with_buffers_for(
     limit_bytes: int, config: NodeConfig, origins: Mapping[str, str]
 ) -> tuple[NodeConfig, dict[str, str]]:
     """The settings and their origins after the defaults were fitted to a limit (0: none). `node.workers` is set."""
-    if not limit_bytes or origins["node.buffer_bytes"] != DEFAULT_ORIGIN:
+    unchosen = unchosen_settings(config, origins)
+    if not limit_bytes or "node.buffer_bytes" not in unchosen:
         return config, dict(origins)
     workers = config.node.workers
     spare_bytes = int(BUFFERS_SHARE * limit_bytes) - needed_bytes(workers, buffer_bytes=0)
     fitting_bytes = spare_bytes // (BUFFERS_PER_WORKER * workers) // MIB * MIB
     before = flatten(config)
     buffer_bytes = min(config.node.buffer_bytes, max(BUFFER_BYTES_MIN, fitting_bytes))
-    follows = {path for path in RULES if origins[path] == DEFAULT_ORIGIN}
-    after = with_rules({**before, "node.buffer_bytes": buffer_bytes}, follows)
+    after = with_rules({**before, "node.buffer_bytes": buffer_bytes}, unchosen)
     changed = [path for path in after if after[path] != before[path]]
     return config_from(after), {**origins, **dict.fromkeys(changed, DEPENDENT_ORIGIN)}
 

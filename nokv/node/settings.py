@@ -397,6 +397,13 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
     return config_from(values), origins
 
 
+def unchosen_settings(config: NodeConfig, origins: Mapping[str, str]) -> set[str]:
+    """The settings that have their default because no source names them, or because a file repeats it."""
+    values = flatten(config)
+    given = {path for path, origin in origins.items() if origin in ("flag", "--set") or origin.startswith("env ")}
+    return {path for path, default in flatten(NodeConfig()).items() if values[path] == default and path not in given}
+
+
 def with_changes(config: NodeConfig, changes: Mapping[str, object]) -> NodeConfig:
     """The configuration of a running node after a change. Dependent defaults that can change follow. Raises as
     `merge`."""

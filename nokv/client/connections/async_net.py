@@ -16,14 +16,14 @@ import asyncio
 import math
 import sys
 import threading
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import ExitStack, suppress
 from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, cast
 
-from nokv.client.connections.async_write_window import WINDOW_IS_FULL, WriteWindow
+from nokv.client.connections.async_write_window import WINDOW_IS_FULL, LargeWrite, WriteWindow
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
@@ -193,20 +193,20 @@ class AsyncNet(Forkable):
             if kind not in VALUE_KINDS or len(body) < LARGE_BYTES:
                 return (await self._exchange(((endpoint, kind, region.id, body, due, trace),)))[0]
             window = self._write_windows[endpoint.address]
-            size_bytes = len(body)
-            body = body if window.is_open else b""  # it is made again after a wait
+            write = LargeWrite(frozenset({region.id}), len(body))
+            body = body if window.is_open(write) else b""  # it is made again after a wait
             attempt_s = due - self.now()
-            if (refusal := await window.enter(size_bytes, slot_due)) is not None:
+            if (refusal := await window.enter(write, slot_due)) is not None:
                 return refusal
             try:
                 if not body and renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
                     await renew_timestamp()
                 due = min(self.now() + attempt_s, slot_due)
                 (answer,) = await self._exchange(((endpoint, kind, region.id, body or build(region), due, trace),))
-                window.note_answer(answer)
+                window.note_answer(region.id, answer)
                 return answer
             finally:
-                window.leave(size_bytes)
+                window.leave(write)
         finally:
             self._release_slot()
 
@@ -220,16 +220,17 @@ class AsyncNet(Forkable):
         large = [request for request in requests if request[1] in VALUE_KINDS and len(request[3]) >= LARGE_BYTES]
         if not large:
             return await self._exchange(requests)
-        sizes = Counter[str]()
-        for endpoint, _kind, _region_id, body, _due, _trace in large:
-            sizes[endpoint.address] += len(body)
+        writes: dict[str, LargeWrite] = {}
+        for endpoint, _kind, region_id, body, _due, _trace in large:
+            region_ids, size_bytes = writes.get(endpoint.address, LargeWrite(frozenset(), 0))
+            writes[endpoint.address] = LargeWrite(region_ids | {region_id}, size_bytes + len(body))
         began = self.now()
         deadline = max(deadline, *(request[4] for request in requests))
         with ExitStack() as entered:
-            for address, size_bytes in sorted(sizes.items()):  # in one order, so that no two calls wait for each other
-                if (refusal := await self._write_windows[address].enter(size_bytes, deadline)) is not None:
+            for address, write in sorted(writes.items()):  # in one order, so that no two calls wait for each other
+                if (refusal := await self._write_windows[address].enter(write, deadline)) is not None:
                     return [refusal if request[0].address == address else WINDOW_IS_FULL for request in requests]
-                entered.callback(self._write_windows[address].leave, size_bytes)
+                entered.callback(self._write_windows[address].leave, write)
             waited_s = self.now() - began
             extended = [
                 (endpoint, kind, region_id, body, min(due + waited_s, deadline), trace)
@@ -237,7 +238,7 @@ class AsyncNet(Forkable):
             ]
             answers = await self._exchange(extended)
             for request, answer in zip(requests, answers, strict=True):
-                self._write_windows[request[0].address].note_answer(answer)
+                self._write_windows[request[0].address].note_answer(request[2], answer)
             return answers
 
     async def _exchange(self, requests: Sequence[Request]) -> list[Answer]:

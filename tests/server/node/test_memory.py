@@ -6,7 +6,7 @@ import pytest
 
 from nokv.config import MIB, check
 from nokv.node import memory
-from nokv.node.settings import flag_layer, merge
+from nokv.node.settings import file_layer, flag_layer, merge
 from nokv.node.supervision.memory_watch import LIMIT_EVERY_MS, MemoryWatch
 from nokv.status.memory import REPORTED_MS, memory_problem
 
@@ -67,6 +67,12 @@ def test_explicit_settings_win():
     assert fitted(512, "storage.checkpoint_bytes=32MiB").storage.checkpoint_bytes == 32 * MIB
     assert fitted(512, "limits.value_bytes_max=31MiB").router.clients_queue_bytes_max > 62 * MIB
     assert fitted(512, "raft.max_message_bytes=4MiB").raft.max_inflight_bytes == 4 * MIB
+
+
+def test_a_file_that_repeats_the_defaults_makes_no_choice():
+    file = file_layer(f"[node]\nworkers = 2\nbuffer_bytes = {64 * MIB}", "nokv.toml")
+
+    assert memory.with_buffers_for(512 * MIB, *merge([file]))[0] == fitted(512)
 
 
 def test_a_kill_is_blamed_on_memory_only_if_the_kernel_has_counted_it(machine):

@@ -5,7 +5,8 @@ replicas get no deletes either, so nothing else would return their space. repair
 - One worker is chosen at a time, because its space may be enough for the others.
 - The node first waits about as long as a new copy would take. Meanwhile the space may return, or the replicas may move
   to other stores. This only saves work: no guarantee depends on it.
-- Nothing is given up if the disk would stay full without the files of all workers.
+- Nothing is given up unless new copies of all the node's replicas would fit, with their present sizes on the leaders.
+  Until then the old replicas are worth more: they vote, and they catch up as soon as other files are removed.
 """
 
 from collections.abc import Callable
@@ -53,14 +54,17 @@ class FullWorkers:
         """Whether new files would be clearly smaller."""
         return self._gain_bytes(worker_id) > self._empty_bytes
 
-    def choose(self, can_free: Callable[[WorkerId], bool], wait_ms_max: int, now_ms: int) -> None:
-        """Update `chosen`. `can_free`: whether a worker has replicas or files that it may give up."""
+    def choose(self, can_free: Callable[[WorkerId], bool], copies_bytes: float, wait_ms_max: int, now_ms: int) -> None:
+        """Update `chosen`. `can_free`: whether a worker has replicas or files that it may give up.
+        `copies_bytes`: the space that new copies of all replicas of the node would need."""
         if self.chosen is not None:
             stats = self._stats.get(self.chosen)
             if stats is not None and stats.state == "disk_full" and can_free(self.chosen):
                 return
             self.chosen = None
-        candidates = [one for one in sorted(self._stats) if self.lacks_space(one) and self._can_resume(one)]
+        candidates = [
+            one for one in sorted(self._stats) if self.lacks_space(one) and self._room_bytes(one) >= copies_bytes
+        ]
         largest = max(filter(can_free, candidates), key=self._gain_bytes, default=None)
         if largest is None:
             self._since_ms = None
@@ -74,6 +78,7 @@ class FullWorkers:
         stats = self._stats[worker_id]
         return max(stats.file_bytes - self._empty_bytes, 0) + stats.wal_bytes
 
-    def _can_resume(self, worker_id: WorkerId) -> bool:
+    def _room_bytes(self, worker_id: WorkerId) -> int:
+        """The space for new replicas if all workers had new files."""
         stats = self._stats[worker_id]
-        return stats.free_bytes + sum(map(self._gain_bytes, self._stats)) >= stats.free_bytes_resume
+        return stats.free_bytes + sum(map(self._gain_bytes, self._stats)) - stats.free_bytes_resume

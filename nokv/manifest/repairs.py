@@ -21,6 +21,7 @@ whose intact majority has space. It deletes them as usual. That needs some space
 if no replica is left and the disk is still full.
 """
 
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -37,6 +38,7 @@ from nokv.proto.formats import SCRUB_FORMAT
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.placement.repairs import NO_NEEDS, Action, DamageOrder, DamageReport, RepairNeeds
+from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import Region, RegionState
 from nokv.proto.replication.link import worker_address
 from nokv.proto.replication.scrub import Difference
@@ -257,7 +259,9 @@ class Repairs:
         for worker_id in sorted(self._closed):
             action = self._write_tombstones(worker_id) if self.is_dispensable(worker_id) else Action.SERVE
             self._order(worker_id, action, effects)
-        self._full.choose(lambda one: self._can_free(one, now_ms), int(1000 * self.settings.store_gone_s), now_ms)
+        if self._full.has_work:
+            wait_ms_max = int(1000 * self.settings.store_gone_s)
+            self._full.choose(lambda one: self._can_free(one, now_ms), self._copies_bytes(), wait_ms_max, now_ms)
         chosen = self._full.chosen
         if chosen is None:
             return {}
@@ -267,6 +271,19 @@ class Repairs:
         self._remember(regions)
         self._lacked_space = True
         return self._own_peers(regions)
+
+    def _copies_bytes(self) -> float:
+        """The space for new copies of all replicas of this store, of which one is under way. Infinite while a leader
+        has not measured its region."""
+        sizes = {region.id: UNKNOWN_BYTES for region in self._state.directory if region.peer_on(self._store_id)}
+        reports = filter(None, (self._heartbeats.store(info.id) for info in self._state.stores()))
+        for seen in sorted(reports, key=lambda one: one.seen_ms):
+            for load in seen.heartbeat.loads:
+                if load.leads and load.region_id in sizes:
+                    sizes[load.region_id] = load.size_bytes
+        if UNKNOWN_BYTES in sizes.values():
+            return math.inf
+        return sum(sizes.values()) + max(sizes.values(), default=0)
 
     def _can_free(self, worker_id: WorkerId, now_ms: int) -> bool:
         is_on = self.settings.repair and self.settings.repair_full_disk and self._state.data_format >= SCRUB_FORMAT

@@ -303,7 +303,7 @@ def test_a_compaction_is_given_up_cleanly(disk: Path, monkeypatch: pytest.Monkey
 @pytest.mark.soak
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("site", ["", "repair.truncated"])
-def test_a_follower_without_a_free_byte_gives_up_its_replica_and_gets_it_when_it_fits(disk: Path, site: str) -> None:
+def test_a_follower_without_a_free_byte_replaces_its_replica_when_a_new_one_fits(disk: Path, site: str) -> None:
     data_dir = disk.parent / "nodes"
     data_dir.mkdir()
     (disk / "node-1").mkdir()
@@ -324,12 +324,13 @@ def test_a_follower_without_a_free_byte_gives_up_its_replica_and_gets_it_when_it
         fill(disk, leave=0)
         retry(lambda: db.put(b"later", b"accepted"))
 
-        wait_until(lambda: cluster.routes()[0].region.peer_on(StoreId(1)) is None, "the removal")
-        wait_until(lambda: states(cluster) == {"up"} and free_bytes(disk) > 24 * MIB, "space")
-        assert any("has given up 1 replicas" in one.cause for one in cluster.status(node).node.problems) or site
+        old_replica = cluster.routes()[0].region.peer_on(StoreId(1))
+        assert old_replica is not None
         assert dict(db.scan(b"k", b"l")) == pairs
 
         db.delete_range(b"k001", b"l")
+        wait_until(lambda: old_replica.id not in [one.id for one in cluster.routes()[0].region.peers], "the removal")
+        wait_until(lambda: states(cluster) == {"up"} and free_bytes(disk) > 24 * MIB, "space")
         wait_until(lambda: len(conf_state_of(cluster.routes()[0].region).voters) == 3, "the new replica")
         db.cluster.transfer_leader(cluster.topology.regions[0].id, 1)
         assert dict(db.scan()) == {b"k000": pairs[b"k000"], b"later": b"accepted"}

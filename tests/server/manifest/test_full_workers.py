@@ -20,10 +20,10 @@ def workers_with(*reports: WorkerStats) -> FullWorkers:
     return workers
 
 
-def chosen_at(workers: FullWorkers, *seconds: int) -> list[int | None]:
+def chosen_at(workers: FullWorkers, *seconds: int, copies_mib: int = 0) -> list[int | None]:
     chosen: list[int | None] = []
     for second in seconds:
-        workers.choose(lambda _worker_id: True, 1_800_000, 1000 * second)
+        workers.choose(lambda _worker_id: True, copies_mib * MIB, 1_800_000, 1000 * second)
         chosen.append(workers.chosen)
     return chosen
 
@@ -45,3 +45,9 @@ def test_a_voter_whose_snapshot_does_not_fit_is_given_up_until_space_returns() -
 @pytest.mark.parametrize("stats", [replace(EXHAUSTED, disk_exhausted=False), replace(EXHAUSTED, file_bytes=200 * MIB)])
 def test_replicas_stay_if_they_can_follow_or_if_other_files_fill_the_disk(stats: WorkerStats) -> None:
     assert chosen_at(workers_with(stats), 0, 10_000) == [None, None]
+
+
+def test_replicas_stay_until_new_copies_would_fit() -> None:
+    workers = workers_with(EXHAUSTED)
+    assert chosen_at(workers, 0, 1000, copies_mib=900) == [None, None]
+    assert chosen_at(workers, 1001, 1100, copies_mib=600) == [None, 0]

@@ -172,7 +172,7 @@ def newest_lookup(
     """The reply to a lookup at LATEST. None: the lookup needs a timestamp. The arguments are those of `lookup`."""
     if len(request.keys) + request.limit > NEWEST_KEYS_MAX:
         return None
-    if request.limit:
+    if request.limit and reader.seek_key(ColumnFamily.LOCK, b"\0") is not None:  # most workers have no lock at all
         # A scan at LATEST passes the locks of primaries, whose transactions may have their commit timestamps already.
         locks = reader.scan(ColumnFamily.LOCK, *encode_bounds(request.start, request.end or region_end))
         if next(locks, None) is not None:

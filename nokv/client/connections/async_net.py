@@ -175,7 +175,7 @@ class AsyncNet(Forkable):
         write waits for its WriteWindow in the same way.
         """
         if unbounded:
-            return (await self._exchange(((endpoint, kind, region.id, build(region), due, trace),)))[0]
+            return await self._exchange_one((endpoint, kind, region.id, build(region), due, trace))
         link, is_full = self._links.by_address.get(endpoint.address), self._inflight >= self._max_inflight
         began, slot_due = self.now(), max(due, slot_due)
         if not is_full:
@@ -191,7 +191,7 @@ class AsyncNet(Forkable):
                 due = min(due + self.now() - began, slot_due)
             body = build(region)
             if kind not in VALUE_KINDS or len(body) < LARGE_BYTES:
-                return (await self._exchange(((endpoint, kind, region.id, body, due, trace),)))[0]
+                return await self._exchange_one((endpoint, kind, region.id, body, due, trace))
             window = self._write_windows[endpoint.address]
             write = LargeWrite(frozenset({region.id}), len(body))
             body = body if window.is_open(write) else b""  # it is made again after a wait
@@ -202,7 +202,7 @@ class AsyncNet(Forkable):
                 if not body and renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
                     await renew_timestamp()
                 due = min(self.now() + attempt_s, slot_due)
-                (answer,) = await self._exchange(((endpoint, kind, region.id, body or build(region), due, trace),))
+                answer = await self._exchange_one((endpoint, kind, region.id, body or build(region), due, trace))
                 window.note_answer(region.id, answer)
                 return answer
             finally:
@@ -240,6 +240,22 @@ class AsyncNet(Forkable):
             for request, answer in zip(requests, answers, strict=True):
                 self._write_windows[request[0].address].note_answer(request[2], answer)
             return answers
+
+    async def _exchange_one(self, request: Request) -> Answer:
+        """`_exchange` without its collections: case `find` of the benchmarks."""
+        self._check_not_closed()
+        loop = self.loop
+        waiter: asyncio.Future[Answer] = loop.create_future()
+        link, request_id = self._links.start(request, partial(settle, waiter), loop.time())
+        self._wake_at(request[4])
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            loop.call_soon(self._flush)
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            link.forget(request_id)
+            raise
 
     async def _exchange(self, requests: Sequence[Request]) -> list[Answer]:
         self._check_not_closed()

@@ -29,8 +29,6 @@ _WRITE: Final = ColumnFamily.WRITE
 _STEPS_MAX: Final = 8
 """Number of versions of one key that are read one by one before a seek skips the remaining ones. A seek costs about as
 much as a few steps, and most keys have fewer versions."""
-_DEAD_MAX: Final = 16
-"""Number of consecutive dead keys that a scan reads one by one before the index explores their neighbours."""
 
 Found = tuple[bytes, StoredCommit | None, int]
 """An encoded key, its newest commit at or below the read timestamp, and the number of records read for it."""
@@ -153,13 +151,14 @@ class Locks:
 class Skips:
     """Finds the runs of dead keys that one scan can skip."""
 
-    __slots__ = ("_empty_since", "_index", "_may_separate", "dead", "explored", "ts")
+    __slots__ = ("_empty_since", "_index", "_position", "dead", "explored", "ts")
 
     def __init__(self, index: RangeIndex | None, ts: Ts, *, empty_since: Ts) -> None:
         """The scan reads at `ts`, and skips keys that have had no value from `empty_since` on."""
         self._index: Final = index
         self._empty_since: Final = empty_since
-        self._may_separate = True
+        self._position = b""
+        """The last dead key, or the end of the run that was skipped after it."""
         self.dead = 0
         """Number of keys without a value that were read one by one since the last key with a value."""
         self.explored = 0
@@ -168,24 +167,20 @@ class Skips:
 
     def beyond(self, encoded: bytes, raw: bytes, *, reverse: bool = False) -> bytes:
         """The key at which the scan continues after a key with this commit record. b"": at the next key."""
-        if self._index is None or _has_value(raw, self._empty_since):
+        index = self._index
+        if index is None or _has_value(raw, self._empty_since):
             self.dead = 0
             return b""
         if not self.dead:
-            self._index.before_scan()
+            index.before_scan()
         self.dead += 1
-        skip = self._index.ranges.skip_down if reverse else self._index.ranges.skip_up
+        if self.dead >= index.limits.run_keys_min:
+            index.close_gap(encoded if reverse else self._position)
+            self.explored += index.learn(encoded, self._empty_since)
+        skip = index.ranges.skip_down if reverse else index.ranges.skip_up
         found = skip(encoded, self._empty_since)
-        if found:
-            return found
-        if self._may_separate and not reverse:
-            self._may_separate = False  # once in each scan, which bounds the work
-            self.explored += self._index.separate(encoded, self._empty_since)
-        elif self.dead >= _DEAD_MAX:
-            self.explored += self._index.explore(encoded)
-        else:
-            return b""
-        return skip(encoded, self._empty_since)
+        self._position = found or encoded
+        return found
 
 
 def _has_value(raw: bytes, ts: Ts) -> bool:

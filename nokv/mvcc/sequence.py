@@ -11,6 +11,7 @@ concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
   whose outcome it does not know, by a transaction that locks the key.
 """
 
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -60,24 +61,13 @@ def free_names(
         return tuple(islice(offered, claim.limit))
     end = prefix + name_at(Ts(end_of_step(ts) + 1))
     start, end = prefix + after + b"\0", min(end, region_end or end)
+    scan_keys = partial(scan, reader, bytes_max=CLAIMED_BYTES_MAX, visited_max=VISITED_MAX, keys_only=True, index=index)
     names: list[bytes] = []
     searched, size = 0, claim.limit + 3
     while start < end and searched < SEARCHED_ITEMS_MAX:
-        page = scan(
-            reader,
-            start,
-            end,
-            ts,
-            size,
-            bytes_max=CLAIMED_BYTES_MAX,
-            visited_max=VISITED_MAX,
-            keys_only=True,
-            index=index,
-        )
+        page = scan_keys(start, end, ts, size)
         if isinstance(page, KeyIsLocked):  # the items before the lock may be free
-            before = scan(
-                reader, start, page.key, ts, _PAGE, bytes_max=CLAIMED_BYTES_MAX, visited_max=VISITED_MAX, keys_only=True
-            )
+            before = scan_keys(start, page.key, ts, _PAGE)
             page = ScanReply(() if isinstance(before, KeyIsLocked) else before.pairs, True, page.key + b"\0")
         for key, _value in page.pairs:
             if _is_free(reader, claim, name := key[len(prefix) :], ts, region_end):

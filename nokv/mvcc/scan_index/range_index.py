@@ -11,10 +11,11 @@ change of a commit record to the range index:
   reads the neighbouring keys. If `run_keys_min` keys in a row are dead, they become a range. Both ends of a new range
   are keys with a value, so later deletions next to it are found.
 - A value that expires counts as deleted from its expiry on. So a range is empty only for reads at or above its
-  timestamp `since`, which may be in the future. A scan that finds dead keys in such a range separates them.
-  Otherwise the claims of a queue would keep its searches from skipping the finished jobs.
-- If a scan still reads many dead keys one by one, the index explores them. This happens, for example, if old ranges
-  were removed or the data comes from a version without an index.
+  timestamp `since`, which may be in the future. A range that is already empty never takes in a value that has yet to
+  expire, because scans could then no longer skip the range.
+- If a scan still reads `run_keys_min` dead keys in a row, the index learns them, so the next scan does not read them
+  again. Such keys were deleted before their expiry, or their range was removed, or they come from a version without an
+  index.
 
 Each checkpoint stores the index in the same transaction as the data, together with the transaction's number. So after a
 crash the index matches the data. If a program without the index, such as an older version, has changed the data, the
@@ -66,8 +67,6 @@ class IndexLimits(NamedTuple):
 
 
 INDEX_LIMITS: Final = IndexLimits()
-_MUCH_LATER: Final = ts_of(500)
-"""A `since` that is this far ahead is taken for an expiry, not for a concurrent deletion. Only speed depends on it."""
 
 BEGIN: Final = b"\0"
 """A bound that is lower than every encoded key."""
@@ -92,13 +91,15 @@ def index_of(engine: Engine) -> "RangeIndex":
 class RangeIndex:
     """The empty ranges of one engine. The engine reports every change of a commit record to this object."""
 
-    __slots__ = ("_engine", "_isolated", "_limits", "_pending", "_stored", "ranges")
+    __slots__ = ("_engine", "_isolated", "_now", "_pending", "_stored", "limits", "ranges")
 
     def __init__(self, engine: Engine, limits: IndexLimits = INDEX_LIMITS) -> None:
         self._engine: Final = engine
-        self._limits: Final = limits
+        self.limits: Final = limits
         self._pending: list[bytes] = []
         """Keys that were deleted or got a value that expires, and are not yet processed."""
+        self._now = NO_TS
+        """The latest timestamp that the index has seen in a commit or a scan. Only speed depends on it."""
         self._isolated = 0
         self._stored = False
         """Whether the open transaction contains an index."""
@@ -120,7 +121,7 @@ class RangeIndex:
         return self._ranges([])
 
     def _ranges(self, pages: list[Page]) -> EmptyRanges:
-        limits = self._limits
+        limits = self.limits
         return EmptyRanges(pages, ranges_max=limits.ranges_max, page_ranges_max=limits.page_ranges_max)
 
     def before_checkpoint(self) -> None:
@@ -156,12 +157,12 @@ class RangeIndex:
             self._add_expiring(found, stored)
         else:
             self._pending.append(key)
-            if len(self._pending) >= self._limits.pending_max:
+            if len(self._pending) >= self.limits.pending_max:
                 self.process_pending()
 
     def before_scan(self) -> None:
         """Process the pending keys, unless they are so few that reading them one by one costs less."""
-        if 2 * len(self._pending) >= self._limits.pending_max:
+        if 2 * len(self._pending) >= self.limits.pending_max:
             self.process_pending()
 
     def process_pending(self) -> None:
@@ -181,9 +182,9 @@ class RangeIndex:
             touches = preceding is not None and preceding.end == key
             if not touches and (following is None or following.start != after_versions(key)):
                 self._isolated += 1
-                if self._isolated % self._limits.explore_every:
+                if self._isolated % self.limits.explore_every:
                     continue
-            self.explore(key)
+            self._explore(key)
             reached = self.ranges.skip_up(key, LATEST)
 
     def removed(self, keys: Sequence[bytes]) -> None:
@@ -197,7 +198,7 @@ class RangeIndex:
                 end = END if following is None else following.start
             else:
                 end = found.end
-                if not self._update_range(found, key) and not self._has_records(found):
+                if not self._update_range(found, key) and not self._has_records(found.start, found.end):
                     self.ranges.replace(found)
             at = bisect_left(keys, end, at + 1, last)
 
@@ -216,9 +217,10 @@ class RangeIndex:
 
     def _add_expiring(self, found: EmptyRange, stored: bytes) -> None:
         """Update an empty range into which a value that expires was written. The range remains, with a later `since`.
-        But a full range is split, because new values could otherwise postpone its `since` for ever."""
+        But a range that is already empty is split. So is a full range, because new values could otherwise postpone its
+        `since` for ever."""
         key = stored[:-TS_BYTES]
-        if found.keys < self._limits.range_keys_max:
+        if found.keys < self.limits.range_keys_max and found.since > decode_ts(stored):
             self._update_range(found, key, new=self._is_new(key))
         elif self._engine.seek_key(_WRITE, key) == stored:
             self._remove_key(found, key)
@@ -245,62 +247,75 @@ class RangeIndex:
 
     # ---- exploration -----------------------------------------------------------------------------------------------
 
-    def explore(self, key: bytes) -> int:
-        """Read the neighbours of a key, and add the run of dead keys around it. Returns the number of keys that were
-        read."""
+    def learn(self, key: bytes, ts: Ts) -> int:
+        """Let later scans skip the dead keys around `key`, which a scan at `ts` could not skip. Returns the number of
+        keys that were read."""
+        self._now = max(self._now, ts)
+        found = self.ranges.covering(key)
+        if found is None:
+            return self._explore(key, self._now)
+        if found.since <= self._now:
+            return 0  # scans of the present can skip the range
+        return self._cut_out(found, key) + self._explore(key, self._now)
+
+    def close_gap(self, key: bytes) -> None:
+        """Extend the range at or below `key` up to the next range, if no record lies between them. Each gap costs a
+        scan a seek."""
+        lower, upper = self.ranges.around(key)
+        if lower is None or upper is None or lower.end == upper.start:
+            return
+        if not self._has_records(lower.end, upper.start):
+            self.ranges.replace(lower, EmptyRange(lower.start, upper.start, lower.since, lower.keys))
+
+    def _explore(self, key: bytes, ts: Ts = LATEST) -> int:
+        """Read the neighbours of a key, and add the run around it that is dead from `ts` on. Returns the number of keys
+        that were read."""
         ranges = self.ranges
         ranges.thin_out()
         preceding, following = ranges.around(key)
-        newest = self._engine.seek(_WRITE, key)
-        if newest is None or not newest[0].startswith(key) or (preceding is not None and key < preceding.end):
+        if preceding is not None and key < preceding.end:
+            return 0
+        since = self._key_dead_since(key)
+        if since is None or since > ts:
             return 1
-        since = self._dead_since(newest)
-        if since is None:
-            return 1
-        start, below = self._explore_down(key, BEGIN if preceding is None else preceding.end)
-        end, above = self._explore_up(key, END if following is None else following.start)
+        start, below = self._explore_down(key, BEGIN if preceding is None else preceding.end, ts)
+        end, above = self._explore_up(key, END if following is None else following.start, ts)
         if preceding is not None and preceding.end != start:
             preceding = None
         if following is not None and following.start != end:
             following = None
         if below or above:
             dead = [*reversed(below), (key, since), *above]
-            if preceding is not None or following is not None or len(dead) >= self._limits.run_keys_min:
+            if preceding is not None or following is not None or len(dead) >= self.limits.run_keys_min:
                 self._add_run(start, end, dead, preceding, following)
             return len(dead) + 1
         if preceding is not None or following is not None:
             self._add_or_extend(start, end, since, 1, preceding, following)
         return 2
 
-    def separate(self, key: bytes, ts: Ts) -> int:
-        """If `key` lies in a range that becomes empty only much later, give the run from `key` on that is already dead
-        at `ts` its own range. Returns the number of keys that were read."""
-        self.ranges.thin_out()
-        found = self.ranges.covering(key)
-        if found is None or found.since <= ts + _MUCH_LATER:
-            return 0
-        newest = self._engine.seek(_WRITE, key)
-        since = self._dead_since(newest) if newest is not None and newest[0].startswith(key) else None
-        if since is None or since > ts:
+    def _cut_out(self, found: EmptyRange, key: bytes) -> int:
+        """Remove the run around `key` that is already dead from a range that is not yet empty. Returns the number of
+        keys that were read."""
+        since = self._key_dead_since(key)
+        if since is None or since > self._now:
             return 1
-        end, above = self._explore_up(key, found.end, ts)
-        count = len(above) + 1
-        if end == found.end or count >= self._limits.run_keys_min:
-            rest = max(1, (found.keys - count) // 2)
-            run = EmptyRange(key, end, max([since, *[later for _key, later in above]]), count)
-            parts = EmptyRange(found.start, key, found.since, rest), run, EmptyRange(end, found.end, found.since, rest)
-            self.ranges.replace(found, *[part for part in parts if self._has_records(part)])
-        return count + 1
+        start, below = self._explore_down(key, found.start, self._now)
+        end, above = self._explore_up(key, found.end, self._now)
+        count = len(below) + 1 + len(above)
+        rest = max(1, (found.keys - count) // 2)
+        parts = EmptyRange(found.start, start, found.since, rest), EmptyRange(end, found.end, found.since, rest)
+        self.ranges.replace(found, *[part for part in parts if self._has_records(part.start, part.end)])
+        return count + 2
 
-    def _has_records(self, part: EmptyRange) -> bool:
-        first = self._engine.seek_key(_WRITE, part.start)
-        return first is not None and first < part.end
+    def _has_records(self, start: bytes, end: bytes) -> bool:
+        first = self._engine.seek_key(_WRITE, start)
+        return first is not None and first < end
 
-    def _explore_up(self, key: bytes, limit: bytes, ts: Ts = LATEST) -> tuple[bytes, list[_DeadKey]]:
+    def _explore_up(self, key: bytes, limit: bytes, ts: Ts) -> tuple[bytes, list[_DeadKey]]:
         """The keys above `key` that are dead from `ts` on, and the end of this run. The run ends at another key, or at
         `limit`, which is a bound of a range."""
         dead: list[_DeadKey] = []
-        while len(dead) < self._limits.explore_keys_max:
+        while len(dead) < self.limits.explore_keys_max:
             above = after_versions(key)
             found = None if above == limit else self._engine.seek(_WRITE, above)
             if found is None or found[0] >= limit:
@@ -312,11 +327,10 @@ class RangeIndex:
             dead.append((key, since))
         return after_versions(key), dead
 
-    def _explore_down(self, key: bytes, limit: bytes) -> tuple[bytes, list[_DeadKey]]:
-        """The dead keys below `key` in descending order, and the start of this run. The run starts above a key with a
-        value, or at `limit`."""
+    def _explore_down(self, key: bytes, limit: bytes, ts: Ts) -> tuple[bytes, list[_DeadKey]]:
+        """Like `_explore_up`, but for the keys below `key` in descending order, and the start of their run."""
         dead: list[_DeadKey] = []
-        while len(dead) < self._limits.explore_keys_max and key != limit:
+        while len(dead) < self.limits.explore_keys_max and key != limit:
             below = self._engine.seek_back(_WRITE, key)
             if below is None or below[0] < limit:
                 return limit, dead
@@ -324,11 +338,18 @@ class RangeIndex:
             newest = self._engine.seek(_WRITE, lower)
             assert newest is not None
             since = self._dead_since(newest)
-            if since is None:
+            if since is None or since > ts:
                 return after_versions(lower), dead
             key = lower
             dead.append((key, since))
         return key, dead
+
+    def _key_dead_since(self, key: bytes) -> Ts | None:
+        """The timestamp from which on the records of a key give no value. None if they name no such timestamp."""
+        newest = self._engine.seek(_WRITE, key)
+        if newest is None or not newest[0].startswith(key):
+            return None
+        return self._dead_since(newest)
 
     def _dead_since(self, newest: tuple[bytes, bytes]) -> Ts | None:
         """The timestamp from which on a key has no value, according to its newest record. None if the value does not
@@ -337,6 +358,8 @@ class RangeIndex:
         if is_permanent_put(raw):
             return None
         commit_ts = decode_ts(stored)
+        if commit_ts > self._now:
+            self._now = commit_ts
         if is_deletion(raw):
             return commit_ts
         version = newest_version(self._engine, stored[:-TS_BYTES], (commit_ts, decode_commit(raw)))
@@ -351,7 +374,7 @@ class RangeIndex:
         self, start: bytes, end: bytes, dead: list[_DeadKey], preceding: EmptyRange | None, following: EmptyRange | None
     ) -> None:
         """Add the run start <= key < end of dead keys, which may touch the ranges before and after it."""
-        most = self._limits.range_keys_max
+        most = self.limits.range_keys_max
         for at in range(0, len(dead), most):
             part = dead[at : at + most]
             is_last = at + most >= len(dead)
@@ -365,20 +388,22 @@ class RangeIndex:
     def _add_or_extend(
         self, start: bytes, end: bytes, since: Ts, keys: int, preceding: EmptyRange | None, following: EmptyRange | None
     ) -> EmptyRange:
-        """Add a part of a run. The part is merged with a neighbouring range if both together are small enough,
-        but not with a following range that becomes empty only much later.
-
-        Returns the range that contains the part.
-        """
-        ranges, most = self.ranges, self._limits.range_keys_max
-        latest = max(since, NO_TS if preceding is None else preceding.since) + _MUCH_LATER
-        if following is not None and following.keys + keys <= most and following.since <= latest:
-            end, since, keys = following.end, max(since, following.since), keys + following.keys
+        """Add a part of a run, or merge it with its neighbours. Returns the range that contains the part."""
+        ranges = self.ranges
+        if following is not None and self._may_merge(following, since, keys):
+            end = following.end
+            since = max(since, following.since)
+            keys += following.keys
             ranges.replace(following)
-        if preceding is not None and preceding.keys + keys <= most:
+        if preceding is not None and self._may_merge(preceding, since, keys):
             added = EmptyRange(preceding.start, end, max(since, preceding.since), keys + preceding.keys)
             ranges.replace(preceding, added)
             return added
         added = EmptyRange(start, end, since, keys)
         ranges.add(added)
         return added
+
+    def _may_merge(self, neighbour: EmptyRange, since: Ts, keys: int) -> bool:
+        """Whether a range and a run are small enough together, and either both or neither are already empty."""
+        fits = neighbour.keys + keys <= self.limits.range_keys_max
+        return fits and (neighbour.since <= self._now) == (since <= self._now)

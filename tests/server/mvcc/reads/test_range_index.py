@@ -221,6 +221,29 @@ def test_values_that_expire_later_do_not_keep_a_scan_from_skipping_their_deleted
     assert len(store.index.ranges) <= jobs // 10
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("way", ["in order", "backwards", "at random"])
+@pytest.mark.parametrize("lives", [(0,), (30,), (400,), (10**6,), (0, 5, 10**6)], ids=str)
+def test_a_scan_of_keys_that_come_and_go_does_not_get_slower(lives: tuple[int, ...], way: str, reverse: bool) -> None:
+    """Three keys are alive, like the tickets of a line. Most are deleted before they expire."""
+    rng = Random(1)
+    engine = CountingEngine()
+    store = Store(IndexLimits(), engine)
+    alive: list[int] = []
+    costs = []
+    for turn, number in enumerate(order_of(way)[:1000]):
+        at = 10 + 2 * turn
+        engine.calls.clear()
+        store.put(number, at, lives=rng.choice(lives))
+        alive.append(number)
+        if len(alive) > 3:
+            store.commit(alive.pop(rng.randrange(3)), at + 1, WriteKind.DELETE)
+        bounds = rng.choice((b"", key_of(number))), rng.choice((b"", key_of(number + 1)))
+        scan(engine, *bounds, ms(at + 1), 9, bytes_max=999, visited_max=10**6, reverse=reverse, index=store.index)
+        costs.append(engine.calls.total())
+    assert sum(costs[-200:]) <= 1.25 * sum(costs[100:300])
+
+
 def test_the_range_index_is_complete_after_a_crash() -> None:
     store, engine = counted()
     for number in order_of("at random"):

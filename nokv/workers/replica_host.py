@@ -39,6 +39,7 @@ from nokv.workers.replica.state_machine import StateMachine
 from nokv.workers.replica.states import Activity
 from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
+from nokv.workers.transport.store_ranking import StoreRanking
 
 READS_PASS_MS: Final = 20
 """Time for reads in one pass. The remaining reads wait for the next pass, so that heartbeats are sent in time."""
@@ -89,6 +90,7 @@ class ReplicaHost:
         """Whether a replica stops if its committed log differs from the leader's. The remedy needs SCRUB_FORMAT."""
         self.meter: Final = Meter()
         self.meter.set_slow_ms(config.log.slow_ms)
+        self.ranking: Final = StoreRanking(self.meter)
         self.tracker: Final = ChangeTracker(self.replicas)
         self.checkpoint: Final = Checkpoint()
         self.pacer: Final = Pacer(clock_ms)
@@ -224,7 +226,9 @@ class ReplicaHost:
             message = decode_message(frame.body)
             if frame.request_id and replica.region.peer(message.sender) is None:
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
-            if message.type is MessageType.TIMEOUT_NOW and self._cannot_lead:
+            if message.type is MessageType.APP_RESP:
+                self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)
+            elif message.type is MessageType.TIMEOUT_NOW and self._cannot_lead:
                 return False  # the leader picks another successor after an election timeout
             if self.reserve.is_exhausted and message.type is MessageType.APP:
                 lacks_committed = message.commit > replica.log.last_index()
@@ -254,6 +258,7 @@ class ReplicaHost:
             waiting, self._awaiting_tick = self._awaiting_tick, {}
             self._touched.update((id_, one) for id_, one in waiting.items() if self.replicas.get(id_) is one)
         self._slow_ticks = (self._slow_ticks + 1) % SLOW_ELECTION_FACTOR if self.meter.slow_syncs_us else 0
+        self.ranking.tick()
         for replica in self.awake.values():
             replica.tick(self.effects, now_ms, holds_election=self._slow_ticks > 0)
             self._touched[replica.region_id] = replica

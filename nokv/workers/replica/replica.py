@@ -59,6 +59,7 @@ from nokv.workers.replica.states import ACCEPTS_REQUESTS, NEXT_ACTIVITIES, NEXT_
 from nokv.workers.replica.stored_state import commit_up_to, stored_difference, write_applied, write_region
 from nokv.workers.replica.timestamp_floor import TimestampFloor
 from nokv.workers.transport.raft_sender import RaftSender
+from nokv.workers.transport.store_ranking import StoreRanking
 
 FROM_PEERS: Final = frozenset(
     {
@@ -115,6 +116,8 @@ class Host(Protocol):
     def replicas(self) -> Mapping[RegionId, "Replica"]: ...
     @property
     def meter(self) -> Meter: ...
+    @property
+    def ranking(self) -> StoreRanking: ...
     @property
     def replies(self) -> ReplyBudget: ...
     @property
@@ -202,7 +205,12 @@ class Replica:
         """Followers must learn soon that this index is committed, for a read or because its entry has no writes."""
         self._to_apply: list[Message] = []
         self.sender: Final = RaftSender(
-            peer_id, store_id, node, partial(host.begin_snapshot, self), lazy_appends=config.raft.lazy_appends
+            peer_id,
+            store_id,
+            node,
+            partial(host.begin_snapshot, self),
+            host.ranking,
+            lazy_appends=config.raft.lazy_appends,
         )
         self._campaign_ticks = campaign_ticks
         self.timestamp_floor: Final = TimestampFloor(store_id, self.proposals, needed=machine.needs_timestamp_floor)

@@ -12,7 +12,6 @@ messages for which neither clients nor replicas wait are combined with later one
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from operator import attrgetter
 from typing import Final
 
 from nokv.proto.frame import Kind, encode
@@ -23,6 +22,7 @@ from nokv.proto.replication.group_heartbeats import GroupMessage, GroupMessageKi
 from nokv.raft import RawNode
 from nokv.workers.effects import Effects
 from nokv.workers.transport.large_frame import LargeFrame
+from nokv.workers.transport.store_ranking import StoreRanking
 
 GROUP_MESSAGE_KINDS: Final = {
     MessageType.HEARTBEAT: GroupMessageKind.HEARTBEAT,
@@ -34,8 +34,6 @@ messages."""
 UNKNOWN_PEERS_MAX: Final = 64
 """Maximum number of replicas outside the applied membership whose stores are remembered (`remember_store`)."""
 
-_STORE_ID: Final = attrgetter("store_id")
-
 
 class RaftSender:
     """Sends the Raft messages of one replica.
@@ -45,6 +43,7 @@ class RaftSender:
         store_id: store of the replica.
         node: Raft node of the replica. The Raft node is told if a snapshot cannot be sent.
         begin_snapshot: begins to send the snapshot of a Raft message, or returns False if it cannot now.
+        ranking: the order in which the process prefers other stores.
         lazy_appends: see AppendBatcher.
     """
 
@@ -54,11 +53,13 @@ class RaftSender:
         store_id: StoreId,
         node: RawNode,
         begin_snapshot: Callable[[Message], bool],
+        ranking: StoreRanking,
         *,
         lazy_appends: int,
     ) -> None:
         self._store_id: Final = store_id
         self._node: Final = node
+        self._ranking: Final = ranking
         self.batcher: Final = AppendBatcher(own_id, lazy_appends=lazy_appends)
         self._large_appends: Final = LargeAppends(node.match_indexes)
         self._begin_snapshot: Final = begin_snapshot
@@ -101,8 +102,9 @@ class RaftSender:
         self.flush(region, term, effects)
         matches = self._node.match_indexes()
         self._large_appends.tick(matches)
-        voters = [peer.id for peer in sorted(region.peers, key=_STORE_ID) if peer.role is PeerRole.VOTER]
-        if len(voters) != len(matches):  # not the leader, a joint configuration, or a learner
+        peers = sorted(region.peers, key=self._ranking.rank) if matches else []
+        voters = [peer.id for peer in peers if peer.role is PeerRole.VOTER]
+        if len(voters) != len(matches):  # a joint configuration, or a learner
             voters = []
         self.batcher.choose_delayed(voters, matches, last_index)
 
@@ -115,6 +117,8 @@ class RaftSender:
             frame = encode(Kind.RAFT, self._store_id, region.id, encode_message(message))
             if message.type is MessageType.APP:
                 frame = self._large_appends.mark(message, frame)
+                if store_id not in self._ranking.timed and message.entries:
+                    self._ranking.sent(store_id, region.id, message)
             effects.to_store(store_id, frame)
         else:
             group_message = GroupMessage(
@@ -198,9 +202,8 @@ class AppendBatcher:
         """Choose the followers whose appends may be delayed. Called at each tick.
 
         Args:
-            voters: the region's voters in the order of their stores. So the regions of a worker prefer the same stores,
-                and their entries share messages and syncs. Empty if no entries may be delayed: on a follower, in a
-                joint configuration, or while the region has a learner.
+            voters: the region's voters, the fastest first (store_ranking.py). Empty if no entries may be delayed: on a
+                follower, in a joint configuration, or while the region has a learner.
             matches: how much of the log each replica is known to have.
             last_index: the end of the log.
         """
@@ -211,7 +214,6 @@ class AppendBatcher:
             self._delayed = frozenset()
             return
         healthy = [voter for voter in others if matches.get(voter, LogIndex(0)) >= before]
-        healthy.sort(key=lambda voter: voter in self._delayed)
         self._delayed = frozenset(others) - frozenset(healthy[:needed]) if len(healthy) >= needed else frozenset()
 
 

@@ -56,6 +56,8 @@ class Store:
     sync_at_ms: int = -1
     slow_ms: int = 0
     """Additional duration of its log syncs."""
+    distance_ms: int = 0
+    """Additional duration of each message from and to the store."""
     flushed: int = 0
 
 
@@ -194,6 +196,7 @@ class Cluster:
         core = store.core
         assert core is not None
         now_ms = self.now_ms - store.clock_lost_ms
+        core.host.meter.now_us = 1000 * now_ms
         if 0 <= store.sync_at_ms <= self.now_ms:
             store.sync_at_ms = -1
             core.host.synced(core.wal.sync())
@@ -247,6 +250,7 @@ class Cluster:
     def _send(self, store: Store, effects: Effects) -> None:
         for target, frames in effects.peers.items():
             at = self.now_ms + self.delay_ms + self.rng.randrange(2)
+            at += store.distance_ms + (self.stores[target].distance_ms if target in self.stores else 0)
             leaving = list(split(b"".join(frames)))
             self.sent.update(Kind(frame.kind) for frame in leaving)
             kept = [frame.whole for frame in leaving if not self.loses(store.store_id, target, frame)]

@@ -810,6 +810,7 @@ _ZERO_ALLOWED: Final = frozenset(
         "router.io_threads",
         "router.timestamp_interval_ms",
         "raft.hibernate_ticks",
+        "raft.lazy_appends",
         "raft.lease_drift_ms",
         "router.linger_ms",
         "limits.key_writes_per_s_max",
@@ -818,6 +819,7 @@ _ZERO_ALLOWED: Final = frozenset(
         "schedule.max_leaders",
         "schedule.queue_max",
         "schedule.replicas",
+        "schedule.scrub_interval_s",
         "schedule.split_requests_per_s",
     }
 )

@@ -609,7 +609,7 @@ class ManifestCore:
         peers = [info.id for info in self.processes.stores if info.id != self.store_id]
         reply = self._status.reply(now_ms, self._group_zero_status(), peers, regions=regions)
         layout = Layout(self._replica.region, self._labels.all(), self._scheduler.settings.leader_zone)
-        return msgspec.structs.replace(reply, layout=layout)
+        return msgspec.structs.replace(reply, layout=layout, rtt_us=self._round_trips.measured_us())
 
     def _block_stores(self, request: control.ChaosRequest) -> control.ChaosReply | errors.ErrorDetail:
         """Cut the connections to other stores for a test, if `chaos.enabled` is set."""

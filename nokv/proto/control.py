@@ -186,6 +186,8 @@ class StatusReply(Struct, array_like=True, frozen=True):
     """The loads and sizes of the regions that the node leads. They are present together with `regions`."""
     layout: Layout | None = None
     """None if the node runs an older version."""
+    rtt_us: tuple[tuple[StoreId, int], ...] = ()
+    """The round trip to each other store that has answered."""
 
 
 class TransferLeaderRequest(Struct, array_like=True, frozen=True):

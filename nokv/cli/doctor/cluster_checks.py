@@ -39,6 +39,8 @@ LAG_ENTRIES: Final = 4_096
 the other replicas grow."""
 WATCH_LAG_SHARE: Final = 0.5
 """Share of gc.lifetime_ms from which the lag of a watch is reported."""
+DISTANT_US: Final = 5_000
+"""A round trip that takes longer than a whole write between near nodes."""
 
 
 START_IT: Final = "nokv-node start   # on its machine, with the flags that it had; if it runs, its log says more"
@@ -58,7 +60,7 @@ def check_cluster(facts: ClusterFacts) -> list[Finding]:
         *_lag(facts),
     ]
     found += [*_reported(facts), *_workers(facts), *_watches(facts), *_holds(facts), *_data_format(facts)]
-    return [*found, *_clock(facts), *_node_clocks(facts), *_replicas(facts)]
+    return [*found, *_clock(facts), *_node_clocks(facts), *_leader_zone(facts), *_replicas(facts)]
 
 
 def _answering(facts: ClusterFacts) -> list[Finding]:
@@ -238,6 +240,29 @@ def _data_format(facts: ClusterFacts) -> list[Finding]:
         hold = f"nokv-node start --set {HOLD_SETTING}=true ...   # or: to keep the way back"
         return [warn("data-format", state.sentence, RAISE_COMMAND, hold)]
     return [ok("data-format", state.sentence)]
+
+
+def _leader_zone(facts: ClusterFacts) -> list[Finding]:
+    """Advise a zone for the leaders if zones are far apart. It is no warning, because clients may run in all zones."""
+    links = []
+    for reply in facts.replies:
+        if reply.layout is None or reply.layout.leader_zone:
+            continue
+        zones = {store_id: labels.zone for store_id, labels in reply.layout.labels.items()}
+        own = zones.get(reply.node.store_id)
+        for store_id, rtt_us in reply.rtt_us:
+            other = zones.get(store_id)
+            if own and other and own != other and rtt_us >= DISTANT_US:
+                links.append((rtt_us, own, other))
+    if not links:
+        return []
+    rtt_us, own, other = max(links)
+    text = (
+        f"a round trip between zones {own} and {other} takes {rtt_us / 1000:.0f} ms; calls need fewer of them if "
+        "schedule.leader_zone keeps the leaders and the timestamp oracle near the clients"
+    )
+    advice = "nokv-node config set --cluster schedule.leader_zone ZONE   # the zone of most clients"
+    return [ok("leader-zone", text, advice)]
 
 
 def _workers(facts: ClusterFacts) -> list[Finding]:

@@ -24,9 +24,9 @@ class Finding(Struct, frozen=True):
     fix: tuple[str, ...] = ()
 
 
-def ok(check: str, text: str) -> Finding:
-    """A finding that says that everything is fine."""
-    return Finding(Level.OK, check, text)
+def ok(check: str, text: str, *advice: str) -> Finding:
+    """A finding that says that nothing is wrong. `advice` may still help some users."""
+    return Finding(Level.OK, check, text, advice)
 
 
 def warn(check: str, text: str, *fix: str) -> Finding:

@@ -25,6 +25,7 @@ from nokv.cli.inspect.doctor import script
 from nokv.proto.control import RegionRoute, RoutesReply, StatusReply
 from nokv.proto.formats import NodeFormats
 from nokv.proto.ids import ClusterId, LogIndex, StoreId
+from nokv.proto.labels import Labels, Layout
 from nokv.proto.stats import GcStats, HotKey, NodeSummary, OracleStats
 from nokv.status.answers import Unasked
 from nokv.storage.lmdb_engine.reader import ReaderSlot, parse_reader_table
@@ -399,3 +400,23 @@ def test_the_reader_table_of_lmdb_is_parsed() -> None:
     text = "    pid     thread     txnid\n    4711 7f0a2b5c6740 12\n    4712 7f0a2b5c6740 -\n"
     assert parse_reader_table(text, 20) == [ReaderSlot(4711, 8), ReaderSlot(4712, -1)]
     assert parse_reader_table("(no active readers)\n", 20) == []
+
+
+@pytest.mark.parametrize(
+    ("zones", "rtt_us", "leader_zone", "is_advised"),
+    [
+        ("abc", 30_000, "", True),
+        ("abc", 30_000, "a", False),
+        ("abc", 900, "", False),
+        ("aaa", 30_000, "", False),
+        ("", 30_000, "", False),
+    ],
+)
+def test_a_leader_zone_is_advised_for_distant_zones(
+    zones: str, rtt_us: int, leader_zone: str, is_advised: bool
+) -> None:
+    layout = Layout(REGIONS[0], {StoreId(at): Labels(zone) for at, zone in enumerate(zones, 1)}, leader_zone)
+    first = msgspec.structs.replace(node(1), layout=layout, rtt_us=((StoreId(2), 500), (StoreId(3), rtt_us)))
+    findings = check_cluster(cluster(first, node(2), node(3)))
+    assert ("schedule.leader_zone" in script(findings)) == is_advised
+    assert worst(findings) is Level.OK

@@ -181,6 +181,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("zone-loss", "--regions", "6", "--losses", "4", "--late-labels", rng.choice("01")),
             ("lost-majority", "--nodes", rng.choice(("3", "5")), *seed),
             ("lagging-store", "--megabytes", "16", "--before-s", "1", "--writers", "4", "--set", *SHORT_LOGS),
+            ("large-region", "--mebibytes", "32", "--set", "raft.snapshot_bytes_per_s=2M"),
             ("damage", "--damages", "8", *seed),
             ("split-pauses", "--splits", "5", *seed),
             ("idle-cost", "--regions", "200", "--settle", "5", "--seconds", "15"),

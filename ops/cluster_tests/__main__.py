@@ -17,6 +17,7 @@ PROGRAMS: Final = {
     "kubernetes": "the StatefulSet grows, loses volumes and changes its addresses, in network namespaces",
     "regions": "split, merge, move and replace regions at random under load",
     "lagging-store": "a store returns after far more writes than logs are kept for",
+    "large-region": "a region of 2 GiB is copied, moved, scrubbed, backed up and split, and no call fails",
     "split-pauses": "no write fails while regions are split; reports how long writes wait",
     "idle-cost": "CPU time and memory of an idle cluster stay within their limits",
     "steady": "CPU time, memory and disk space do not grow while tables, a queue and Celery have a constant load",

@@ -56,8 +56,9 @@ def stored_pairs(request: object) -> list[tuple[bytes, bytes]]:
             return [(one.key, one.value) for one in request.mutations if one.op in _STORING_OPS]
         case kv.AtomicRequest() if request.op is not kv.AtomicOp.COMPARE_AND_SET or request.operand is not None:
             return [(request.key, b"")]
-        case kv.SequenceRequest(claim=kv.Claim(marks=marks)):
-            return [(mark.prefix, b"") for mark in marks if mark.op in _STORING_OPS]
+        case kv.SequenceRequest(claim=kv.Claim(marks=marks, line=line)):
+            tickets = [(line.prefix, b"")] if line is not None and line.joins else []
+            return [(mark.prefix, b"") for mark in marks if mark.op in _STORING_OPS] + tickets
         case kv.SequenceRequest():
             return [(request.prefix, b"")]
         case _:

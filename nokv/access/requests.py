@@ -123,6 +123,11 @@ def _read_range(rights: Rights, request: kv.ScanRequest | kv.ChangesRequest | Aw
     return _range("read", rights.read, request.start, request.end)
 
 
+def _await_change(rights: Rights, request: AwaitChangeRequest) -> str:
+    spans = () if request.turn is None else request.turn.spans
+    return _read_range(rights, request) or _spans("read", rights.read, spans)
+
+
 def _refresh(rights: Rights, request: kv.RefreshRequest) -> str:
     return _spans("read", rights.read, request.reads) if request.reads else _keys("read", rights.read, ())
 
@@ -246,7 +251,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.KV_BATCH_GET: _rule(kv.BatchGetRequest, _read_keys),
     Kind.KV_SCAN: _rule(kv.ScanRequest, _read_range),
     Kind.KV_CHANGES: _rule(kv.ChangesRequest, _read_range),
-    Kind.KV_AWAIT_CHANGE: _rule(AwaitChangeRequest, _read_range),
+    Kind.KV_AWAIT_CHANGE: _rule(AwaitChangeRequest, _await_change),
     Kind.KV_AWAIT_UNLOCK: _rule(AwaitUnlockRequest, _read_key),
     Kind.KV_REFRESH: _rule(kv.RefreshRequest, _refresh),
     Kind.KV_ONE_PHASE: _rule(kv.OnePhaseRequest, _mutations),

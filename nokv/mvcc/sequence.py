@@ -6,6 +6,7 @@ concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
 - If the items lie in another region, the client lists them, and the leader chooses among these names. A queue that
   is cut stays free of conflicts in this way (benchmark: ops/bench/scaling/queue_costs.py).
 - An item that is no longer free is left out. So a claim may return fewer items than the sequence has.
+- A claim can join or leave the line of the clients that wait for items (`kv.Line`), which saves them a log entry.
 - The keys differ between the attempts of a request. So only the receipt key shows whether the request was applied.
   After any commit of that key, the request writes nothing and returns no items. So a client can also end a request
   whose outcome it does not know, by a transaction that locks the key.
@@ -61,14 +62,10 @@ def free_names(
         return tuple(islice(offered, claim.limit))
     end = prefix + name_at(Ts(end_of_step(ts) + 1))
     start, end = prefix + after + b"\0", min(end, region_end or end)
-    scan_keys = partial(scan, reader, bytes_max=CLAIMED_BYTES_MAX, visited_max=VISITED_MAX, keys_only=True, index=index)
     names: list[bytes] = []
     searched, size = 0, claim.limit + 3
     while start < end and searched < SEARCHED_ITEMS_MAX:
-        page = scan_keys(start, end, ts, size)
-        if isinstance(page, KeyIsLocked):  # the items before the lock may be free
-            before = scan_keys(start, page.key, ts, _PAGE)
-            page = ScanReply(() if isinstance(before, KeyIsLocked) else before.pairs, True, page.key + b"\0")
+        page = unlocked_items(reader, start, end, ts, size, index)
         for key, _value in page.pairs:
             if _is_free(reader, claim, name := key[len(prefix) :], ts, region_end):
                 names.append(name)
@@ -78,6 +75,33 @@ def free_names(
             break
         start, searched, size = page.resume, searched + size, 2 * size if size < _PAGE else size
     return tuple(names)
+
+
+def unlocked_items(
+    reader: Reader, start: bytes, end: bytes, ts: Ts, size: int, index: RangeIndex | None, dead_since: Ts = NO_TS
+) -> ScanReply:
+    """A page of the keys of items. It leaves out an item that is locked. `dead_since`: see `scan`."""
+    read = partial(
+        scan,
+        reader,
+        bytes_max=CLAIMED_BYTES_MAX,
+        visited_max=VISITED_MAX,
+        keys_only=True,
+        index=index,
+        dead_since=dead_since,
+    )
+    page = read(start, end, ts, size)
+    if not isinstance(page, KeyIsLocked):
+        return page
+    before = read(start, page.key, ts, size)
+    if isinstance(before, KeyIsLocked):
+        return ScanReply((), True, page.key + b"\0")
+    return before if before.more else ScanReply(before.pairs, True, page.key + b"\0")
+
+
+def has_locks(reader: Reader, start: bytes, end: bytes) -> bool:
+    """Whether a key of the range is locked."""
+    return next(reader.scan(ColumnFamily.LOCK, *encode_bounds(start, end)), None) is not None
 
 
 def write_sequence(
@@ -98,12 +122,21 @@ def write_sequence(
     claimed = [] if claim is None or is_outdated else _claimable(engine, request, claim, ts_limit, region_end)
     for _name, _value, marks in claimed:
         mutations |= {mark.key: mark for mark in marks}
+    ticket = b""
+    if claim is not None and (line := claim.line) is not None:
+        if claimed and line.leaves:
+            removal = line.removal()
+            mutations[removal.key] = removal
+        elif line.joins and not request.names and not has_locks(engine, request.prefix, prefix_end(request.prefix)):
+            put = line.new_ticket(commit_ts)
+            ticket = put.key
+            mutations[ticket] = put
     write = ConditionalWriteRequest(request.epoch, tuple(mutations.values()), request.start_ts, blind=True)
     reply = one_phase(engine, write, commit_ts=commit_ts, ts_limit=ts_limit, safe_point=safe_point)
     if not isinstance(reply, OnePhaseReply):
         return reply
     items = [ClaimedItem(name, value, _updated(engine, marks, ts_limit)) for name, value, marks in claimed]
-    return SequenceReply(reply.commit_ts, tuple(items))
+    return SequenceReply(reply.commit_ts, tuple(items), ticket)
 
 
 def _claimable(
@@ -145,10 +178,9 @@ def _is_free(reader: Reader, claim: Claim, name: bytes, ts: Ts, region_end: byte
 
 def is_empty(reader: Reader, start: bytes, end: bytes, ts: Ts) -> bool:
     """Whether the range is known to have neither a lock nor a value at `ts`."""
-    bounds = encode_bounds(start, end)
-    if has_no_records(reader, *bounds):
+    if has_no_records(reader, *encode_bounds(start, end)):
         return True
-    if next(reader.scan(ColumnFamily.LOCK, *bounds), None) is not None:
+    if has_locks(reader, start, end):
         return False
     return scan(reader, start, end, ts, 1, bytes_max=1, visited_max=_PAGE, keys_only=True) == ScanReply(())
 

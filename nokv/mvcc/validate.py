@@ -11,7 +11,14 @@ from nokv.mvcc.atomic import INTEGER_OPS
 from nokv.mvcc.limits import LIMITS, Limits
 from nokv.mvcc.records import TXN_SIZE_MAX
 from nokv.proto.errors import CommitTsTooLow, InvalidArgument, LimitExceeded
-from nokv.proto.formats import EXPIRY_FORMAT, FIRST_FORMAT, LISTED_CLAIM_FORMAT, LONG_TXN_FORMAT, SECONDARIES_FORMAT
+from nokv.proto.formats import (
+    EXPIRY_FORMAT,
+    FIRST_FORMAT,
+    LINE_FORMAT,
+    LISTED_CLAIM_FORMAT,
+    LONG_TXN_FORMAT,
+    SECONDARIES_FORMAT,
+)
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import (
@@ -56,6 +63,7 @@ from nokv.proto.kv import (
 )
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
 from nokv.proto.updates import Append, Assign, decode_steps
+from nokv.proto.waiting.changes import AwaitChangeRequest
 
 Refusal = InvalidArgument | LimitExceeded | CommitTsTooLow
 
@@ -158,6 +166,8 @@ def format_of(kind: int, request: KvRequest) -> int:
     """The data format that the cluster must have for a valid request."""
     if isinstance(request, DecidingRequest) and request.secondaries:
         return SECONDARIES_FORMAT
+    if isinstance(request, SequenceRequest) and request.claim is not None and request.claim.line is not None:
+        return LINE_FORMAT
     if isinstance(request, SequenceRequest) and request.claim is not None and request.claim.listed_ts:
         return LISTED_CLAIM_FORMAT
     if isinstance(request, TxnHeartbeatRequest) and (request.locked_keys or request.closes):
@@ -233,6 +243,10 @@ def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
         return InvalidArgument("names", f"the {len(names)} names do not ascend, or are more than {LISTED_ITEMS_MAX}")
     mutations = [Mutation(MutationOp.PUT, request.prefix + name + suffix, value) for suffix, value in request.appended]
     mutations += [] if claim is None else claim.marks_of(name)
+    if claim is not None and (line := claim.line) is not None:
+        if is_listed or bool(line.joins) == bool(line.leaves):
+            return InvalidArgument("line", "the claim is listed, or does not either join or leave its line")
+        mutations.append(line.new_ticket(request.start_ts) if line.joins else line.removal())
     prefixes = (request.prefix, *(() if claim is None else claim.prefixes))
     if not all(map(prefix_end, prefixes)) or (request.receipt.startswith(prefixes) and not is_listed):
         return InvalidArgument("prefix", "a prefix has no end, or the receipt begins with it")
@@ -399,6 +413,17 @@ def _value(value: bytes, limits: Limits) -> Refusal | None:
     if len(value) > limits.value_bytes_max:
         return LimitExceeded("value_bytes_max", limits.value_bytes_max, len(value))
     return None
+
+
+def wait_fault(request: AwaitChangeRequest) -> Refusal | None:
+    """The error in a request that waits for a change, or None."""
+    turn = request.turn
+    refusal = bounds_fault(request.start, request.end)
+    if refusal is not None or turn is None:
+        return refusal
+    if not all(map(prefix_end, (request.start, turn.line, turn.claims))) or request.end != prefix_end(request.start):
+        return InvalidArgument("turn", "a prefix has no end, or the range is not that of a prefix")
+    return _keys((request.start, turn.line + turn.ticket, turn.claims)) or _ts("after_ts", request.after_ts)
 
 
 def bounds_fault(start: bytes, end: bytes) -> Refusal | None:

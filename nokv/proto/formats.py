@@ -9,7 +9,7 @@ entry skips it, so new entries are used only when no older node can ever apply t
     commits that name their secondaries (kv.Secondaries), and holds with a user and a purpose
 6   version 0.6.0 and later: claims of items in another region (kv.Claim.listed_ts), closed locks
     (kv.TxnHeartbeatRequest), and the placeholders of large Redis strings
-7   version 0.7.0 and later: the scrub and its messages
+7   version 0.7.0 and later: the scrub and its messages, and claims that join or leave a line (kv.Line)
 
 nokv.control.data_format has the rules for raising the format.
 """
@@ -34,6 +34,7 @@ LISTED_CLAIM_FORMAT: Final = 6
 LONG_TXN_FORMAT: Final = 6
 """Transactions renew reservations of any size, and readers pass their locks until they close them."""
 PLACEHOLDER_FORMAT: Final = 6
+LINE_FORMAT: Final = 7
 SCRUB_FORMAT: Final = 7
 IPV6_FORMAT: Final = 7
 """Nodes that know this format can connect to IPv6 addresses."""

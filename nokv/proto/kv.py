@@ -467,9 +467,10 @@ DecidingRequest = ConditionalWriteRequest | CommitRequest
 
 def encode_request(request: Struct) -> bytes:
     """The body of a request. Empty `secondaries` are left out, because nodes of data format 4 refuse the field.
-    So is a `Claim.listed_ts` of 0, for nodes of format 5."""
-    if type(request) is SequenceRequest and request.claim is not None and not request.claim.listed_ts:
-        request = msgspec.structs.replace(request, claim=msgspec.structs.astuple(request.claim)[:-1])
+    So are the unused last fields of a `Claim`, for nodes of formats 5 and 6."""
+    if type(request) is SequenceRequest and request.claim is not None and request.claim.line is None:
+        unused = 1 if request.claim.listed_ts else 2
+        request = msgspec.structs.replace(request, claim=msgspec.structs.astuple(request.claim)[:-unused])
     is_short = isinstance(request, DecidingRequest) and not request.secondaries
     return encode_body(msgspec.structs.astuple(request)[:-1] if is_short else request)
 
@@ -668,6 +669,27 @@ class Mark(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=
     ttl_ms: int = 0
 
 
+class Line(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """The clients that wait for the items of a sequence. Each has a *ticket*: a key with `prefix` and an empty value.
+
+    `leaves`: the name of a ticket that is deleted if the claim gets an item. `joins`: if the sequence has neither a
+    free item nor a lock, the claim adds a ticket for `ttl_ms`, whose name is `name_at` the commit + these bytes.
+    """
+
+    prefix: bytes
+    leaves: bytes = b""
+    joins: bytes = b""
+    ttl_ms: int = 0
+
+    def new_ticket(self, ts: Ts) -> Mutation:
+        """The mutation that joins the line."""
+        return Mutation(MutationOp.PUT, self.prefix + name_at(ts) + self.joins, b"", self.ttl_ms)
+
+    def removal(self) -> Mutation:
+        """The mutation that leaves the line."""
+        return Mutation(MutationOp.DELETE, self.prefix + self.leaves)
+
+
 class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Write `marks` for each of the first `limit` items that are due and free.
 
@@ -677,6 +699,8 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     `listed_ts` above 0, which needs data format 6: the items may lie in another region. The client has listed them at
     this timestamp, and offers them in the request's `names`. An item is then free only if the keys of its marks have
     not been written since, so each removal of an item must write one of them. The reply has no values.
+
+    `line` needs data format 7, and the whole sequence in one region.
     """
 
     limit: Annotated[int, Meta(ge=1, le=CLAIMED_ITEMS_MAX)]
@@ -684,11 +708,15 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     unless: Annotated[tuple[bytes, ...], Meta(max_length=MARKS_MAX)] = ()
     unless_prefixed: Annotated[tuple[bytes, ...], Meta(max_length=MARKS_MAX)] = ()
     listed_ts: Ts = Ts(0)
+    line: Line | None = None
 
     @property
     def prefixes(self) -> tuple[bytes, ...]:
         """The prefixes of all keys that the claim reads or writes, except for the items."""
-        return tuple(dict.fromkeys([*self.unless, *self.unless_prefixed, *[mark.prefix for mark in self.marks]]))
+        prefixes = [*self.unless, *self.unless_prefixed, *[mark.prefix for mark in self.marks]]
+        if self.line is not None:
+            prefixes.append(self.line.prefix)
+        return tuple(dict.fromkeys(prefixes))
 
     def marks_of(self, name: bytes) -> list[Mutation]:
         """The mutations that claim an item."""
@@ -721,7 +749,8 @@ class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
             prefixes, names = self.claim.prefixes if self.names else (), self.names
             return [(self.receipt, None), *[(one + names[0], prefix_end(one + names[-1])) for one in prefixes]]
         others = [(prefix, prefix_end(prefix)) for prefix in self.claim.prefixes if prefix != self.prefix]
-        return [(self.receipt, None), (self.prefix, None), *others]
+        items_end = None if self.claim.line is None else prefix_end(self.prefix)
+        return [(self.receipt, None), (self.prefix, items_end), *others]
 
 
 class ClaimedItem(Struct, array_like=True, frozen=True, gc=False):
@@ -737,6 +766,8 @@ class SequenceReply(Struct, array_like=True, frozen=True):
 
     commit_ts: Ts
     claimed: tuple[ClaimedItem, ...] | None
+    ticket: bytes = b""
+    """The key with which the claim has joined its line."""
 
 
 class GcRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):

@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 
 from nokv.client.results import KV
 from nokv.proto.ids import Ts
-from nokv.proto.kv import Claim, Mark, MutationOp
+from nokv.proto.kv import Claim, Line, Mark, MutationOp
 from nokv.proto.updates import Add, encode_steps
 from nokv.recipes.lease_terms import Terms, new_token, seconds_until
 from nokv.recipes.queue_layout import ATTEMPT, DELAYED, QueueKeys, due_ms
@@ -46,7 +46,9 @@ class Free(NamedTuple):
 class Hints(Struct):
     """What the earlier calls of a queue object have found. It only chooses between requests with the same result."""
 
-    reads_first: bool = False
+    was_empty: bool = False
+    met_repeated: bool = False
+    may_write_tickets: bool = True
     listed: int = 0
     """How many IDs to list beyond the limit. 0: the region of the claims has the first jobs too."""
     job_bytes: int = 0
@@ -75,11 +77,13 @@ class Taken(NamedTuple, Generic[V]):
     token: bytes
     receipt: bytes
     jobs: list[Claimed[V] | Undecodable]
+    joins: bytes = b""
+    """The end of the key of the ticket that it may add instead."""
 
     @staticmethod
-    def new(keys: QueueKeys, beside: bytes = b"") -> "Taken[V]":
+    def new(keys: QueueKeys, beside: bytes = b"", joins: bytes = b"") -> "Taken[V]":
         """A try without jobs. `beside`: see `QueueKeys.new_receipt`."""
-        return Taken(b"%d" % new_token(), keys.new_receipt(beside), [])
+        return Taken(b"%d" % new_token(), keys.new_receipt(beside), [], joins)
 
 
 def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int) -> Claims:
@@ -99,7 +103,7 @@ def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int) -> Claims:
     return Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
 
 
-def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0) -> Claim:
+def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0, line: Line | None = None) -> Claim:
     """Asks the leader to write what a transaction writes to claim a new job. `terms`: those for an empty ID.
 
     The markers may lie in another region than listed claims, see `NextJobs._move`.
@@ -108,4 +112,4 @@ def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0)
     marks = [Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT)]
     for prefix, (op, key, value, ttl_ms) in zip((keys.claims, keys.markers), puts, strict=False):
         marks.append(Mark(op, prefix, key.removeprefix(prefix), value, ttl_ms))
-    return Claim(limit, tuple(marks), (keys.claims,), markers, Ts(listed_ts))
+    return Claim(limit, tuple(marks), (keys.claims,), markers, Ts(listed_ts), line)

@@ -23,6 +23,13 @@ class Blocked(NamedTuple):
     """Whether the resource is free, but others wait for it."""
 
 
+class Joined(NamedTuple):
+    """The leader has added a ticket, because the resource was not free."""
+
+    ticket: bytes
+    ts: int
+
+
 class Place(NamedTuple):
     """A waiter. Lower keys come first, and `wake` is called when the waiter becomes the first or second one."""
 

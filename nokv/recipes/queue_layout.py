@@ -16,6 +16,7 @@ and programs know it as the `id` of the job.
 
 import math
 import os
+from itertools import count
 from time import time
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -28,6 +29,9 @@ BACKOFF_S_MAX: Final = 600.0
 """The pause before a retry doubles up to this limit."""
 
 V = TypeVar("V")
+
+_numbers: Final = count()
+"""Shared by all queues, because a transaction may use several objects for one queue."""
 
 
 class QueueKeys:
@@ -53,6 +57,12 @@ class QueueKeys:
     def attempts(self, job_id: bytes) -> bytes:
         """The key that counts the attempts of a job."""
         return self.claims + job_id + ATTEMPT
+
+
+def new_suffix() -> bytes:
+    """The end of the key of a job or ticket. Its number orders the keys of a process that have the same timestamp, and
+    random bytes tell apart those of several processes."""
+    return b"%08x%s" % (next(_numbers) & 0xFFFFFFFF, os.urandom(8).hex().encode())
 
 
 def job_id_at(ts: int, suffix: bytes, delay_s: float = 0.0) -> bytes:

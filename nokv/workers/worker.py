@@ -389,7 +389,7 @@ class Worker:
             if host.jobs.active:
                 logged |= host.jobs.step(effects, now_ms)
         if self.change_waits.regions or now_ms >= self.change_waits.next_sweep_ms:
-            self.change_waits.step(effects, now_ms)
+            self.change_waits.step(effects, now_ms, may_read=not host.checkpoint.blocks_engine)
         effects = self._take_effects()
         host.meter.queued = self._arrivals.queue.count + self._large.queue.count
         has_waiting = host.meter.queued or host.write_timestamps.waiting

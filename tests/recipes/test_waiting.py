@@ -4,8 +4,8 @@ import asyncio
 import functools
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
-from typing import Any, ParamSpec
+from contextlib import AsyncExitStack, nullcontext, suppress
+from typing import Any, ParamSpec, TypeVar
 
 import pytest
 
@@ -20,6 +20,7 @@ from tests.recipes.support import ClusterLikeClient, in_virtual_time, keys_of, n
 
 KEY = b"lock"
 P = ParamSpec("P")
+R = TypeVar("R")
 
 
 def virtual(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
@@ -49,7 +50,7 @@ class Store(MemoryStore):
         return super().receive(message)
 
 
-async def start_in_order(works: list[Coroutine[Any, Any, None]]) -> list[asyncio.Task[None]]:
+async def start_in_order(works: list[Coroutine[Any, Any, R]]) -> list[asyncio.Task[R]]:
     tasks = []
     for work in works:
         tasks.append(asyncio.create_task(work))
@@ -374,3 +375,68 @@ async def test_workers_that_share_a_client_do_not_conflict_with_each_other() -> 
         jobs = await asyncio.gather(*(queue.get() for _ in range(30)))
         assert [job.value for job in jobs] == list(range(30))
         assert store.requests[Kind.KV_SEQUENCE] == 30
+
+
+async def connected_queue(stack: AsyncExitStack, store: Store) -> AsyncQueue[int]:
+    db = await stack.enter_async_context(ClusterLikeClient(store))
+    await db.now()
+    return AsyncQueue(db, b"queue:", nokv.Int())
+
+
+@pytest.mark.parametrize(("workers", "clients"), [(1, 1), (2, 1), (2, 2), (12, 3)])
+@virtual
+async def test_a_job_for_a_waiting_worker_takes_one_further_write_and_no_read(workers: int, clients: int) -> None:
+    store = Store()
+    async with AsyncExitStack() as stack:
+        queues = [await connected_queue(stack, store) for _ in range(clients)]
+        store.requests.clear()
+        waits = await start_in_order([queues[number % clients].get() for number in range(workers)])
+        for number, wait in enumerate(waits):
+            await queues[0].put(number)
+            async with await wait as job:
+                assert job.value == number
+        del store.requests[Kind.TSO]
+        assert store.requests == {Kind.KV_SEQUENCE: 3 * workers, Kind.KV_CONDITIONAL_WRITE: workers}
+
+
+@virtual
+async def test_workers_pass_a_dead_worker_within_seconds_and_keep_their_order() -> None:
+    store = Store()
+    async with AsyncExitStack() as stack, ClusterLikeClient(store) as db:
+        queues = [await connected_queue(stack, store) for _ in range(3)]
+        await db.put(b"queue:idle-worker:%016x" % 1, b"", ttl=600)
+        waits = []
+        for queue in queues:
+            waits.append(asyncio.create_task(queue.get()))
+            await asyncio.sleep(0.5)
+        await queues[0].put_many(range(3))
+        assert [job.value for job in await asyncio.gather(*waits)] == [0, 1, 2]
+        assert now() < 4.5
+
+
+@pytest.mark.parametrize("loses_answers", [False, True])
+@virtual
+async def test_an_idle_worker_that_is_cancelled_at_any_step_leaves_no_ticket(loses_answers: bool) -> None:
+    store = Store()
+    async with AsyncExitStack() as stack, ClusterLikeClient(store) as db:
+        queue = await connected_queue(stack, store)
+        for steps in range(30):
+            with store.losing_answers() if loses_answers else nullcontext():
+                wait = asyncio.create_task(queue.get())
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+            wait.cancel()
+            await asyncio.sleep(5)
+            assert wait.cancelled()
+            assert await keys_of(db, b"") == []
+
+
+@virtual
+async def test_an_idle_worker_ends_at_its_timeout_or_deadline() -> None:
+    async with AsyncExitStack() as stack:
+        queue = await connected_queue(stack, Store())
+        with pytest.raises(nokv.TimeoutError, match="no free job"):
+            await queue.get(4)
+        with pytest.raises(nokv.TimeoutError, match="deadline"), nokv.deadline(1):
+            await queue.get()
+        assert now() == pytest.approx(5, abs=0.01)

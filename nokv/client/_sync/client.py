@@ -2,6 +2,7 @@
 # fmt: off
 # ruff: noqa
 
+import math
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -34,6 +35,7 @@ from nokv.client.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.blocking_admission import admission_of
 from nokv.client.connections.connection import BlockingDial
+from nokv.client.connections.link import NO_ANSWER
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import CommitUnknownError, LimitError, NokvError, ProtocolError, UsageError
 from nokv.client.expiry_clock import ExpiryClock, local_clock
@@ -57,6 +59,7 @@ from nokv.client.limits import (
 from nokv.client.lookup import Found, Query
 from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
+from nokv.client.routing.retry import RegionRequest
 from nokv.client.routing.scan_range import scan_range, watch_range
 from nokv.client.spaces.blocking_space import Space
 from nokv.client.spaces.codecs import Codec
@@ -66,9 +69,11 @@ from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.client.watching.blocking_watch import Watch, BlockingWatches
 from nokv.proto.formats import LISTED_CLAIM_FORMAT
-from nokv.proto.ids import LATEST, physical_ms
-from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, name_at
-from nokv.proto.region import KEY_BYTES_MAX
+from nokv.proto.frame import Kind
+from nokv.proto.ids import LATEST, Ts, physical_ms
+from nokv.proto.kv import AtomicOp, Claim, Condition, Mutation, MutationOp, ReadMode, SequenceReply, are_within, name_at
+from nokv.proto.region import KEY_BYTES_MAX, prefix_end
+from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, Turn, decode_await_reply
 
 D = TypeVar("D")
 K = TypeVar("K")
@@ -841,6 +846,24 @@ class Client:
         with self._begin("claim") as ctx:
             reply = self._writes.sequence(ctx, receipt, prefix, (), claim, names)
         return None if isinstance(reply, Declined) else reply
+
+    def await_turn(self, prefix: bytes, turn: Turn, ts: int, seconds: float) -> AwaitChangeReply:
+        """Wait at the leader, at most `seconds`, until a `claim` has its turn. `ts`: a recent timestamp.
+
+        Hooks do not see the request. If the leader cannot decide, the reply has only `changed`. Raises as `claim`.
+        """
+        sender = self._sender
+        due = self._net.check() + seconds
+        route = sender.cache.lookup(prefix)
+        end = prefix_end(prefix)
+        if route is None or not are_within([(prefix, end), *turn.spans], route.region.start, route.region.end):
+            return AwaitChangeReply(changed=True)
+        ctx = sender.context("watch", seconds)
+        body = AwaitChangeRequest(route.region.epoch, prefix, end, Ts(ts), math.ceil(seconds * 1000), turn)
+        ((_, _, (code, reply)),) = sender.ask_leaders(
+            ctx, [RegionRequest(Kind.KV_AWAIT_CHANGE, route, body)], due
+        )
+        return ctx.decode(decode_await_reply, reply) if code == Kind.OK else AwaitChangeReply(changed=code != NO_ANSWER)
 
     def needs_listing(self, mark: bytes, item: bytes) -> bool:
         """Whether a `claim` must name an item, because a key of its marks lies in another region. False if the data

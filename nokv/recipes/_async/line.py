@@ -4,6 +4,7 @@ does not depend on the number of waiters.
 Each waiter stores a *ticket*: a key that ends with a timestamp. The first waiter watches the resource, and every other
 one watches the ticket before its own. Of the waiters that share a client, only the first one sends requests.
 
+- If the leader knows the resource, it does this watching for the waiter (`turns`).
 - The line decides only the order. Exclusion comes from the transaction that takes the resource. So a program that
   ignores the line, as a call with `timeout=0` does, is safe.
 - Tickets are not leases, because renewing them would cost more than the turns. Instead, waiters check now and then
@@ -26,15 +27,14 @@ from nokv.client.results import Change
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.recipes._async.lease import run_timed
 from nokv.recipes._async.retries import ISOLATION, Retries, clean_up, transact
+from nokv.recipes._async.turns import CHECK_S, POLL_S, Turns
 from nokv.recipes.errors import is_temporary
 from nokv.recipes.lease_terms import Written
-from nokv.recipes.local_line import Blocked, LocalLine, Place, line_of
+from nokv.recipes.local_line import Blocked, Joined, LocalLine, Place, line_of
 
-CHECK_S: Final = 3.0
-"""How often a waiter checks for dead waiters before it."""
 FAR_PLACES: Final = 12
 FAR_CHECK_S: Final = 8.0
-"""The same with FAR_PLACES or more waiters before it. One of those probably lives and checks sooner."""
+"""Replaces CHECK_S with FAR_PLACES or more waiters before it. One of those probably lives and checks sooner."""
 GRACE_S: Final = 1.0
 """How long the first waiter may leave a free resource before it counts as dead."""
 RETURN_S: Final = 0.25
@@ -42,8 +42,6 @@ RETURN_S: Final = 0.25
 TICKET_TTL_S: Final = 600.0
 """Removes the tickets of dead waiters from lines that nobody uses any more."""
 REWRITE_S: Final = TICKET_TTL_S / 3
-MANUAL_POLL_S: Final = 0.01
-"""How often a waiter reads a clock that a test moves."""
 OVERTIME_S: Final = 1.0
 """How long the requests of a waiter may continue after its timeout."""
 CLEANUP_S: Final = 60.0
@@ -58,8 +56,11 @@ class Resource(Protocol[T]):
     tried: T | None
     """What the last transaction has tried to take. Its outcome may be unknown."""
 
-    async def take_at_once(self) -> tuple[T, Written] | None:
+    async def take_at_once(self, *, may_wait: bool) -> tuple[T, Written] | Joined | None:
         """Take the resource without a transaction and without a turn, if that is possible."""
+
+    async def take_in_turn(self, ticket: bytes, turns: Turns) -> tuple[T, Written] | None:
+        """Wait at the leader, take the resource and remove the ticket, if that is possible."""
 
     async def take(self, tx: AsyncTxn, *, has_turn: bool) -> T | Blocked:
         """Take the resource if it is free. Without `has_turn`, it may be left to those who wait."""
@@ -102,6 +103,10 @@ class Waiter(Generic[T]):
     def _arrivals(self) -> LocalLine:
         return line_of(self._db, self._prefix + b"arrivals")
 
+    @cached_property
+    def _turns(self) -> Turns:
+        return Turns(self._db, self._retries)
+
     async def take(self) -> tuple[T, Written] | None:
         """Wait for the resource and take it. None: it was not free within the timeout.
 
@@ -130,14 +135,23 @@ class Waiter(Generic[T]):
                     await transact(self._db, self._give_back)
                     self._resource.tried = None
                 if self._ticket is None:
-                    if (taken := await self._resource.take_at_once()) is not None:
+                    taken = await self._resource.take_at_once(may_wait=not is_last)
+                    if isinstance(taken, Joined):
+                        self._enter(taken.ticket, taken.ts)
+                        self._resource.tried = None
+                        self._rewrite_at = self._now() + REWRITE_S
+                        continue
+                    if taken is not None:
                         return taken
                     if self._must_give_back():
                         continue
                 if is_last:
                     self._leave_local()
-                elif self._ticket is not None and not await self._is_first(self._ticket):
-                    continue
+                elif self._ticket is not None:
+                    if (taken := await self._take_in_turn(self._ticket)) is not None:
+                        return taken
+                    if self._must_give_back() or not self._left_s() or not await self._is_first(self._ticket):
+                        continue
                 found, written = await self._try_in_order(is_last=is_last)
                 if not isinstance(found, Blocked):
                     return found, written
@@ -182,18 +196,23 @@ class Waiter(Generic[T]):
         clock = self._db.expiry_clock()
         async with self._resource.watch(blocked.read_ts) as changes:
             while (left_s := min(self._left_s(), round(retry_at - clock.now(), 4))) > 0:
-                wait_s = min(left_s, MANUAL_POLL_S) if clock.is_manual else left_s
+                wait_s = min(left_s, POLL_S) if clock.is_manual else left_s
                 if await self._has_changed(changes, wait_s, self._resource.may_free):
                     return
 
     # ---- tickets ----------------------------------------------------------------------------------------------------
 
+    def _enter(self, key: bytes, ts: int) -> None:
+        self._ticket = Place(key, self._retries.helper.notify)
+        self._local.add(self._ticket)
+        self._turns.note_time(ts)
+
     async def _join(self, blocked: Blocked) -> None:
-        self._ticket = ticket = Place(b"%s%016x" % (self._prefix, blocked.read_ts), self._retries.helper.notify)
+        key = b"%s%016x" % (self._prefix, blocked.read_ts)
+        self._enter(key, blocked.read_ts)
         self._was_reserved = blocked.is_reserved
-        self._local.add(ticket)
         # Not a blind write: that could arrive after the removal of the ticket.
-        await transact(self._db, lambda tx: tx.put(ticket.key, b"", ttl=TICKET_TTL_S))
+        await transact(self._db, lambda tx: tx.put(key, b"", ttl=TICKET_TTL_S))
         self._rewrite_at = self._now() + REWRITE_S
 
     async def _rewrite(self) -> None:
@@ -218,12 +237,17 @@ class Waiter(Generic[T]):
 
     # ---- waiting for the turn ---------------------------------------------------------------------------------------
 
-    async def _is_first(self, ticket: Place) -> bool:
-        """Whether this waiter is the first one. If it is not, this waits until the line may have moved."""
+    async def _take_in_turn(self, ticket: Place) -> tuple[T, Written] | None:
+        """Wait for the other waiters of this client, and then at the leader if that is possible."""
         if not await self._retries.wait_for(lambda: self._local.is_first(ticket), self._retries.left_s):
-            return False
+            return None
         if self._now() >= self._rewrite_at:
             await self._rewrite()
+        self._turns.begin(self._left_s())
+        return await self._resource.take_in_turn(ticket.key, self._turns)
+
+    async def _is_first(self, ticket: Place) -> bool:
+        """Whether this waiter is the first one. If it is not, this waits until the line may have moved."""
         end = ticket.key + b"\0"
         async with self._db.begin(isolation=ISOLATION) as tx:
             keys = [key async for key, _ in tx.scan(self._prefix, end, reverse=True, limit=FAR_PLACES + 1)]
@@ -242,6 +266,8 @@ class Waiter(Generic[T]):
         suspect: bytes | None = None
         period_s = FAR_CHECK_S if is_far else CHECK_S
         check_s = GRACE_S if self._was_reserved and not is_far else period_s
+        if self._turns.has_checked:
+            check_s = POLL_S
         while not await self._has_changed(changes, min(check_s, self._left_s()), lambda one: one.kind != "put"):
             if not self._left_s():
                 return

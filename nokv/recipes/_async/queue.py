@@ -4,9 +4,7 @@ Each job is a key, in the order in which the jobs are due. A worker takes the fi
 claim: a lease (`claiming`).
 """
 
-import os
 from collections.abc import AsyncIterator, Iterable, Mapping
-from itertools import count
 from typing import Final, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
@@ -26,15 +24,12 @@ from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.claims import Hints, Undecodable
 from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
-from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy
+from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, new_suffix
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
 
 V = TypeVar("V")
-
-_numbers: Final = count()
-"""Numbers the jobs of all queues, because a transaction may use several objects for one queue."""
 
 
 @observed("_db", lambda self, call: ("queue", self._prefix, call), __anext__="get")
@@ -121,8 +116,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
         db, keys, delay_s = self._db, self._keys, checked_delay("delay", delay)
         jobs = [
-            (self._new_suffix(), data if type(data) is bytes else frozen(data))
-            for data in map(self._codec.encode, values)
+            (new_suffix(), data if type(data) is bytes else frozen(data)) for data in map(self._codec.encode, values)
         ]
 
         async def add(tx: AsyncTxn) -> None:
@@ -146,10 +140,6 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 raise
             self._may_write_receipts = False  # the user may have rights only for the keys of jobs
             await self._enqueue(jobs)
-
-    def _new_suffix(self) -> bytes:
-        # The number keeps the order within a transaction, and random bytes tell apart the jobs of several processes.
-        return b"%08x%s" % (next(_numbers) & 0xFFFFFFFF, os.urandom(8).hex().encode())
 
     async def size(self) -> int:
         """The number of jobs that are neither finished nor dead, including delayed ones. This reads all their keys.
@@ -210,12 +200,13 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
         wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, self._hints)
         result = await Waiter(db, keys.tickets, wanted, retries).take()
-        self._hints.reads_first = wanted.was_empty or wanted.met_repeated
+        self._hints.was_empty = wanted.was_empty
+        self._hints.met_repeated = wanted.met_repeated
         if result is None:
             raise TimeoutError(NO_JOB)
-        (_token, _receipt, taken), written = result
+        taken, written = result
         jobs, keeper = AsyncJobs[V](), Keeper()
-        for job in taken:
+        for job in taken.jobs:
             key = keys.jobs + job.job_id
             if not isinstance(job, Undecodable):
                 lease = AsyncLease(db, job.claim, written, keeper)
@@ -234,7 +225,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
                 continue
             place = "the dead jobs" if job.is_dead else "the end of the queue"
             error = CodecError(f"{job.error}; the job was moved to {place}", key=key)
-            if not jobs and job is taken[-1]:
+            if not jobs and job is taken.jobs[-1]:
                 raise error from job.error
             log.warning("%s", error)
         keeper.start(db, self._ttl, written)

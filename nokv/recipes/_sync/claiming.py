@@ -14,20 +14,24 @@ from msgspec.structs import astuple, replace
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.errors import PermissionDeniedError
 from nokv.client.lookup import Query
 from nokv.client.results import Change
 from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.blocking_watch import Watch
-from nokv.proto.kv import LISTED_ITEMS_MAX, SequenceReply
+from nokv.proto.formats import LINE_FORMAT
+from nokv.proto.kv import LISTED_ITEMS_MAX, Line, SequenceReply
 from nokv.recipes._sync.job import add_job, fail_job, give_back_job, make_dead, remove_job
 from nokv.recipes._sync.lease import remove_lease, run_timed
+from nokv.recipes._sync.line import TICKET_TTL_S
 from nokv.recipes._sync.retries import add_to, transact
+from nokv.recipes._sync.turns import Turns
 from nokv.recipes.claims import PAGE, Claimed, Claims, Free, Hints, Taken, Undecodable, claim_request, claims_in
 from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import Predecessors, Terms, Written
-from nokv.recipes.local_line import Blocked
-from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
+from nokv.recipes.local_line import Blocked, Joined
+from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at, new_suffix
 
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""
@@ -59,7 +63,7 @@ class NextJobs(Generic[V]):
     tried: Taken[V] | None = None
 
     def __post_init__(self) -> None:
-        self._skips_leader = self.hints.reads_first
+        self._skips_leader = self.hints.met_repeated
 
     @cached_property
     def _predecessors(self) -> Predecessors:
@@ -76,21 +80,68 @@ class NextJobs(Generic[V]):
         claim = Terms(self.keys.claims + job_id, taken.token, self.ttl)
         return claim.exclusive(self.keys.markers + job_id + taken.receipt[-8:], self.db.expiry_clock().jump_s)
 
-    def take_at_once(self) -> tuple[Taken[V], Written] | None:
-        """A claim is a log entry even if it finds no job, so a worker that is mostly idle reads first."""
+    @property
+    def _leader_serves_line(self) -> bool:
+        return self.db.limits.data_format >= LINE_FORMAT and self.hints.may_write_tickets and not self._skips_leader
+
+    def take_at_once(self, *, may_wait: bool) -> tuple[Taken[V], Written] | Joined | None:
+        """A claim is a log entry even if it finds no job. So a worker that is mostly idle reads first, unless that
+        entry can add its ticket."""
         if self._skips_leader or self.was_empty:
             return None
-        since, keys, reply = self.db.expiry_clock().now(), self.keys, None
-        if not self.hints.listed:
-            self.tried = Taken[V].new(keys)
-            request = claim_request(keys, self._terms(self.tried, b""), self.limit)
-            reply = self.db.claim(keys.jobs, request, receipt=self.tried.receipt)
-        if reply is None or reply.claimed == ():
-            reply = self._claim_listed()
+        since = self.db.expiry_clock().now()
+        reply = None
+        if may_wait and self._leader_serves_line and not self.hints.listed:
+            reply = self._claim_or_join()
+        if reply is None:
+            if self.hints.was_empty:
+                return None
+            if not self.hints.listed:
+                reply = self._claim_first()
+            if reply is None or reply.claimed == ():
+                reply = self._claim_listed()
+        if reply is not None and reply.ticket:
+            self.was_empty = True
+            return Joined(reply.ticket, reply.commit_ts)
+        return self._accept(reply, since)
+
+    def take_in_turn(self, ticket: bytes, turns: Turns) -> tuple[Taken[V], Written] | None:
+        keys = self.keys
+        line = Line(keys.tickets, leaves=ticket.removeprefix(keys.tickets))
+        while self._leader_serves_line and turns.wait(keys.jobs, line, keys.claims):
+            since = self.db.expiry_clock().now()
+            reply = self._claim_first(line)
+            if reply is None or reply.claimed != ():
+                return self._accept(reply, since)
+            self.tried = None
+        return None
+
+    def _claim_or_join(self) -> SequenceReply | None:
+        line = Line(self.keys.tickets, joins=new_suffix(), ttl_ms=round(TICKET_TTL_S * 1000))
+        try:
+            return self._claim_first(line)
+        except PermissionDeniedError as error:
+            if error.outcome != "not_applied":
+                raise
+            self.hints.may_write_tickets = False  # a worker that always finds a job needs no right for them
+            self.tried = None
+            return None
+
+    def _claim_first(self, line: Line | None = None) -> SequenceReply | None:
+        """Let the leader choose the jobs. None: that is not possible."""
+        taken = self.tried = Taken[V].new(self.keys, joins=b"" if line is None else line.joins)
+        request = claim_request(self.keys, self._terms(taken, b""), self.limit, line=line)
+        reply = self.db.claim(self.keys.jobs, request, receipt=taken.receipt)
+        if reply is None:
+            self.tried = None
+        return reply
+
+    def _accept(self, reply: SequenceReply | None, since: float) -> tuple[Taken[V], Written] | None:
+        """The jobs that the worker gets of those that the leader has claimed."""
         if reply is not None and reply.claimed is None:  # the first reply was lost, so the jobs are given back
             return None
         if reply is None or not reply.claimed or (taken := self.tried) is None:
-            self.tried, self._skips_leader = None, True
+            self.tried = None
             return None
         jobs = [Free(job_id, raw, int(attempt) - 1) for job_id, raw, (attempt,) in map(astuple, reply.claimed)]
         batch, to_move = self._batch_of(jobs), []
@@ -165,6 +216,9 @@ class NextJobs(Generic[V]):
         """The attempts do not count."""
         keys = self.keys
         tx.lock(tried.receipt)
+        if tried.joins:
+            tickets = [key for key, _ in tx.scan(prefix=keys.tickets, keys_only=True)]
+            tx.delete_many([key for key in tickets if key.endswith(tried.joins)])
         claims = tx.scan(keys.claims, keys.claims + job_id_at(tx.start_ts, b"~"))
         pairs = [pair for pair in claims if pair.value == tried.token and not pair.key.endswith(ATTEMPT)]
         for job_id in (pair.key.removeprefix(keys.claims) for pair in pairs):

@@ -16,15 +16,14 @@ from nokv.client.results import Change
 from nokv.client.watching.blocking_watch import Watch
 from nokv.recipes._sync.lease import run_timed
 from nokv.recipes._sync.retries import ISOLATION, Retries, clean_up, transact
+from nokv.recipes._sync.turns import CHECK_S, POLL_S, Turns
 from nokv.recipes.errors import is_temporary
 from nokv.recipes.lease_terms import Written
-from nokv.recipes.local_line import Blocked, LocalLine, Place, line_of
+from nokv.recipes.local_line import Blocked, Joined, LocalLine, Place, line_of
 
-CHECK_S: Final = 3.0
-"""How often a waiter checks for dead waiters before it."""
 FAR_PLACES: Final = 12
 FAR_CHECK_S: Final = 8.0
-"""The same with FAR_PLACES or more waiters before it. One of those probably lives and checks sooner."""
+"""Replaces CHECK_S with FAR_PLACES or more waiters before it. One of those probably lives and checks sooner."""
 GRACE_S: Final = 1.0
 """How long the first waiter may leave a free resource before it counts as dead."""
 RETURN_S: Final = 0.25
@@ -32,8 +31,6 @@ RETURN_S: Final = 0.25
 TICKET_TTL_S: Final = 600.0
 """Removes the tickets of dead waiters from lines that nobody uses any more."""
 REWRITE_S: Final = TICKET_TTL_S / 3
-MANUAL_POLL_S: Final = 0.01
-"""How often a waiter reads a clock that a test moves."""
 OVERTIME_S: Final = 1.0
 """How long the requests of a waiter may continue after its timeout."""
 CLEANUP_S: Final = 60.0
@@ -48,8 +45,11 @@ class Resource(Protocol[T]):
     tried: T | None
     """What the last transaction has tried to take. Its outcome may be unknown."""
 
-    def take_at_once(self) -> tuple[T, Written] | None:
+    def take_at_once(self, *, may_wait: bool) -> tuple[T, Written] | Joined | None:
         """Take the resource without a transaction and without a turn, if that is possible."""
+
+    def take_in_turn(self, ticket: bytes, turns: Turns) -> tuple[T, Written] | None:
+        """Wait at the leader, take the resource and remove the ticket, if that is possible."""
 
     def take(self, tx: Txn, *, has_turn: bool) -> T | Blocked:
         """Take the resource if it is free. Without `has_turn`, it may be left to those who wait."""
@@ -92,6 +92,10 @@ class Waiter(Generic[T]):
     def _arrivals(self) -> LocalLine:
         return line_of(self._db, self._prefix + b"arrivals")
 
+    @cached_property
+    def _turns(self) -> Turns:
+        return Turns(self._db, self._retries)
+
     def take(self) -> tuple[T, Written] | None:
         """Wait for the resource and take it. None: it was not free within the timeout.
 
@@ -120,14 +124,23 @@ class Waiter(Generic[T]):
                     transact(self._db, self._give_back)
                     self._resource.tried = None
                 if self._ticket is None:
-                    if (taken := self._resource.take_at_once()) is not None:
+                    taken = self._resource.take_at_once(may_wait=not is_last)
+                    if isinstance(taken, Joined):
+                        self._enter(taken.ticket, taken.ts)
+                        self._resource.tried = None
+                        self._rewrite_at = self._now() + REWRITE_S
+                        continue
+                    if taken is not None:
                         return taken
                     if self._must_give_back():
                         continue
                 if is_last:
                     self._leave_local()
-                elif self._ticket is not None and not self._is_first(self._ticket):
-                    continue
+                elif self._ticket is not None:
+                    if (taken := self._take_in_turn(self._ticket)) is not None:
+                        return taken
+                    if self._must_give_back() or not self._left_s() or not self._is_first(self._ticket):
+                        continue
                 found, written = self._try_in_order(is_last=is_last)
                 if not isinstance(found, Blocked):
                     return found, written
@@ -172,18 +185,23 @@ class Waiter(Generic[T]):
         clock = self._db.expiry_clock()
         with self._resource.watch(blocked.read_ts) as changes:
             while (left_s := min(self._left_s(), round(retry_at - clock.now(), 4))) > 0:
-                wait_s = min(left_s, MANUAL_POLL_S) if clock.is_manual else left_s
+                wait_s = min(left_s, POLL_S) if clock.is_manual else left_s
                 if self._has_changed(changes, wait_s, self._resource.may_free):
                     return
 
     # ---- tickets ----------------------------------------------------------------------------------------------------
 
+    def _enter(self, key: bytes, ts: int) -> None:
+        self._ticket = Place(key, self._retries.helper.notify)
+        self._local.add(self._ticket)
+        self._turns.note_time(ts)
+
     def _join(self, blocked: Blocked) -> None:
-        self._ticket = ticket = Place(b"%s%016x" % (self._prefix, blocked.read_ts), self._retries.helper.notify)
+        key = b"%s%016x" % (self._prefix, blocked.read_ts)
+        self._enter(key, blocked.read_ts)
         self._was_reserved = blocked.is_reserved
-        self._local.add(ticket)
         # Not a blind write: that could arrive after the removal of the ticket.
-        transact(self._db, lambda tx: tx.put(ticket.key, b"", ttl=TICKET_TTL_S))
+        transact(self._db, lambda tx: tx.put(key, b"", ttl=TICKET_TTL_S))
         self._rewrite_at = self._now() + REWRITE_S
 
     def _rewrite(self) -> None:
@@ -208,12 +226,17 @@ class Waiter(Generic[T]):
 
     # ---- waiting for the turn ---------------------------------------------------------------------------------------
 
-    def _is_first(self, ticket: Place) -> bool:
-        """Whether this waiter is the first one. If it is not, this waits until the line may have moved."""
+    def _take_in_turn(self, ticket: Place) -> tuple[T, Written] | None:
+        """Wait for the other waiters of this client, and then at the leader if that is possible."""
         if not self._retries.wait_for(lambda: self._local.is_first(ticket), self._retries.left_s):
-            return False
+            return None
         if self._now() >= self._rewrite_at:
             self._rewrite()
+        self._turns.begin(self._left_s())
+        return self._resource.take_in_turn(ticket.key, self._turns)
+
+    def _is_first(self, ticket: Place) -> bool:
+        """Whether this waiter is the first one. If it is not, this waits until the line may have moved."""
         end = ticket.key + b"\0"
         with self._db.begin(isolation=ISOLATION) as tx:
             keys = [key for key, _ in tx.scan(self._prefix, end, reverse=True, limit=FAR_PLACES + 1)]
@@ -232,6 +255,8 @@ class Waiter(Generic[T]):
         suspect: bytes | None = None
         period_s = FAR_CHECK_S if is_far else CHECK_S
         check_s = GRACE_S if self._was_reserved and not is_far else period_s
+        if self._turns.has_checked:
+            check_s = POLL_S
         while not self._has_changed(changes, min(check_s, self._left_s()), lambda one: one.kind != "put"):
             if not self._left_s():
                 return

@@ -27,6 +27,7 @@ from nokv.proto.region import printable
 from nokv.recipes._sync.lease import Lease, Keeper, remove_lease
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import Retries, add_to, clean_up, commit_if, transact
+from nokv.recipes._sync.turns import Turns
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
@@ -249,7 +250,7 @@ class _FreeLock:
         self._is_first_try = True
         self.tried: TriedLease | None = None
 
-    def take_at_once(self) -> tuple[TriedLease, Written] | None:
+    def take_at_once(self, *, may_wait: bool) -> tuple[TriedLease, Written] | None:
         """The deleted markers of a short lease would soon be too many for the condition, so it is taken by `take`."""
         db, keys, terms = self._db, self._keys, self._new_terms()
         if terms.marker or not self._is_first_try:
@@ -260,6 +261,9 @@ class _FreeLock:
             return self.tried, Written(since, write.progress.commit_ts)
         self.tried = None
         return None
+
+    def take_in_turn(self, ticket: bytes, turns: Turns) -> None:
+        """Leaders do not know the rules of locks."""
 
     def take(self, tx: Txn, *, has_turn: bool) -> TriedLease | Blocked:
         keys = self._keys

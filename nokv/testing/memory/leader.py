@@ -15,10 +15,12 @@ from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.records import NO_TS
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.validate import validate
+from nokv.mvcc.watch.turns import decide_turn
 from nokv.proto.errors import EpochNotMatch, ErrorDetail
 from nokv.proto.ids import LATEST, TS_STEP, Ts
 from nokv.proto.kv import UNISSUED_START_TS, KvReply, KvRequest, LookupRequest, ReadRequest, SequenceRequest
 from nokv.proto.region import Region
+from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest
 from nokv.storage.engine import Engine
 
 
@@ -68,6 +70,11 @@ class Leader:
             region_start=region.start,
             region_end=region.end,
         )
+
+    def look_for_turn(self, request: AwaitChangeRequest, now: Ts) -> AwaitChangeReply:
+        """Answer a request with a turn, without waiting."""
+        found = decide_turn(self._engine, request, max(now, request.after_ts, self.written_ts))
+        return found if isinstance(found, AwaitChangeReply) else AwaitChangeReply(changed=False)
 
     def _misrouted(self, footprint: Footprint) -> EpochNotMatch | None:
         """Check the epoch, then every key of the request against the region's range."""

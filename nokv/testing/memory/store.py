@@ -222,6 +222,8 @@ class MemoryStore:
         leader = self._leaders.get(RegionId(frame.region_id))
         if leader is None or request.epoch != leader.region.epoch:
             return EpochNotMatch(RegionId(frame.region_id), () if leader is None else (leader.region,))
+        if request.turn is not None:
+            return leader.look_for_turn(request, ts_of(round(self._clock() * 1000)))
         passed_ms = self._clock() * 1000 - physical_ms(request.after_ts)
         return AwaitChangeReply(leader.written_ts > request.after_ts or passed_ms >= request.wait_ms)
 

@@ -8,6 +8,8 @@ be transferred to another leader.
   RECORD_IDLE_MS after the last request, or when the replica loses the leadership or gets the data of another region.
 - If the leadership or the region changes, all waiting requests are answered. The clients find the new leaders when they
   read.
+- A request with a turn is not answered at each change. The leader decides whether its client must wake, and otherwise
+  lets the request wait for the keys that matter next (nokv.mvcc.watch.turns).
 - Waiting requests do not keep a replica awake. They bypass admission, so the latency metrics do not include them.
 """
 
@@ -15,16 +17,21 @@ from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from typing import Final
 
+from msgspec.structs import replace
+
 from nokv.access.shares import LimitedUsers, Shares
-from nokv.mvcc.validate import bounds_fault
+from nokv.mvcc.records import is_deletion
+from nokv.mvcc.scan_index.range_index import index_of
+from nokv.mvcc.validate import wait_fault
 from nokv.mvcc.watch.recent_changes import RecentChanges
+from nokv.mvcc.watch.turns import MUST_READ, Awaited, decide_turn
 from nokv.proto import errors
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, RegionId, Term
+from nokv.proto.kv import are_within
 from nokv.proto.region import RegionEpoch
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await
-from nokv.storage.engine import Engine
-from nokv.storage.keys import encode_bounds
+from nokv.storage.engine import CorruptionError, Engine
 from nokv.workers.change_tracker import Change, ChangeTracker
 from nokv.workers.effects import Effects
 from nokv.workers.region_changes.requests import decode_or_refuse, refuse
@@ -45,6 +52,10 @@ RECORD_IDLE_MS: Final = 30_000
 the engine."""
 SWEEP_MS: Final = 1000
 """Time between two searches for such records. Other passes look only at the replicas that they have visited."""
+TURNS_PER_PASS: Final = 64
+"""Turns that one pass decides, so that they delay other requests little. Further clients read their lines."""
+
+_UNCHANGED: Final = AwaitChangeReply(changed=False)
 
 
 class _WatchedRegion:
@@ -100,6 +111,8 @@ class ChangeWaits:
         self._deadlines: list[tuple[int, int, Waiting]] = []
         """A heap by deadline and number of arrival. It may still contain requests that were answered."""
         self._arrivals = 0
+        self._undecided: Final[dict[Waiting, None]] = {}
+        """The requests with a turn that are new, or whose range has changed."""
 
     def __len__(self) -> int:
         """Number of waiting requests."""
@@ -118,11 +131,12 @@ class ChangeWaits:
         assert replica is not None
         region = self._watched(replica, effects)
         region.used_ms = now_ms
-        low, high = encode_bounds(request.start, request.end)
         due_ms = now_ms + min(request.wait_ms, frame.deadline_ms)
-        waiting = Waiting(address, frame.request_id, replica.region_id, low, high)
-        if region.record.commits(low, high, request.after_ts) != []:  # None: the record does not go back this far
-            _answer(region, waiting, effects, changed=True)
+        waiting = Waiting(address, frame.request_id, replica.region_id, request)
+        if request.turn is not None:
+            self._undecided[waiting] = None
+        elif region.record.commits(waiting.low, waiting.high, request.after_ts) != []:  # None: the record is too short
+            _answer(region, waiting, effects, MUST_READ)
             return
         region.waiting.add(waiting)
         self._waiting[waiting] = user
@@ -140,6 +154,8 @@ class ChangeWaits:
             return errors.EpochNotMatch(RegionId(frame.region_id))
         region, start, end = replica.region, request.start, request.end
         inside = region.start <= start and (not region.end or (start < region.end and end <= region.end))
+        if request.turn is not None:
+            inside = inside and are_within(request.turn.spans, region.start, region.end)
         if request.epoch != region.epoch or not inside:
             return errors.EpochNotMatch(region.id, (region,))
         if not replica.leads:
@@ -148,7 +164,7 @@ class ChangeWaits:
             return PAUSED
         if not self._shares.allows(user):
             return errors.ServerIsBusy(f"{len(self._waiting)} requests already wait for changes", 1000)
-        return bounds_fault(start, end)
+        return wait_fault(request)
 
     def _watched(self, replica: Replica, effects: Effects) -> _WatchedRegion:
         """Return the watch state of a leader's region. Starts to record the region's changes if necessary."""
@@ -173,8 +189,8 @@ class ChangeWaits:
 
     # ---- each pass ---------------------------------------------------------------------------------------------------
 
-    def step(self, effects: Effects, now_ms: int) -> None:
-        """Answer the requests whose range has changed, and those whose time has passed."""
+    def step(self, effects: Effects, now_ms: int, *, may_read: bool) -> None:
+        """Answer the requests whose range has changed or whose time has passed. `may_read`: the engine is free."""
         region_ids = tuple(self._used.changed)
         self._used.changed.clear()
         if now_ms >= self.next_sweep_ms:
@@ -187,23 +203,58 @@ class ChangeWaits:
             idle = region.waiting.is_empty and now_ms >= region.used_ms + RECORD_IDLE_MS
             if idle or not region.is_current(self._replicas.get(region_id)):
                 self._end(region, effects)
+        if self._undecided and may_read:
+            self._decide_turns(effects)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             waiting = heappop(self._deadlines)[2]
             if waiting in self._waiting:
                 region = self.regions[waiting.region_id]
                 region.used_ms = now_ms
-                self._end_wait(region, waiting, effects, changed=False)
+                self._end_wait(region, waiting, effects, _UNCHANGED)
 
     def _answer_changed(self, region: _WatchedRegion, effects: Effects) -> None:
         new = region.record.take_new()
-        if not region.waiting.is_empty:
-            for waiting in region.waiting.covering(sorted([stored for _ts, stored, _raw in new])):
-                self._end_wait(region, waiting, effects, changed=True)
+        if region.waiting.is_empty:
+            return
+        concerned = region.waiting.covering(sorted([stored for _ts, stored, _raw in new]))
+        if any(waiting.ignores_deletions for waiting in concerned):
+            puts = sorted([stored for _ts, stored, raw in new if not is_deletion(raw)])
+            with_puts = set(region.waiting.covering(puts))
+            concerned = [waiting for waiting in concerned if waiting in with_puts or not waiting.ignores_deletions]
+        for waiting in concerned:
+            if waiting.request.turn is None:
+                self._end_wait(region, waiting, effects, MUST_READ)
+            else:
+                self._undecided[waiting] = None
 
-    def _end_wait(self, region: _WatchedRegion, waiting: Waiting, effects: Effects, *, changed: bool) -> None:
+    def _decide_turns(self, effects: Effects) -> None:
+        for number, waiting in enumerate(list(self._undecided)):
+            region = self.regions[waiting.region_id]
+            found = self._decide_turn(region, waiting.request) if number < TURNS_PER_PASS else MUST_READ
+            if isinstance(found, AwaitChangeReply):
+                self._end_wait(region, waiting, effects, found)
+                continue
+            region.waiting.remove(waiting)
+            waiting.wait_for(found)
+            region.waiting.add(waiting)
+            if (turn := waiting.request.turn) is not None and turn.checks:
+                waiting.request = replace(waiting.request, turn=replace(turn, checks=False))
+        self._undecided.clear()
+
+    def _decide_turn(self, region: _WatchedRegion, request: AwaitChangeRequest) -> AwaitChangeReply | Awaited:
+        if not region.is_current(self._replicas.get(region.replica.region_id)):
+            return MUST_READ
+        ts = max(region.machine.issued_ts, region.replica.proposals.max_known_ts)
+        try:
+            return decide_turn(self._engine, request, ts, index_of(self._engine))
+        except CorruptionError:  # the client's own read reports the damage
+            return MUST_READ
+
+    def _end_wait(self, region: _WatchedRegion, waiting: Waiting, effects: Effects, reply: AwaitChangeReply) -> None:
         region.waiting.remove(waiting)
         self._shares.add(self._waiting.pop(waiting), -1)
-        _answer(region, waiting, effects, changed=changed)
+        self._undecided.pop(waiting, None)
+        _answer(region, waiting, effects, reply)
 
     def _end(self, region: _WatchedRegion, effects: Effects) -> None:
         """End the record of a region, and answer the requests that wait."""
@@ -211,10 +262,10 @@ class ChangeWaits:
         if region.machine.recent is region.record:
             region.machine.record_changes(None)
         for waiting in list(region.waiting.all()):
-            self._end_wait(region, waiting, effects, changed=True)
+            self._end_wait(region, waiting, effects, MUST_READ)
         self._share_entries()
 
 
-def _answer(region: _WatchedRegion, waiting: Waiting, effects: Effects, *, changed: bool) -> None:
-    body = encode_body(AwaitChangeReply(changed, region.record.id))
+def _answer(region: _WatchedRegion, waiting: Waiting, effects: Effects, reply: AwaitChangeReply) -> None:
+    body = encode_body(replace(reply, recorder=region.record.id))
     effects.refuse(waiting.address, encode(Kind.OK, waiting.request_id, region.replica.region_id, body))

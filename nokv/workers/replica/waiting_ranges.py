@@ -9,24 +9,34 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
+from nokv.mvcc.watch.turns import Awaited
 from nokv.proto.ids import RegionId
+from nokv.proto.waiting.changes import AwaitChangeRequest
+from nokv.storage.keys import encode_bounds
 
 
 class Waiting:
     """A request that waits for a change of low <= encoded key < high (b"": no bound)."""
 
-    __slots__ = ("address", "high", "low", "prefix", "region_id", "request_id")
+    __slots__ = ("address", "high", "ignores_deletions", "low", "prefix", "region_id", "request", "request_id")
 
-    def __init__(self, address: bytes, request_id: int, region_id: RegionId, low: bytes, high: bytes) -> None:
+    def __init__(self, address: bytes, request_id: int, region_id: RegionId, request: AwaitChangeRequest) -> None:
         self.address: Final = address
         self.request_id: Final = request_id
         self.region_id: Final = region_id
-        self.low: Final = low
-        self.high: Final = high
+        self.request = request
+        self.wait_for(Awaited(request.start, request.end))
+
+    def wait_for(self, awaited: Awaited) -> None:
+        """Set the range. REQUIRES: the request is in no WaitingRanges."""
+        low, high = encode_bounds(awaited.start, awaited.end)
+        self.low = low
+        self.high = high
+        self.ignores_deletions = awaited.ignores_deletions
         length = 0
         while length < min(len(low), len(high)) and low[length] == high[length]:
             length += 1
-        self.prefix: Final = low[:length]
+        self.prefix = low[:length]
 
 
 class WaitingRanges:

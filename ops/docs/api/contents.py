@@ -105,7 +105,7 @@ OBTAINED: Final = {
 """Classes that programs do not construct -> how a program gets an object."""
 
 INTERNAL: Final = {
-    "Client": "lookup commit write_if settle enqueue claim needs_listing",
+    "Client": "lookup commit write_if settle enqueue claim await_turn needs_listing",
     "Txn": """assumptions before_cleanup was_entered expiry_delay_ms mutations writes reading_with expect may_assume
         confirm lookup""",
     "Snapshot": "lookup",

@@ -12,7 +12,7 @@ from nokv.proto.frame import Kind, Plane, encode_body, plane_allows
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.placement.scheduling import PrepareLoadRequest, SchedulersRequest
 from nokv.proto.region import RegionEpoch
-from nokv.proto.waiting.changes import AwaitChangeRequest
+from nokv.proto.waiting.changes import AwaitChangeRequest, Turn
 from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest
 
 CLIENT_KINDS: Final = [
@@ -57,7 +57,11 @@ READS: Final[Samples] = {
     Kind.KV_BATCH_GET: lambda key: [kv.BatchGetRequest(EPOCH, (OWN, key, OWN), LATEST)],
     Kind.KV_SCAN: lambda key: [kv.ScanRequest(EPOCH, key, _after(key), 9, TS, reverse) for reverse in (False, True)],
     Kind.KV_CHANGES: lambda key: [kv.ChangesRequest(EPOCH, key, _after(key), TS, LATER, 9)],
-    Kind.KV_AWAIT_CHANGE: lambda key: [AwaitChangeRequest(EPOCH, key, _after(key), TS, 1)],
+    Kind.KV_AWAIT_CHANGE: lambda key: [
+        AwaitChangeRequest(EPOCH, key, _after(key), TS, 1),
+        AwaitChangeRequest(EPOCH, OWN, _after(OWN), TS, 1, Turn(key, b"", OWN, 0)),
+        AwaitChangeRequest(EPOCH, OWN, _after(OWN), TS, 1, Turn(OWN, b"", key, 0)),
+    ],
     Kind.KV_AWAIT_UNLOCK: lambda key: [AwaitUnlockRequest(EPOCH, key, TS, 1)],
     Kind.KV_REFRESH: lambda key: [
         kv.RefreshRequest(EPOCH, ((OWN, None), (key, end)), TS, LATER) for end in (None, _after(key))
@@ -94,6 +98,7 @@ WRITES: Final[Samples] = {
         kv.SequenceRequest(EPOCH, key, TS, OWN, ((b"", b""),)),
         kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(OWN), unless=(key,))),
         kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(OWN), unless_prefixed=(key,))),
+        kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(OWN), line=kv.Line(key, b"1"))),
         kv.SequenceRequest(EPOCH, OWN, TS, key, ((b"", b""),)),
         kv.SequenceRequest(EPOCH, OWN, TS, OWN, claim=kv.Claim(1, _marks(key))),
         kv.SequenceRequest(EPOCH, OWN, TS, key, claim=kv.Claim(1, _marks(OWN))),

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from nokv.mvcc.conditions import VISITED_MAX
 from nokv.mvcc.evaluate import evaluate
 from nokv.mvcc.limits import LIMITS
+from nokv.mvcc.reader import get
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.validate import format_of, validate
 from nokv.proto import errors, kv
@@ -172,6 +173,31 @@ def test_a_listed_claim_needs_only_the_region_of_its_marks_and_a_new_format() ->
     assert kv.are_within(request.spans, b"claim:a", b"claim:c")
     assert not kv.are_within(request.spans, b"claim:a", b"claim:b")
     assert format_of(Kind.KV_SEQUENCE, request) == 6
+
+
+def test_a_listed_claim_has_the_fields_that_nodes_of_format_6_know() -> None:
+    assert len(msgspec.msgpack.decode(kv.encode_request(offered(30, b"a")))[5]) == 5
+
+
+JOINING = replace(CLAIM, line=kv.Line(b"idle:", joins=b"me", ttl_ms=500))
+
+
+def test_a_claim_joins_its_line_without_an_item_and_leaves_it_with_one(store: Store) -> None:
+    request = proposed(store, 20, JOINING)
+    assert format_of(Kind.KV_SEQUENCE, request) == 7
+    ticket = apply(store, request, 20).ticket
+    leaving = replace(CLAIM, line=kv.Line(b"idle:", leaves=ticket.removeprefix(b"idle:")))
+    assert claimed(store, 21, leaving) == []
+    assert get(store.engine, ticket, ms(22)).value == b""
+    append(store, 22, b"a")
+    assert claimed(store, 23, leaving) == [b"a"]
+    assert get(store.engine, ticket, ms(24)).value is None
+
+
+def test_a_claim_that_gets_an_item_does_not_join_its_line(store: Store) -> None:
+    append(store, 20, b"a")
+    reply = apply(store, proposed(store, 21, JOINING), 21)
+    assert (len(reply.claimed), reply.ticket) == (1, b"")
 
 
 def test_a_claim_without_a_listing_has_the_fields_that_older_nodes_know(store: Store) -> None:

@@ -6,9 +6,10 @@ import pytest
 
 from nokv.proto import errors, kv
 from nokv.proto.frame import Kind
-from nokv.proto.ids import RegionId, Ts
+from nokv.proto.ids import RegionId, Ts, physical_ms
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
-from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await_reply
+from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, Turn, decode_await_reply
+from nokv.storage.keys import encode_key
 from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.waiting_ranges import Waiting, WaitingRanges
 from tests.server.workers.cluster import NEVER, Cluster
@@ -141,10 +142,10 @@ def test_the_index_finds_exactly_the_ranges_that_contain_a_key(seed: int) -> Non
 
     ranges, present = WaitingRanges(), set[Waiting]()
     for number in range(300):
-        waiting = Waiting(b"", number, RegionId(1), key(), key())
+        waiting = Waiting(b"", number, RegionId(1), AwaitChangeRequest(FIRST_EPOCH, key(), key(), NEVER, 1))
         ranges.add(waiting)
         present.add(waiting)
-        keys = sorted(key() for _ in range(rng.randint(0, 4)))
+        keys = sorted(encode_key(key()) for _ in range(rng.randint(0, 4)))
         found = ranges.covering(keys)
         expected = {one for one in present if any(one.low <= at and (not one.high or at < one.high) for at in keys)}
         assert (set(found), len(found)) == (expected, len(expected))
@@ -152,3 +153,69 @@ def test_the_index_finds_exactly_the_ranges_that_contain_a_key(seed: int) -> Non
             ranges.remove(one)
             present.remove(one)
     assert set(ranges.all()) == present
+
+
+# ---- turns ----------------------------------------------------------------------------------------------------------
+
+JOB = kv.name_at(Ts(1))
+
+
+def write(cluster: Cluster, *keys: bytes, op: kv.MutationOp = kv.MutationOp.PUT, ttl_ms: int = 0) -> None:
+    mutations = tuple(kv.Mutation(op, key, b"", ttl_ms) for key in keys)
+    request = kv.OnePhaseRequest(FIRST_EPOCH, mutations, cluster.timestamp(), True)
+    assert not cluster.answer(cluster.send(cluster.leader(), Kind.KV_ONE_PHASE, request)).refused
+
+
+def wait_for_turn(cluster: Cluster, ticket: bytes, *, checks: bool = False) -> Token:
+    ts = cluster.timestamp()
+    turn = Turn(b"idle:", ticket, b"claim:", physical_ms(ts) + 1000, checks)
+    request = AwaitChangeRequest(FIRST_EPOCH, b"job:", b"job;", ts, 1000, turn)
+    token = cluster.send(cluster.leader(), Kind.KV_AWAIT_CHANGE, request)
+    cluster.run(20)
+    return token
+
+
+def test_an_item_wakes_only_the_first_waiter_and_a_line_moves_without_waking_anybody() -> None:
+    cluster = Cluster()
+    write(cluster, b"idle:1", b"idle:2", b"idle:3")
+    third, second, first = (wait_for_turn(cluster, ticket, checks=True) for ticket in (b"3", b"2", b"1"))
+    write(cluster, b"job:" + JOB)
+    assert reply(cluster, first).free_item is not None
+    write(cluster, b"claim:" + JOB)
+    write(cluster, b"idle:1", op=kv.MutationOp.DELETE)
+    cluster.run(20)
+    assert second not in cluster.answers
+    write(cluster, b"job:" + JOB + b"next")
+    assert reply(cluster, second).free_item is not None
+    assert third not in cluster.answers
+    write(cluster, b"idle:2", op=kv.MutationOp.DELETE)
+    assert reply(cluster, third).free_item is not None
+
+
+def test_a_waiter_must_read_if_its_ticket_is_gone_or_its_check_finds_a_free_item() -> None:
+    cluster = Cluster()
+    write(cluster, b"idle:1", b"idle:2", b"idle:3", b"job:" + JOB)
+    tokens = wait_for_turn(cluster, b"2", checks=True), wait_for_turn(cluster, b"3")
+    write(cluster, b"idle:3", op=kv.MutationOp.DELETE)
+    for token in tokens:
+        found = reply(cluster, token)
+        assert (found.changed, found.free_item) == (True, None)
+
+
+def test_the_first_waiter_learns_when_a_claim_expires() -> None:
+    cluster = Cluster()
+    write(cluster, b"idle:1", b"job:" + JOB)
+    write(cluster, b"claim:" + JOB, ttl_ms=500)
+    due_ms = reply(cluster, wait_for_turn(cluster, b"1")).due_ms
+    assert 0 < due_ms - physical_ms(cluster.timestamp()) <= 500
+    cluster.run(500)
+    assert reply(cluster, wait_for_turn(cluster, b"1")).free_item is not None
+
+
+@pytest.mark.parametrize(
+    ("line", "end", "ts"), [(b"", b"k", 1), (b"i" * 9999, b"k", 1), (b"i", b"", 1), (b"i", b"k", -1)], ids=range(4)
+)
+def test_an_invalid_turn_is_refused(line: bytes, end: bytes, ts: Ts) -> None:
+    cluster = Cluster()
+    request = AwaitChangeRequest(FIRST_EPOCH, b"j", end, ts, 1000, Turn(line, b"1", b"c", 0))
+    assert cluster.answer(cluster.send(cluster.leader(), Kind.KV_AWAIT_CHANGE, request)).refused

@@ -208,20 +208,27 @@ class AsyncJob(Generic[V]):
 
         async def end(tx: AsyncTxn) -> None:
             await remove_lease(tx, self._lease.terms)
-            finishing = self._lease.ends_with
-            if (finishing is None or finishing.outcome != "committed") and await self._is_ours(tx, needs_claim=False):
+            if not self._has_committed and await self._is_ours(tx, needs_claim=False):
                 await self._move(tx, reason)
 
         within_s = self._lease.terms.ttl
         if error is not None and not isinstance(error, Exception):  # the program may end next
             await clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
             return
+        terms = self._lease.terms
+        removal = Write(terms.removal(), [Condition(terms.key, terms.value)])
         try:
-            await transact(self._db, end)
+            if not (self._has_committed and await commit_if(self._db, removal)):
+                await transact(self._db, end)
         except BaseException as failure:
             await clean_up(partial(transact, self._db, end), after=failure, within_s=within_s)
             if not isinstance(failure, NokvError):  # else the claim expires by itself
                 raise
+
+    @property
+    def _has_committed(self) -> bool:
+        """Whether a transaction of the program has finished the job."""
+        return self._lease.ends_with is not None and self._lease.ends_with.outcome == "committed"
 
     def _ownership(self, *, needs_claim: bool) -> dict[bytes, bytes]:
         """The stored values that show that the job is unfinished and no other worker has taken it since."""

@@ -210,20 +210,27 @@ class Job(Generic[V]):
 
         def end(tx: Txn) -> None:
             remove_lease(tx, self._lease.terms)
-            finishing = self._lease.ends_with
-            if (finishing is None or finishing.outcome != "committed") and self._is_ours(tx, needs_claim=False):
+            if not self._has_committed and self._is_ours(tx, needs_claim=False):
                 self._move(tx, reason)
 
         within_s = self._lease.terms.ttl
         if error is not None and not isinstance(error, Exception):  # the program may end next
             clean_up(partial(transact, self._db, end), after=error, within_s=within_s)
             return
+        terms = self._lease.terms
+        removal = Write(terms.removal(), [Condition(terms.key, terms.value)])
         try:
-            transact(self._db, end)
+            if not (self._has_committed and commit_if(self._db, removal)):
+                transact(self._db, end)
         except BaseException as failure:
             clean_up(partial(transact, self._db, end), after=failure, within_s=within_s)
             if not isinstance(failure, NokvError):  # else the claim expires by itself
                 raise
+
+    @property
+    def _has_committed(self) -> bool:
+        """Whether a transaction of the program has finished the job."""
+        return self._lease.ends_with is not None and self._lease.ends_with.outcome == "committed"
 
     def _ownership(self, *, needs_claim: bool) -> dict[bytes, bytes]:
         """The stored values that show that the job is unfinished and no other worker has taken it since."""

@@ -25,6 +25,11 @@ SKEW_SHARE: Final = 0.6
 SKEW_LOOP_SHARE: Final = 0.5
 BUSY_CPU_SHARE: Final = ScheduleSection().worker_busy_min
 """From this share of a CPU on, the schedulers spread the load of a worker if they can."""
+MANY_REGIONS: Final = 8
+FEW_WRITES_PER_ENTRY: Final = 4
+"""With fewer writes in a log entry, the entry costs more than its writes."""
+READS_PER_ENTRY: Final = 16
+"""Reads that cost a leader about as much as a log entry."""
 
 
 def with_causes(board: Board) -> Board:
@@ -36,11 +41,28 @@ def with_causes(board: Board) -> Board:
 def cause_of(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:
     """The most severe cause that applies to a worker, or ""."""
     indivisible = _indivisible(row, workers, regions)
+    scattered = _many_regions(row, regions)
     for rule in RULES:
         text = rule(row)
+        if text and rule is _full:
+            return indivisible or (f"{text}; it {scattered}" if scattered else text)
         if text:
-            return indivisible if indivisible and rule is _full else text
-    return indivisible or _skew(row, workers, regions) or _old_versions(row, regions)
+            return text
+    return indivisible or _skew(row, workers, regions) or _old_versions(row, regions) or scattered
+
+
+def _many_regions(row: WorkerRow, regions: Sequence[RegionRow]) -> str:
+    """The writes of a busy worker are spread over so many regions that they hardly share log entries."""
+    if row.loop_share < SKEW_LOOP_SHARE or row.reads_per_s >= READS_PER_ENTRY * row.proposals_per_s:
+        return ""
+    own = [r for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id and r.entries_per_s]
+    writes_per_entry = row.writes_per_s / row.proposals_per_s
+    if len(own) < MANY_REGIONS or writes_per_entry >= FEW_WRITES_PER_ENTRY:
+        return ""
+    return (
+        f"leads {len(own)} written regions with {writes_per_entry:.1f} writes per log entry: "
+        "fewer regions cost less (schedule.split_bytes)"
+    )
 
 
 def _old_versions(row: WorkerRow, regions: Sequence[RegionRow]) -> str:

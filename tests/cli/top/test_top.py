@@ -460,3 +460,31 @@ def settled(reach: Reach) -> ClusterSample:
 async def put_many(url: str, count: int) -> None:
     async with nokv.AsyncClient(url, timeout=30.0) as db:
         await asyncio.gather(*(db.put(key_of(number), b"v") for number in range(count)))
+
+
+@pytest.mark.parametrize(
+    ("written", "busy_us", "writes", "reads", "is_named"),
+    [
+        (16, 980_000, 600, 0, True),
+        (16, 600_000, 600, 0, True),
+        (16, 100_000, 600, 0, False),
+        (2, 980_000, 600, 0, False),
+        (16, 980_000, 9000, 0, False),
+        (16, 980_000, 600, 20_000, False),
+    ],
+)
+def test_many_written_regions_are_named_if_they_keep_a_worker_busy(
+    written: int, busy_us: int, writes: int, reads: int, is_named: bool
+) -> None:
+    regions = [msgspec.structs.replace(REGIONS[0], id=id_) for id_ in range(1, 21)]
+    rates = {"loop_busy_us_total": busy_us, "cpu_us_total": busy_us, "writes": writes, "reads": reads, "proposals": 500}
+
+    def at(second: int) -> ClusterSample:
+        totals: dict[str, Any] = {name: rate * second for name, rate in rates.items()}
+        leaders = tuple(
+            replica(one, 1, role="leader", commit=10 + 30 * second * (one.id <= written)) for one in regions
+        )
+        return sample(second, node(1, worker(0, **totals), regions=leaders))
+
+    text = causes(compare(at(0), at(1))).get((1, 0), "")
+    assert (f"leads {written} written regions" in text) == is_named

@@ -26,6 +26,7 @@ from nokv.control.steps import (
     Step,
     StepRequest,
     TransferLeader,
+    copied_bytes,
     describe,
     is_done,
     replica_age_ms,
@@ -56,7 +57,8 @@ TIMEOUT_MS: Final[dict[OperationKind, int]] = {
     OperationKind.MOVE_WORKER: 600_000,  # copies the data of a region, after the other moves of its node
     OperationKind.ADD_PEER: 1_800_000,  # copies the data of a region
 }
-"""Longest duration of an operation. If the change is still needed after this time, a scheduler plans it again."""
+"""Longest duration of an operation, from its beginning or the last progress of its copy. If the change is still needed
+after this time, a scheduler plans it again."""
 assert set(TIMEOUT_MS) == set(OperationKind)
 
 REPORT_TIMEOUT_MS: Final = 300_000
@@ -88,10 +90,13 @@ class Operation:
         self.state = OperationState.QUEUED
         self.step_index = 0
         self.waiting = "a free slot"
-        self.began_ms = 0
         self.step_began_ms = 0
         self.ended_ms = 0
         self.retry_ms = 0
+        self.copied_bytes = 0
+        """The most that a copy of the current step has reached. A copy that only begins again makes no progress."""
+        self.progress_ms = 0
+        """Time at which `copied_bytes` last grew, or at which the operation began."""
         self.reported_ms = 0
         """Time at which a store last reported the replica that the current step waits for, or time at which the
         operation began."""
@@ -265,7 +270,7 @@ class OperationQueue:
 
     def _begin(self, operation: Operation, now_ms: int) -> None:
         operation.state = OperationState.RUNNING
-        operation.began_ms = operation.step_began_ms = operation.retry_ms = operation.reported_ms = now_ms
+        operation.progress_ms = operation.step_began_ms = operation.retry_ms = operation.reported_ms = now_ms
         operation.waiting = ""
         self._last_ms[operation.key] = now_ms
         self._running[operation.id] = operation
@@ -277,6 +282,7 @@ class OperationQueue:
         region_id, steps = plan.region_id, plan.steps
         while operation.step_index < len(steps) and is_done(steps[operation.step_index], region_id, view):
             operation.step_index += 1
+            operation.copied_bytes = 0
             operation.retry_ms = operation.step_began_ms = now_ms
         if operation.step_index == len(steps):
             self._end(operation, OperationState.DONE, "", now_ms)
@@ -286,9 +292,15 @@ class OperationQueue:
         if why:
             self._end(operation, OperationState.CANCELLED, why, now_ms)
             return None
+        copied = copied_bytes(step, view.regions[region_id], view)
+        if copied > operation.copied_bytes:
+            operation.copied_bytes = copied
+            operation.progress_ms = now_ms
         # Each attempt of a transfer may pause the writes, so this step has its own limit in a long operation too.
-        step_ms_max = TIMEOUT_MS[OperationKind.TRANSFER_LEADER if isinstance(step, TransferLeader) else plan.kind]
-        if now_ms - operation.began_ms >= TIMEOUT_MS[plan.kind] or now_ms - operation.step_began_ms >= step_ms_max:
+        due_ms = operation.progress_ms + TIMEOUT_MS[plan.kind]
+        if isinstance(step, TransferLeader):
+            due_ms = min(due_ms, operation.step_began_ms + TIMEOUT_MS[OperationKind.TRANSFER_LEADER])
+        if now_ms >= due_ms:
             self._end(operation, OperationState.TIMED_OUT, operation.waiting, now_ms)
             return None
         operation.reported_ms = max(operation.reported_ms, now_ms - replica_age_ms(step, region_id, view))

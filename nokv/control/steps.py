@@ -244,6 +244,19 @@ def replica_age_ms(step: Step, region_id: RegionId, view: ClusterView) -> int:
     return max(ages, default=0)
 
 
+def copied_bytes(step: Step, region: RegionView, view: ClusterView) -> int:
+    """The progress of the copies that the step waits for."""
+    match step:
+        case Replace() | GiveVotes():
+            source = view.stores.get(region.leader)
+        case MoveToWorker():
+            source = view.stores.get(step.store)
+        case _:
+            return 0
+    load = None if source is None else source.loads.get(region.id)
+    return 0 if load is None else load.copied_bytes
+
+
 def new_voters(step: Step) -> tuple[StoreId, ...]:
     """The stores whose replicas the step promotes. A promotion waits until the replicas to be promoted have copied the
     data."""

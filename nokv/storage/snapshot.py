@@ -54,6 +54,8 @@ the worker's loop for that time."""
 STEP_BYTES: Final = 4 << 10
 """Chunks with fewer bytes are installed together, because a step takes a pass of the loop, and a checkpoint may follow
 each step."""
+DROPPED_CHUNKS_MAX: Final = 32
+"""Staged chunks that one step deletes. Each may need a read from the disk."""
 
 _META: Final = ColumnFamily.META
 
@@ -180,11 +182,20 @@ def install_chunk(engine: Engine, staged: Staged, runs: Iterable[Run]) -> Staged
     return msgspec.structs.replace(staged, installed=staged.installed + 1)
 
 
-def drop_staged(engine: Engine, region_id: RegionId, staged: Staged) -> None:
-    """Delete the progress record and the staged chunks."""
-    for number in range(staged.installed, staged.chunks):
+def drop_staged(engine: Engine, region_id: RegionId, staged: Staged) -> Staged | None:
+    """Delete the last staged chunks. Returns what is left to drop, or None after the progress record is deleted too.
+
+    The remaining chunks have no sender, so no transfer continues with them after a restart.
+    """
+    kept = max(staged.installed, staged.chunks - DROPPED_CHUNKS_MAX)
+    for number in range(kept, staged.chunks):
         engine.delete(_META, keys.staged_chunk_key(region_id, number))
-    engine.delete(_META, keys.staged_snapshot_key(region_id))
+    if kept == staged.installed:
+        engine.delete(_META, keys.staged_snapshot_key(region_id))
+        return None
+    rest = msgspec.structs.replace(staged, sender=0, chunks=kept, complete=False)
+    write_staged(engine, region_id, rest)
+    return rest
 
 
 class SnapshotInstaller:

@@ -171,7 +171,7 @@ class Worker:
         self.scrubber: Final = Scrubber(self.store_id, incarnation, host, engine, wal, self.damage_found)
         self._reports: Final = RegionReports(host)
         self.sizes: Final = SizeWatch(host, engine, clock_ms)
-        self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation))
+        self._loads: Final = LoadWatch(worker_id, host, self.sizes, Random(incarnation), host.changes.copied_bytes)
         totals = ReplicaTotals(worker_id, host)
         self.metrics: Final = WorkerReporter(
             config, worker_id, engine, wal, host, self.admission, self.change_waits, totals, self._loads

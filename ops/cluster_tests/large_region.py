@@ -30,7 +30,7 @@ from ops.cluster_tests.growth.data import PAIR_BYTES, key_of, value_of, wrong_in
 from ops.cluster_tests.growth.steady_load import Latency, SteadyLoad, latency_of
 from ops.cluster_tests.program import SETTINGS, Log, Program, settings_of
 
-STEP_S_MAX: Final = 1800.0
+STEP_S_MAX: Final = 7200.0
 SPLIT_S_MAX: Final = 120.0
 CALL_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 0.2

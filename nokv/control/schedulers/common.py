@@ -120,12 +120,15 @@ def has_room(store: StoreView, region: RegionView) -> bool:
 
 def may_split(region: RegionView, view: ClusterView) -> bool:
     """Whether a region may be split, or change its workers or its leader. A learner delays these changes only briefly,
-    since it may be permanent."""
+    since it may be permanent, unless it still gets its snapshot."""
     if region.differs or not can_change(region, view):
         return False
     if len(region.voters) == len(region.description.peers):
         return True
-    return not (region.description.joint or region.abandoned) and region.members_age_ms >= LEARNER_COPIES_MS
+    if region.description.joint or region.abandoned:
+        return False
+    is_copied = region.load is not None and region.load.copied_bytes > 0
+    return region.members_age_ms >= (LEARNER_STAYS_MS if is_copied else LEARNER_COPIES_MS)
 
 
 def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleSection) -> bool:

@@ -52,6 +52,8 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     live: tuple[int, int] | None = None
     """An estimate of `size_bytes` and `keys` without old versions and deleted keys. None unless a partition, a queue
     or a whole table fills the region."""
+    copied_bytes: int = 0
+    """What the running snapshots and moves of this replica have sent so far. Followers fill this field too."""
 
 
 class OperationKind(IntEnum):

@@ -9,6 +9,7 @@ the sizes from SizeWatch together with the loads.
   then.
 """
 
+from collections.abc import Callable, Mapping
 from heapq import nlargest
 from math import isclose
 from operator import attrgetter
@@ -115,7 +116,10 @@ class LoadWatch:
         host: ReplicaHost,
         sizes: SizeWatch,
         rng: Random,
+        copies: Callable[[], Mapping[RegionId, int]] = dict,
     ) -> None:
+        """`copies` returns the bytes that the running snapshots and moves of each region have copied."""
+        self._copies: Final = copies
         self._worker_id: Final = worker_id
         self._host: Final = host
         self._replicas: Final = host.replicas
@@ -137,6 +141,7 @@ class LoadWatch:
         self._usual_us_per_work = WORK_US
         """The CPU time of a unit of work when the worker last copied nothing."""
         self._copied_ago_ms = COPY_LINGERS_MS
+        self._copied_bytes: Mapping[RegionId, int] = {}
         self._loads: tuple[RegionLoad, ...] = ()
         self._reported: tuple[RegionLoad, ...] = ()
         self._load_changed: dict[RegionId, Replica] = {}
@@ -218,7 +223,7 @@ class LoadWatch:
         values."""
         replicas, active = self._replicas, self._load_changed
         active.update(self._used.take())
-        for region_id, replica in self._sizes.take_changed().items():
+        for region_id, replica in {**self._sizes.take_changed(), **self._measure_copies()}.items():
             active[region_id] = replica
             if region_id in self._known:
                 self._known[region_id].load = None
@@ -250,6 +255,12 @@ class LoadWatch:
             known.load = self._load(replicas[region_id])
         if work or removed:
             self._loads = tuple(load for id_ in sorted(self._known) if (load := self._known[id_].load) is not None)
+
+    def _measure_copies(self) -> dict[RegionId, Replica]:
+        """Update the progress of copies. Returns the replicas that are copied, or were at the last measurement."""
+        before = self._copied_bytes
+        self._copied_bytes = self._copies()
+        return {id_: self._replicas[id_] for id_ in (*before, *self._copied_bytes) if id_ in self._replicas}
 
     def _measure_worker(self, work_per_s: float, passed_ms: int) -> None:
         """Update the CPU time of a unit of work, and the distance between samples.
@@ -299,8 +310,9 @@ class LoadWatch:
 
     def _load(self, replica: Replica) -> RegionLoad:
         known = self._known[replica.region_id]
+        copied_bytes = self._copied_bytes.get(replica.region_id, 0)
         if not replica.leads:
-            return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s)
+            return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s, copied_bytes=copied_bytes)
         size, calls = self._sizes.size_of(replica), known.calls
         load_key, known.skew = known.samples.division()
         partition, reads, writes = known.hot_partition = known.samples.hot_partition()
@@ -321,6 +333,7 @@ class LoadWatch:
             multi_partition_percent=round(100 * calls.multi_partition / (calls.reads + calls.writes or 1)),
             hot_partition=b"" if isclose(reads + writes, 1) else partition,
             live=size.live,
+            copied_bytes=copied_bytes,
         )
 
 

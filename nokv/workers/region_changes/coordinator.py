@@ -19,6 +19,7 @@ refuse a change: a region that is frozen for a merge accepts no other change, a 
 merged, and a replica that is LEAVING or REMOVED (replica/states.py) accepts no split.
 """
 
+from collections import Counter
 from enum import IntEnum
 from functools import partial
 from typing import Final, Protocol
@@ -108,6 +109,10 @@ class RegionChanges:
             Operation.MEMBERS: (self.membership.is_busy, "the members of the region are being changed"),
             Operation.MOVE: (self.moves.is_busy, "the replica moves to another worker"),
         }
+
+    def copied_bytes(self) -> Counter[RegionId]:
+        """The progress of the copies that this worker sends, to other stores and to other workers."""
+        return self._host.snapshot_sender.copied_bytes() + self.moves.copied_bytes()
 
     def obstacle(self, operation: Operation, replica: Replica) -> str:
         """The change of the replica's region for which `operation` must wait. "": there is none."""

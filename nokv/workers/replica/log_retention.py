@@ -12,13 +12,14 @@ the disks of other stores.
   starts.
 - An idle log keeps only BYTES_MIN of the entries that all replicas have (compaction/idle_logs.py).
 - A replica that gets a snapshot needs all later entries, or it needs another snapshot. Until it has caught up, the
-  leader keeps CATCH_UP_FACTOR times as much for it as for other lagging replicas.
+  leader keeps CATCH_UP_FACTOR times as much for it as for other lagging replicas. The limit grows with a snapshot that
+  exceeds the usual size of a region, so the write rate that a copy survives does not depend on the size.
 """
 
 from collections.abc import Mapping, Sized
 from typing import Final
 
-from nokv.config import RaftSection
+from nokv.config import RaftSection, ScheduleSection
 from nokv.proto.ids import LogIndex, PeerId
 from nokv.storage.raft_log import RaftLog
 
@@ -32,6 +33,7 @@ ENTRIES_MIN: Final = 32
 BYTES_MIN: Final = 1 << 16
 CATCH_UP_FACTOR: Final = 8
 """With the default limits, clients may write 1 GiB to a region while it is copied: four times its usual size."""
+USUAL_REGION_BYTES: Final = ScheduleSection().split_bytes
 
 
 class LogRetention:
@@ -49,6 +51,8 @@ class LogRetention:
         """Whether compaction is paused, because the log is being read from its beginning."""
         self._catching_up: dict[PeerId, LogIndex] = {}
         """Replica that gets a snapshot or catches up after it -> the last entry that it does not need."""
+        self._snapshot_bytes = 0
+        """The most that one of these replicas has got in its snapshot."""
 
     @property
     def _retained(self) -> tuple[int, int]:
@@ -64,6 +68,11 @@ class LogRetention:
     def leadership_lost(self) -> None:
         """Keep no more entries for the snapshots that this replica has sent."""
         self._catching_up = {}
+        self._snapshot_bytes = 0
+
+    def note_snapshot_size(self, size_bytes: int) -> None:
+        """Record how much of a snapshot was sent so far."""
+        self._snapshot_bytes = max(self._snapshot_bytes, size_bytes)
 
     def compact(self, checkpointed: LogIndex, snapshots: Mapping[PeerId, LogIndex]) -> None:
         """Remove unneeded entries. A durable checkpoint has all entries up to `checkpointed`. `snapshots`: see
@@ -107,6 +116,8 @@ class LogRetention:
             behind = (peer for peer in self._catching_up if peer in places and self._lags(places[peer]))
             peers = (peer for peer in (*snapshots, *behind) if peer in places)
             self._catching_up = {peer: places[peer] for peer in peers if self._can_catch_up(places[peer])}
+        else:
+            self._snapshot_bytes = 0
         floor = next(filter(self._worth_keeping, sorted(places.values())), min(matches.values(), default=LogIndex(0)))
         floor = min((floor, *self._catching_up.values()))
         if floor <= self.floor:
@@ -123,9 +134,10 @@ class LogRetention:
 
     def _can_catch_up(self, place: LogIndex) -> bool:
         """Whether the log has and keeps the entries after `place` for a replica that has got a snapshot."""
-        return place >= self._log.first_index() - 1 and self._worth_keeping(place, CATCH_UP_FACTOR)
+        factor = CATCH_UP_FACTOR * max(1.0, self._snapshot_bytes / USUAL_REGION_BYTES)
+        return place >= self._log.first_index() - 1 and self._worth_keeping(place, factor)
 
-    def _worth_keeping(self, place: LogIndex, factor: int = 1) -> bool:
+    def _worth_keeping(self, place: LogIndex, factor: float = 1.0) -> bool:
         """Whether the log is kept for a replica that has all entries up to `place`."""
         if self._log.last_index() - place > factor * self._raft.log_lag_entries_max:
             return False

@@ -318,11 +318,10 @@ class SnapshotReceiver(Job):
         """Do one step for the snapshot that has waited longest. REQUIRES: the engine is not blocked."""
         if now_ms < self.due_ms:
             return False
-        for region_id, staged in self._obsolete:
-            drop_staged(self._engine, region_id, staged)
-        self._obsolete.clear()
+        if self._obsolete:
+            self._drop_chunks()
         due = [snapshot for snapshot in self._incoming.values() if self._step_due_ms(snapshot) <= now_ms]
-        if due and not self.disk_full and self._pacer.may_write:
+        if due and not self._obsolete and not self.disk_full and self._pacer.may_write:
             snapshot = min(due, key=lambda one: one.stepped)
             self._steps += 1
             snapshot.stepped = self._steps
@@ -334,6 +333,15 @@ class SnapshotReceiver(Job):
             self._pace.end_step()
         self._send_acks(effects)
         return False
+
+    def _drop_chunks(self) -> None:
+        """Delete some obsolete chunks. New chunks wait until none is left, because they may have the same keys."""
+        region_id, staged = self._obsolete[0]
+        rest = drop_staged(self._engine, region_id, staged)
+        if rest is None:
+            del self._obsolete[0]
+        else:
+            self._obsolete[0] = region_id, rest
 
     def _clear_for_chunks(self, snapshot: IncomingSnapshot) -> bool:
         """Before the first chunk for a replica without a state, delete what failed transfers have left in its range, so

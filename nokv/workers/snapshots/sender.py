@@ -14,6 +14,7 @@ served.
   acknowledgement to Raft.
 """
 
+from collections import Counter
 from typing import Final
 
 import msgspec
@@ -71,10 +72,13 @@ class Transfer:
         self.view: Final = view
         self.extent: Final = extent_of(head.region)
         self.term: Final = replica.term
+        self.began_ms: Final = now_ms
         self.index = LogIndex(0)
 
         self.begins: list[tuple[Position, int]] = [(BEGIN, 0)]
         """Position of each chunk, and the checksum of the data before it."""
+        self.read_bytes = 0
+        """Size of all chunks so far. It is at most a window ahead of the receiver."""
         self.acked = 0
         self.next = 0
         self.window = 1
@@ -149,9 +153,17 @@ class SnapshotSender(Job):
         """Replica that is being sent a snapshot -> index of this snapshot. The replica needs all later entries."""
         return {to: transfer.index for (region, to), transfer in self._transfers.items() if region == region_id}
 
-    def has_progress(self, region_id: RegionId) -> bool:
-        """Whether a replica of the region has accepted chunks of a current transfer."""
-        return any(transfer.acked for (region, _to), transfer in self._transfers.items() if region == region_id)
+    def accepted(self, region_id: RegionId) -> list[Transfer]:
+        """The transfers of a region whose receivers have accepted chunks."""
+        return [one for (region, _to), one in self._transfers.items() if region == region_id and one.acked]
+
+    def copied_bytes(self) -> Counter[RegionId]:
+        """The progress of the accepted transfers."""
+        copied: Counter[RegionId] = Counter()
+        for transfer in self._transfers.values():
+            if transfer.acked:
+                copied[transfer.replica.region_id] += transfer.read_bytes
+        return copied
 
     # ---- beginning and ending --------------------------------------------------------------------------------------
 
@@ -270,6 +282,8 @@ class SnapshotSender(Job):
         checksum = checksum_of(data, checksum_before)
         if number + 1 == len(transfer.begins):
             transfer.begins.append((end, checksum))
+            transfer.read_bytes += len(data)
+            transfer.replica.log_retention.note_snapshot_size(transfer.read_bytes)
         transfer.next = number + 1
         return SnapshotChunk(
             transfer.to,

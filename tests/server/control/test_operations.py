@@ -16,9 +16,10 @@ from nokv.control.operations import (
     OperationPlan,
     OperationQueue,
 )
+from nokv.control.schedulers.common import LEARNER_COPIES_MS, may_split
 from nokv.control.schedulers.leader_balance import limit_leaders
-from nokv.control.steps import AddLearner, MergeInto, Replace, SplitAt, TransferLeader
-from nokv.proto.ids import RegionId, StoreId
+from nokv.control.steps import AddLearner, MergeInto, MoveToWorker, Replace, SplitAt, TransferLeader
+from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.scheduling import OperationKind, OperationState
 from nokv.region.split import with_fixed_start
 from tests.server.control.builders import finish
@@ -279,3 +280,34 @@ def test_the_status_of_an_operation_can_be_encoded() -> None:
     again = msgspec.msgpack.decode(msgspec.msgpack.encode(status), type=type(status))
     assert again == status
     assert (again.plan, again.age_ms) == (("transfer the leader to store 2",), 10)
+
+
+def with_copied(view: ClusterView, copied_bytes: int) -> ClusterView:
+    """The view in which the leader of the only region reports a copy that began some minutes ago."""
+    (region,) = view.regions.values()
+    store = view.stores[region.leader]
+    load = msgspec.structs.replace(store.loads[region.id], copied_bytes=copied_bytes)
+    stores = {**view.stores, store.id: msgspec.structs.replace(store, loads={region.id: load})}
+    region = msgspec.structs.replace(region, load=load, members_age_ms=2 * LEARNER_COPIES_MS, abandoned=())
+    return ClusterView(stores, {region.id: region})
+
+
+@pytest.mark.parametrize("kind", [OperationKind.REPLACE_PEER, OperationKind.MOVE_WORKER])
+def test_a_copy_times_out_only_if_it_gets_no_further(kind: OperationKind) -> None:
+    operations, cluster, new = copying()
+    if kind is OperationKind.MOVE_WORKER:
+        operations = queue()
+        operations.offer(OperationPlan(kind, RegionId(1), (MoveToWorker(StoreId(3 - new), WorkerId(9)),), "", ""), 0)
+    for minute in range(100):
+        operations.tick(with_copied(cluster.view(), minute), minute * 60_000)
+    assert state_of(operations, 1) is OperationState.RUNNING
+    for minute in range(100, 131):  # the copy begins again and again
+        operations.tick(with_copied(cluster.view(), minute % 5), minute * 60_000)
+    assert state_of(operations, 1) is OperationState.TIMED_OUT
+
+
+@pytest.mark.parametrize("copied_bytes", [0, 1 << 30])
+def test_a_region_is_not_split_while_its_learner_gets_a_snapshot(copied_bytes: int) -> None:
+    _operations, cluster, _new = copying()
+    view = with_copied(cluster.view(), copied_bytes)
+    assert may_split(view.regions[RegionId(1)], view) == (not copied_bytes)

@@ -16,7 +16,9 @@ from nokv.proto.raft import (
     decode_chunk,
     decode_message,
 )
-from nokv.storage.snapshot import read_staged
+from nokv.storage.engine import ColumnFamily
+from nokv.storage.keys import staged_chunk_key
+from nokv.storage.snapshot import DROPPED_CHUNKS_MAX, read_staged
 from nokv.workers.replica.replica import PAUSED
 from nokv.workers.replica.states import State
 from tests.server.workers.cluster import Cluster, region
@@ -381,3 +383,33 @@ def test_a_full_disk_pauses_the_transfer() -> None:
     assert receiver.due_ms > cluster.now_ms
     cluster.core(away).set_disk(free_bytes=1 << 40, full=False)
     cluster.until(has_caught_up(cluster, leader, away), within_ms=60_000)
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_the_chunks_of_a_replaced_snapshot_are_deleted_in_steps(crashes: bool) -> None:
+    cluster = small()
+    leader, away = leave_behind(cluster, puts=400)
+    engine = cluster.stores[StoreId(away)].engine
+    chunks = DROPPED_CHUNKS_MAX + 5
+
+    def staged_chunks() -> int:
+        return len(list(engine.scan(ColumnFamily.META, staged_chunk_key(ONE, 0), staged_chunk_key(ONE, 10_000))))
+
+    def is_later_chunk(source: int, _target: int, frame: Frame) -> bool:
+        return source == leader and frame.kind == Kind.SNAPSHOT_CHUNK and decode_chunk(frame.body).number >= chunks
+
+    cluster.loses = is_later_chunk
+    cluster.restart(away)
+    cluster.until(lambda: staged_chunks() == chunks)
+    (successor,) = set(cluster.stores) - {leader, away}
+    cluster.checkpoint(successor)  # truncates its log too
+    cluster.core(leader).host.replicas[ONE].transfer_leader(successor)
+    cluster.until(lambda: staged_chunks() < chunks)
+    assert staged_chunks() == 5
+    if crashes:
+        cluster.checkpoint(away)
+        cluster.crash(away)
+        cluster.restart(away)
+    cluster.until(has_caught_up(cluster, successor, away), within_ms=30_000)
+    assert data_on(cluster, away) == data_on(cluster, successor)
+    assert staged_chunks() == 0

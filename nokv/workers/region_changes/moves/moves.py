@@ -8,7 +8,7 @@
   move.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -65,8 +65,9 @@ DISK_FULL: Final = "the disk is nearly full"
 BUSY: Final = "the region is being split or merged, or its members are being changed"
 SENDS_SNAPSHOT: Final = "the replica sends a snapshot to another store"
 SNAPSHOT_WAIT_MS_MAX: Final = 60_000
-"""A move ends the snapshots that the replica sends, so the move waits for them, but at most this long. Snapshots may
-follow each other without end, for example if the worker is overloaded and needs the move."""
+"""A move ends the snapshots that the replica sends, so the move waits for them. It waits for as long as the snapshots
+advance that began before it, and this long for others. Snapshots may follow each other without end, for example if the
+worker is overloaded and needs the move."""
 SNAPSHOT_WAIT_EXPIRY_MS: Final = 600_000
 """Time after which a further request to move the same replica counts as a new move, which waits again."""
 
@@ -143,6 +144,11 @@ class WorkerMoves(Job):
         could not be made durable and would only grow."""
 
     # ---- state for the owner ---------------------------------------------------------------------------------------
+
+    def copied_bytes(self) -> Counter[RegionId]:
+        """The progress of the move to another worker."""
+        outgoing = self._outgoing
+        return Counter() if outgoing is None else Counter({outgoing.region_id: outgoing.copied_bytes})
 
     @property
     def has_work(self) -> bool:
@@ -377,12 +383,15 @@ class WorkerMoves(Job):
 
     def _waits_for_snapshot(self, region_id: RegionId, now_ms: int) -> bool:
         """Whether a move must let the replica finish a snapshot first. The first call begins the wait."""
-        if not self._host.snapshot_sender.has_progress(region_id):
+        transfers = self._host.snapshot_sender.accepted(region_id)
+        if not transfers:
             return False
         self._snapshot_waits = {
             id: since_ms for id, since_ms in self._snapshot_waits.items() if now_ms - since_ms < SNAPSHOT_WAIT_EXPIRY_MS
         }
-        return now_ms - self._snapshot_waits.setdefault(region_id, now_ms) < SNAPSHOT_WAIT_MS_MAX
+        asked_ms = self._snapshot_waits.setdefault(region_id, now_ms)
+        advanced_ms = [one.advanced_ms for one in transfers if one.began_ms <= asked_ms]
+        return now_ms - max([asked_ms, *advanced_ms]) < SNAPSHOT_WAIT_MS_MAX
 
     def _advance(self, outgoing: OutgoingCopy, effects: Effects, now_ms: int) -> None:
         """Open the checkpoint from which the replica is copied, and stop the replica when little is left to send."""

@@ -331,9 +331,11 @@ class OutgoingCopy:
 def records_to_copy(reader: Reader, region_id: RegionId) -> tuple[tuple[bytes, bytes], ...]:
     """The META records of a replica, without the chunks of an incoming snapshot. The sender of an incoming snapshot
     will send it again to the other worker."""
-    bounds = keys.region_records_bounds(region_id)
-    staged = keys.staged_snapshot_key(region_id), keys.staged_chunk_key(region_id, 0)[:-8]
-    return tuple((key, value) for key, value in reader.scan(ColumnFamily.META, *bounds) if not key.startswith(staged))
+    low, high = keys.region_records_bounds(region_id)
+    chunks_low, chunks_high = keys.prefix_bounds(keys.staged_chunk_key(region_id, 0)[:-8])
+    # The chunks may be as large as the region, so they are not even read.
+    records = [*reader.scan(ColumnFamily.META, low, chunks_low), *reader.scan(ColumnFamily.META, chunks_high, high)]
+    return tuple((key, value) for key, value in records if key != keys.staged_snapshot_key(region_id))
 
 
 def move_fault(replica: Replica, *, for_merge: bool) -> str:

@@ -1,7 +1,9 @@
 """A new replica installs the chunks of its first snapshot as they arrive, and catches up with its region."""
 
+import msgspec
 import pytest
 
+from nokv.proto.control import WorkerHeartbeat
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import StoreId, WorkerId
 from nokv.proto.placement.moves import MoveProgress, MoveStage, StartMove, decode_message
@@ -196,3 +198,37 @@ def test_a_move_waits_for_a_snapshot_only_for_a_limited_time(monkeypatch: pytest
 
 def test_a_move_for_a_merge_does_not_wait_for_a_snapshot() -> None:
     assert try_move(half_copied(), for_merge=True).stage is MoveStage.COPYING
+
+
+@pytest.mark.pure_python
+def test_a_move_waits_for_as_long_as_an_earlier_snapshot_advances(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "SNAPSHOT_WAIT_MS_MAX", 300)
+    cluster = member_cluster()
+    fill(cluster, 150)
+    snapshots = cluster.core(cluster.leader()).host.snapshot_sender
+    snapshots.rate_limit.per_s = 1
+    cluster.change((ADD, NEW))
+    cluster.until(lambda: bool(snapshots.accepted(ONE)))
+    for _ in range(3):
+        assert try_move(cluster).reason == moves.SENDS_SNAPSHOT
+        cluster.run(300)
+
+
+def test_heartbeats_report_the_progress_of_a_snapshot_and_of_a_move() -> None:
+    cluster = half_copied()
+    leader = cluster.leader()
+    reported = [0]
+
+    def listen(store: Store, frame: Frame) -> None:
+        if frame.kind == Kind.WORKER_HEARTBEAT and store.store_id == leader:
+            reported.extend(
+                load.copied_bytes for load in msgspec.msgpack.decode(frame.body, type=WorkerHeartbeat).loads
+            )
+
+    cluster.on_manifest_frame = listen
+    cluster.until(lambda: reported[-1] >= CHUNKS * SHORT_LOGS.raft.snapshot_piece_bytes)
+    complete(cluster)
+    cluster.until(lambda: reported[-1] == 0)
+    assert try_move(cluster).stage is MoveStage.COPYING
+    cluster.on_manifest_frame = listen
+    cluster.until(lambda: reported[-1] > 0)

@@ -7,7 +7,7 @@ from nokv.proto.ids import LogIndex, PeerId, RegionId, Term
 from nokv.proto.raft import Entry
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
-from nokv.workers.replica.log_retention import LogRetention
+from nokv.workers.replica.log_retention import USUAL_REGION_BYTES, LogRetention
 from tests.sim.environment.memory_disk import MemoryDisk
 
 LIMITS = RaftSection(log_retain_entries=10, log_retain_bytes=5_000, log_lag_entries_max=50, log_lag_bytes_max=20_000)
@@ -107,3 +107,14 @@ def test_many_regions_share_the_kept_entries(groups: int, kept: int) -> None:
     one.compaction_applied(LogIndex(9_000))
     one.compact(LogIndex(10_000), {})
     assert log.first_index() == 9_000 - kept + 1
+
+
+@pytest.mark.parametrize(("entries", "entry_bytes"), [(1000, 1), (400, 1000)])
+def test_the_log_for_a_snapshot_grows_with_that_snapshot(entries: int, entry_bytes: int) -> None:
+    kept = keeper(entries, entry_bytes)
+    kept.note_snapshot_size(8 * USUAL_REGION_BYTES)
+    assert kept.wanted_floor(at(entries, entries, 0), {C: LogIndex(70)}) == 70
+    assert kept.wanted_floor(at(entries, entries, 80), {}) == 80
+    for _ in range(2):
+        assert kept.wanted_floor(at(entries, entries, entries), {}) == entries
+    assert kept.wanted_floor(at(entries, entries, 0), {C: LogIndex(70)}) == entries

@@ -1,7 +1,7 @@
 """RegionHost adds to ReplicaHost what only data regions need: idle replicas hibernate, and regions are split, merged,
 moved and given other members. Group 0 is never idle, and it is neither split nor moved."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from random import Random
 from typing import Final
@@ -236,13 +236,16 @@ class RegionHost(ReplicaHost):
         leader = self.changes.moves.moving_leader
         if leader is not None and leader.state is State.STOPPED:
             self.hibernation.wake_others(leader)  # this worker's heartbeats would keep them from electing another one
-        self.hibernation.tick(self.effects, now_ms, ticks)
-        self.leader_eviction.lossy_network = self.hibernation.lossy_network
         super().tick(now_ms, ticks)
         self.changes.tick(now_ms)
         self._update_led()  # releases the stopped replicas
         self.write_timestamps.tick(self.effects, now_ms)
         self.issued.tick(self.effects, now_ms)
+
+    def _ticking(self, now_ms: int, ticks: int) -> Iterable[Replica]:
+        replicas = self.hibernation.tick(self.effects, now_ms, ticks)
+        self.leader_eviction.lossy_network = self.hibernation.lossy_network
+        return replicas
 
     # ---- one pass of the loop ----------------------------------------------------------------------------------------
 

@@ -259,13 +259,17 @@ class ReplicaHost:
             self._touched.update((id_, one) for id_, one in waiting.items() if self.replicas.get(id_) is one)
         self._slow_ticks = (self._slow_ticks + 1) % SLOW_ELECTION_FACTOR if self.meter.slow_syncs_us else 0
         self.ranking.tick()
-        for replica in self.awake.values():
+        for replica in self._ticking(now_ms, ticks):
             replica.tick(self.effects, now_ms, holds_election=self._slow_ticks > 0)
             self._touched[replica.region_id] = replica
         hangs = self.checkpoint.blocks_engine and self.meter.checkpoint_running_us >= HUNG_CHECKPOINT_US
         self.leader_eviction.tick(now_ms, ticks, log_full=self.log_full, stuck=self.checkpoint.is_stuck or hangs)
         self.snapshot_sender.tick(now_ms)
         self.snapshot_receiver.tick(now_ms)
+
+    def _ticking(self, now_ms: int, ticks: int) -> Iterable[Replica]:
+        """Choose the replicas that get this tick."""
+        return self.replicas.values()
 
     def report_unreachable(self, store_ids: Iterable[StoreId]) -> None:
         """Report stores to which messages were dropped. Leaders send only single probes to them until they respond."""

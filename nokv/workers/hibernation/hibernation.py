@@ -13,6 +13,10 @@ hibernate. A hibernating leader answers reads as long as group heartbeats renew 
 Commit indexes. While many regions are written, a leader may hibernate before its followers know that its last writes
 are committed. The next append tells them. Otherwise the leader wakes up after ANNOUNCE_TICKS, or when a follower reads.
 
+Steady leaders. While a region is written, its appends do the work of ticks: they carry the commit index, and their
+acknowledgements show that the followers are alive. So a worker with several written regions skips most ticks of a
+leader whose followers hibernate and keep up. Such a tick only sends the delayed entries.
+
 Waking up. After each pass, each replica that was visited gets ticks again if it needs them (`update`).
 
 - A follower wakes up and sends WAKE to its leader when it gets a message for the region, such as a vote request, from
@@ -75,6 +79,11 @@ write takes a fifth of the workers' time in `python -m ops.bench.many_regions`."
 MANY_REGIONS: Final = 32
 """Number of recently used replicas from which a worker postpones these announcements."""
 
+STEADY_TICKS: Final = 5
+"""A steady leader gets one in this many ticks, and is no longer steady after this many ticks without a write."""
+STEADY_REGIONS_MIN: Final = 4
+"""Number of awake replicas from which a worker skips ticks (`python -m ops.bench.scaling replicated`)."""
+
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""
 
@@ -107,6 +116,7 @@ class LedGroup:
     __slots__ = (
         "conf_ver",
         "hibernating",
+        "last_index",
         "next_request_at",
         "notified_absent",
         "others",
@@ -115,6 +125,7 @@ class LedGroup:
         "term",
         "ticked_at",
         "wake_at",
+        "written_at",
     )
 
     def __init__(self, replica: Replica) -> None:
@@ -133,6 +144,10 @@ class LedGroup:
         self.requested_commit = NO_INDEX
         self.ticked_at = NO_INDEX
         """Applied index at the last tick. A tick must follow each change, because ticks truncate the log."""
+        self.last_index = NO_INDEX
+        """The end of the log at the worker's last tick."""
+        self.written_at = 0
+        """The last tick at which the log had grown."""
         self.notified_absent: Final[set[PeerId]] = set()
         self.wake_at = 0
         """After the leader has stepped down: tick at which it sends the next WAKE to its former followers."""
@@ -143,7 +158,7 @@ class LedGroup:
 
 
 def has_work(replica: Replica) -> bool:
-    """Whether a follower needs ticks, for a deadline or because something is in progress. It has no writes."""
+    """Whether a replica needs ticks apart from writes, for a deadline or because something is in progress."""
     return bool(replica.reads) or replica.state is not State.RUNNING or replica.activity is Activity.NEW
 
 
@@ -465,9 +480,9 @@ class Hibernation:
             return 1
         return min(self._idle_ticks_max, self._heartbeats.idle_ticks)
 
-    def tick(self, effects: Effects, now_ms: int, ticks: int) -> None:
-        """Wake replicas that rely on silent workers, and let idle replicas hibernate. Called before awake replicas get
-        their ticks."""
+    def tick(self, effects: Effects, now_ms: int, ticks: int) -> list[Replica]:
+        """Wake replicas that rely on silent workers, and let idle replicas hibernate. Returns the replicas that get
+        this tick."""
         self._ticks += ticks
         self._now_ms = now_ms
         for remote in self._heartbeats.tick(ticks, now_ms):
@@ -479,34 +494,65 @@ class Hibernation:
             del self._announce_at[region_id]
             self._wake(self._replicas[region_id])
         are_many = len(self.awake) + len(self._announce_at) >= MANY_REGIONS
-        for region_id, replica in list(self.awake.items()):
+        ticking = dict(self.awake)
+        for region_id, replica in list(ticking.items()):
             if replica.leads:
-                if self._config.hibernate_ticks:
-                    self._prepare_hibernation(replica, may_postpone=are_many and region_id not in due)
+                if not self._needs_tick(replica, may_postpone=are_many and region_id not in due):
+                    replica.sender.flush_entries(replica.region, replica.term, effects)
+                    del ticking[region_id]
             elif (followed := self._followed.get(replica.region_id)) is not None:
                 replica.node.resume(max(0, self._silent_ticks(followed) - 1))  # not counting the tick that follows
             elif not replica.leader and (group := self._groups.get(replica.region_id)) and self._ticks >= group.wake_at:
                 group.wake_at = self._ticks + self._config.election_ticks
                 self.wake_others(replica)
         self._heartbeats.schedule(self._stores, effects, now_ms, self.idle_ticks)
+        return list(ticking.values())
 
     def _other_stores(self) -> tuple[StoreId, ...]:
         stores = {other.store_id for peers in self._peers.values() for other in peers}
         return tuple(sorted(stores - {self._store_id}))
 
-    def _prepare_hibernation(self, replica: Replica, *, may_postpone: bool) -> None:
-        """Let the followers of a leader hibernate, and then the leader itself. Called in each tick of the leader."""
+    def _needs_tick(self, replica: Replica, *, may_postpone: bool) -> bool:
+        """Let an awake leader hibernate if it can. Returns whether the leader gets this tick."""
+        if not self._config.hibernate_ticks:
+            return True
         group = self._groups.get(replica.region_id)
         if group is None or not group.is_of(replica):
             group = self._groups[replica.region_id] = LedGroup(replica)
+        sent_index = group.last_index
+        group.last_index = replica.log.last_index()
+        if group.last_index != sent_index:
+            group.written_at = self._ticks
         if self._leader_can_hibernate(replica, group):
             self._hibernate(replica)
-            return
+            return False
         if may_postpone and self._is_settled(replica, group, replica.awaited_commit):
             self._announce_at.setdefault(replica.region_id, self._ticks + ANNOUNCE_TICKS)
             self._hibernate(replica)
-            return
+            return False
+        if not self._is_steady(replica, group, sent_index):
+            self._prepare_hibernation(replica, group)
+        elif (self._ticks + replica.region_id) % STEADY_TICKS:  # the regions take turns
+            return False
         group.ticked_at = replica.applied
+        return True
+
+    def _is_steady(self, replica: Replica, group: LedGroup, sent_index: LogIndex) -> bool:
+        """Whether a leader is being written, and nothing waits for its ticks. `sent_index`: the end of the log at the
+        worker's previous tick."""
+        return (
+            len(self.awake) >= STEADY_REGIONS_MIN
+            and self._ticks - group.written_at < STEADY_TICKS
+            and len(group.hibernating) == len(group.others)
+            and replica.awaited_commit <= group.ticked_at
+            and replica.applied >= sent_index
+            and min(replica.node.match_indexes().values(), default=NO_INDEX) >= sent_index
+            and replica.has_timestamp_floor
+            and not (has_work(replica) or replica.node.is_transferring)
+        )
+
+    def _prepare_hibernation(self, replica: Replica, group: LedGroup) -> None:
+        """Ask the followers of a leader to hibernate, if the next request is due."""
         if not replica.serves_reads:
             return
         settled = replica.applied == replica.log.last_index()

@@ -14,12 +14,15 @@ messages for which neither clients nor replicas wait are combined with later one
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import LogIndex, PeerId, StoreId, Term
 from nokv.proto.raft import Message, MessageType, encode_message
 from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.group_heartbeats import GroupMessage, GroupMessageKind
 from nokv.raft import RawNode
+from nokv.raft.storage import payload_bytes
 from nokv.workers.effects import Effects
 from nokv.workers.transport.large_frame import LargeFrame
 from nokv.workers.transport.store_ranking import StoreRanking
@@ -97,6 +100,11 @@ class RaftSender:
         for message in self.batcher.flush(term):
             self._send_to_store(message, region, effects)
 
+    def flush_entries(self, region: Region, term: Term, effects: Effects) -> None:
+        """Send the delayed entries, but no message that has only a commit index."""
+        for message in self.batcher.flush_entries(term):
+            self._send_to_store(message, region, effects)
+
     def tick(self, region: Region, term: Term, last_index: LogIndex, effects: Effects) -> None:
         """Send all delayed messages, and choose the followers whose appends may be delayed until the next tick."""
         self.flush(region, term, effects)
@@ -134,7 +142,8 @@ class AppendBatcher:
     in one message. A new commit index is sent together with the next entries.
 
     - Appends to the same replica are sent in order. Other messages may overtake appends.
-    - No message is delayed beyond the next tick.
+    - No entry is delayed beyond the next tick. A commit index waits for the next tick that the replica gets.
+    - Delayed appends are merged, so the follower stores, acknowledges and applies them in one step.
     - Entries are delayed only for followers that are not needed for a quorum, and only while the needed followers
       have all entries that are older than one tick. If a needed follower lacks older entries, all followers get all
       messages at once.
@@ -169,7 +178,7 @@ class AppendBatcher:
         held.append(message)
         delay = to in self._delayed and message.entries[-1].index >= last_index
         if not delay or len(held) > self._lazy_appends:
-            return held
+            return held if len(held) == 1 else merge_appends(held)
         self._appends[to] = held
         return ()
 
@@ -190,11 +199,19 @@ class AppendBatcher:
 
     def flush(self, term: Term) -> list[Message]:
         """Return all delayed messages of this term. Messages of older terms are obsolete."""
-        appends, self._appends = self._appends, {}
+        messages = self.flush_entries(term)
         commits, self._commits = self._commits, {}
-        held = [message for messages in appends.values() for message in messages]
-        held += commits.values()
-        return [message for message in held if message.term == term]
+        return messages + [message for message in commits.values() if message.term == term]
+
+    def flush_entries(self, term: Term) -> list[Message]:
+        """Like `flush`, but only for the followers with delayed entries."""
+        messages: list[Message] = []
+        for peer, held in self._appends.items():
+            if peer in self._commits:
+                held.append(self._commits.pop(peer))
+            messages += [message for message in merge_appends(held) if message.term == term]
+        self._appends.clear()
+        return messages
 
     def choose_delayed(
         self, voters: Sequence[PeerId], matches: Mapping[PeerId, LogIndex], last_index: LogIndex
@@ -220,6 +237,25 @@ class AppendBatcher:
 LARGE_BYTES: Final = 64 << 10
 """Minimum size of a large message. At 200 KiB/s, a message of this size takes a third of a second, which is an
 acceptable delay for heartbeats."""
+
+
+def merge_appends(appends: Sequence[Message]) -> list[Message]:
+    """Join appends to one follower that continue each other, as long as they stay below LARGE_BYTES."""
+    merged: list[Message] = []
+    size_bytes = 0
+    for append in appends:
+        added_bytes = payload_bytes(append.entries)
+        size_bytes += added_bytes
+        if merged and size_bytes < LARGE_BYTES and _continues(append, merged[-1]):
+            merged[-1] = replace(merged[-1], entries=merged[-1].entries + append.entries, commit=append.commit)
+        else:
+            merged.append(append)
+            size_bytes = added_bytes
+    return merged
+
+
+def _continues(append: Message, earlier: Message) -> bool:
+    return append.term == earlier.term and append.index == earlier.index + len(earlier.entries)
 
 
 class LargeAppends:

@@ -43,9 +43,8 @@ from nokv.workers.transport.store_ranking import StoreRanking
 
 READS_PASS_MS: Final = 20
 """Time for reads in one pass. The remaining reads wait for the next pass, so that heartbeats are sent in time."""
-DEFERRING_MAX: Final = 16
-"""Followers that may leave entries unapplied until the next tick. If more regions are written, each seldom gets a
-further entry in this time, and the later visit only adds work."""
+DEFERRING_MAX: Final = 64
+"""Followers that may leave entries unapplied until the next tick. The limit keeps the pass of that tick short."""
 
 SLOW_ELECTION_FACTOR: Final = 5
 """Elections may take this much longer while syncs take a second. Each vote needs two syncs in turn."""
@@ -224,7 +223,7 @@ class ReplicaHost:
     def _handle(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
         if frame.kind == Kind.RAFT:
             message = decode_message(frame.body)
-            if frame.request_id and replica.region.peer(message.sender) is None:
+            if frame.request_id and replica.machine.region.peer(message.sender) is None:
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
             if message.type is MessageType.APP_RESP:
                 self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)
@@ -323,11 +322,29 @@ class ReplicaHost:
         for replica in tuple(self._touched.values()):
             if replica.leads:
                 replica.propose(effects, now_ms)
-            if self._collect(replica, effects):
+            if replica.collect(effects):
                 logged = True
-                if not self._has_ticked and replica.only_replicates:
-                    del self._touched[replica.region_id]  # the sync, a follower or the next tick causes the visit
+                self._awaiting_sync[replica.region_id] = replica
+            if not self._has_ticked and self._postpone_visit(replica):
+                del self._touched[replica.region_id]
         return logged
+
+    def _postpone_visit(self, replica: Replica) -> bool:
+        """Decide whether a replica skips the second half of this pass. A sync, a message or a tick visits it later.
+
+        A follower whose acknowledgement waits for the disk applies entries after the sync. The acknowledgement comes
+        first because the leader's clients wait for it, whereas they do not wait for a follower to apply entries. A few
+        small entries may also wait for the next ones, at most until the next tick.
+        """
+        if not replica.only_replicates:
+            return False
+        if replica.leads or (not self._sync_ended and replica.pending_sync):
+            return True
+        has_room = len(self._awaiting_tick) < DEFERRING_MAX or replica.region_id in self._awaiting_tick
+        if has_room and replica.may_defer_apply():
+            self._awaiting_tick[replica.region_id] = replica
+            return True
+        return False
 
     @property
     def wants_apply(self) -> bool:
@@ -337,7 +354,7 @@ class ReplicaHost:
     @property
     def proposes_after_apply(self) -> bool:
         """Whether the second half of this pass is going to add entries to the log."""
-        return bool(self._touched) and any(one.proposes_after_apply for one in self._touched.values())
+        return any(map(Replica.proposes_after_apply, self._touched.values()))
 
     def apply(self, now_ms: int) -> bool:
         """Run the second half of a pass: apply committed entries and answer reads. Returns whether the log has new
@@ -355,15 +372,10 @@ class ReplicaHost:
         return self._apply(touched, now_ms)
 
     def _apply(self, touched: Mapping[RegionId, Replica], now_ms: int) -> bool:
-        """Apply entries and serve reads of these replicas.
-
-        A follower whose acknowledgement waits for the disk applies entries after the sync. The acknowledgement comes
-        first because the leader's clients wait for it, whereas they do not wait for a follower to apply entries. A
-        follower applies at once if it has stale reads, or more entries than one pass may apply. A few small
-        entries may also wait for the next ones, at most until the next tick.
-        """
-        effects, checkpoint = self.effects, self.checkpoint
-        sync_ended, has_ticked = self._sync_ended, self._has_ticked
+        """Apply entries and serve reads of these replicas."""
+        effects = self.effects
+        checkpoint = self.checkpoint
+        has_ticked = self._has_ticked
         self._sync_ended = self._has_ticked = False
         # A transaction that cannot be committed anyway may grow to the full size, so that deletes continue for longer.
         bytes_max = TRANSACTION_BYTES_MAX // (1 if checkpoint.lacks_space else checkpoint.divisor)
@@ -374,15 +386,9 @@ class ReplicaHost:
         for replica in touched.values():
             if self.replicas.get(replica.region_id) is not replica:
                 continue  # the replica has ended while it waited for a checkpoint
-            may_wait = not (replica.leads or has_ticked or replica.has_backlog or replica.reads.has_stale)
-            if may_wait and not sync_ended and replica.pending_sync:
-                continue
-            has_room = len(self._awaiting_tick) < DEFERRING_MAX or replica.region_id in self._awaiting_tick
-            if may_wait and has_room and replica.may_defer_apply():
-                self._awaiting_tick[replica.region_id] = replica
-                continue
             while not checkpoint.transaction_full and replica.apply(effects):
-                replica.propose(effects, now_ms)  # applying entries has made room for gathered writes
+                if replica.leads:
+                    replica.propose(effects, now_ms)  # applying entries has made room for gathered writes
                 logged |= self._collect(replica, effects)
                 self.meter.applied = True
                 if self._engine.dirty_bytes() >= bytes_max:

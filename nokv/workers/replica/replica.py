@@ -307,10 +307,13 @@ class Replica:
 
     @property
     def only_replicates(self) -> bool:
-        """Whether this replica is an awake leader that has neither entries to apply nor reads."""
-        return self.leads and self.activity is Activity.AWAKE and not (self._to_apply or self.reads)
+        """Whether no client waits for a visit of this replica, and its need for ticks is unchanged."""
+        if self.reads or self.has_backlog:
+            return False
+        if self.leads:
+            return not self._to_apply and self.activity is Activity.AWAKE
+        return self.state is State.RUNNING
 
-    @property
     def proposes_after_apply(self) -> bool:
         """Whether writes wait for an entry that this replica is about to apply."""
         return bool(self._to_apply) and self.proposals.has_gathered
@@ -661,7 +664,7 @@ class Replica:
     def propose(self, effects: Effects, now_ms: int) -> None:
         """Propose the gathered writes in as few entries as possible, until the pipeline is full."""
         proposals = self.proposals
-        if not len(proposals):
+        if self.leads and not proposals.has_gathered:
             return
         if not self.leads:
             self._answer_all(proposals.take_all(), self.not_leader(), effects)
@@ -707,11 +710,11 @@ class Replica:
 
     def may_defer_apply(self) -> bool:
         """Whether this follower can apply its committed entries later, together with the next ones: they are few writes
-        of clients, no read needs them, and the leader has already sent more."""
+        of clients, and the leader has already sent more."""
         if self.before_entry is not None:
             return False
         waiting = self._to_apply
-        if not waiting or self.reads or not waiting[-1].entries[-1].index == self.commit < self.log.last_index():
+        if not waiting or not waiting[-1].entries[-1].index == self.commit < self.log.last_index():
             return False
         size_bytes = 0
         for message in waiting:
@@ -842,7 +845,8 @@ class Replica:
         assert entry.index == self.applied + 1, f"entry {entry.index} follows {self.applied}"
         if self.before_entry is not None:
             self.before_entry()
-        if entry.type is not EntryType.NORMAL:
+        is_normal = entry.type is EntryType.NORMAL
+        if not is_normal:
             if not self._apply_members(entry):
                 return False
         elif entry.data:
@@ -854,7 +858,7 @@ class Replica:
                 self._apply_data(entry.data, entry.index, effects)
             except command.EntryError:
                 self.machine.refused += 1  # all replicas refuse the entry in the same way and continue
-        if entry.type is not EntryType.NORMAL or not entry.data or entry.data[0] != command.COMMANDS:
+        if not is_normal or not entry.data or entry.data[0] != command.COMMANDS:
             self.awaited_commit = max(self.awaited_commit, entry.index)
         if self.leads and entry.term != self.applied_term:
             self.note_status_change()  # the replica now counts as leader (region_reports.py)

@@ -231,8 +231,9 @@ class Raft:
     def applied_to(self, index: LogIndex, size_bytes: int) -> None:
         """Record that the owner has applied all entries up to `index`."""
         log = self.log
-        log.applied_to(max(index, log.applied), size_bytes)
-        membership.leave_joint_if_due(self)
+        log.applied_to(index if index > log.applied else log.applied, size_bytes)
+        if self.tracker.config.auto_leave:
+            membership.leave_joint_if_due(self)
 
     def snapshot_applied(self, index: LogIndex) -> None:
         """Record that the owner has stored and applied the snapshot that ends at `index`."""
@@ -251,7 +252,8 @@ def _applied(raft: Raft, message: Message) -> None:
     entries = message.entries
     if entries:
         raft.applied_to(entries[-1].index, entries_bytes(entries))
-        replication.release_uncommitted(raft, payload_bytes(entries))
+        if raft.role is Role.LEADER:
+            replication.release_uncommitted(raft, payload_bytes(entries))
 
 
 COMMON: Final[dict[MessageType, Handler]] = {

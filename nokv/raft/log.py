@@ -79,7 +79,8 @@ class Unstable:
         else:
             del self.entries[: index + 1 - self.offset]
             self.offset = index + 1
-            self.in_progress = max(self.in_progress, self.offset)
+            if self.in_progress < self.offset:
+                self.in_progress = self.offset
 
     def stable_snapshot_to(self, index: LogIndex) -> None:
         """Remove the unstable snapshot, because the storage has the snapshot that ends at `index`."""
@@ -174,8 +175,10 @@ class Log:
         still belong to the log.
         """
         unstable = self.unstable
-        if unstable.entries or unstable.snapshot is not None:
-            return LogIndex(unstable.offset + len(unstable.entries) - 1)
+        if unstable.entries:
+            return unstable.entries[-1].index
+        if unstable.snapshot is not None:
+            return LogIndex(unstable.offset - 1)
         return self._storage.last_index()
 
     def last_id(self) -> tuple[Term, LogIndex]:
@@ -220,6 +223,9 @@ class Log:
 
     def entries(self, lo: int, max_bytes: int) -> list[Entry]:
         """Entries from `lo` up to `max_bytes`, at least one if there is any. Raises Compacted."""
+        unstable = self.unstable
+        if lo >= unstable.offset and unstable.entries:
+            return limit_entries(unstable.entries[lo - unstable.offset :], max_bytes)
         last = self.last_index()
         return self.slice(lo, last + 1, max_bytes) if lo <= last else []
 
@@ -345,8 +351,9 @@ class Log:
         entries."""
         assert self.applied <= index <= self.committed
         self.applied = index
-        self.applying = max(self.applying, index)
-        self._applying_bytes = max(self._applying_bytes - size_bytes, 0)
+        if self.applying < index:
+            self.applying = index
+        self._applying_bytes = self._applying_bytes - size_bytes if self._applying_bytes > size_bytes else 0
         self._applying_paused = self._applying_bytes > 0 and self._applying_bytes >= self._max_applying_bytes
 
     def handed_out(self) -> tuple[int, bool, LogIndex, int, bool]:
@@ -364,7 +371,9 @@ class Log:
         lag. No entry is applied while a snapshot waits."""
         if self.unstable.snapshot is not None:
             return self.applying
-        return self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
+        if allow_unstable or self.committed < self.unstable.offset:
+            return self.committed
+        return self.unstable.offset - 1
 
     def describe(self) -> str:
         """The indexes, for logs."""

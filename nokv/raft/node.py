@@ -283,13 +283,14 @@ class RawNode:
                 )
             )
         if ready.committed_entries:
+            response = self._applied(ready.committed_entries)
             ready.messages.append(
                 Message(
                     type=MessageType.STORAGE_APPLY,
                     to=LOCAL_APPLY_THREAD,
                     sender=raft.id,
-                    entries=tuple(ready.committed_entries),
-                    responses=(self._applied(ready.committed_entries),),
+                    entries=response.entries,
+                    responses=(response,),
                 )
             )
 

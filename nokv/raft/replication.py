@@ -82,9 +82,8 @@ def _reserve_uncommitted(raft: "Raft", size_bytes: int) -> bool:
 def release_uncommitted(raft: "Raft", size_bytes: int) -> None:
     """Reduce the size of uncommitted entries after entries were applied. Entries of an earlier leader were never
     counted."""
-    if raft.role is Role.LEADER:
-        leader = raft.leading
-        leader.uncommitted_bytes = max(leader.uncommitted_bytes - size_bytes, 0)
+    leader = raft.leading
+    leader.uncommitted_bytes = max(leader.uncommitted_bytes - size_bytes, 0)
 
 
 # ---- the leader: sending ---------------------------------------------------------------------------------------------

@@ -102,7 +102,7 @@ class RaftLog:
             raise Compacted
         if not group.terms:
             raise Unavailable
-        assert lo <= hi <= group.last_index + 1
+        assert lo <= hi <= group.base_index + len(group.terms) + 1
         cached = group.cached.get
         if hi == lo + 1 and (entry := cached(lo)) is not None:
             return [entry]
@@ -136,20 +136,16 @@ class RaftLog:
 
         Entries at or below the base (the last compacted index) are skipped, because they are committed and compacted.
         """
-        group, add = self._group, self._wal.cache.add
-        cached = group.cached
-        skipped = group.base_index + 1 - entries[0].index if entries else 0
-        fresh = entries[skipped:] if skipped > 0 else entries
-        if not fresh:
-            return
-        first, last = fresh[0].index, group.last_index
-        assert first <= last + 1
-        if first <= last:
-            group.drop_from(first)
-        for index, entry in enumerate(fresh, first):
-            assert entry.index == index
+        group = self._group
+        for entry in entries:
+            at = entry.index - group.base_index - 1
+            if at < 0:
+                continue
+            if at != len(group.terms):
+                assert entry is entries[0] or not at, "the entries are not contiguous"
+                group.drop_from(entry.index)
             group.add(entry.term, self._append_record(RecordKind.ENTRY, self.region_id, encode_entry(entry)))
-            add(cached, entry)
+            self._wal.cache.add(group.cached, entry)
 
     def set_hard_state(self, state: HardState) -> None:
         """Save term, vote and commit. Writes no record if they are unchanged."""

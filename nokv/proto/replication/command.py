@@ -22,7 +22,9 @@ earlier process, for a current one. The markers are on disks and must not change
 
 from collections.abc import Iterator, Sequence
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from nokv.proto.frame import HEADER, HEADER_BYTES, Frame
 from nokv.proto.ids import Incarnation, LogIndex, Ts
@@ -38,7 +40,7 @@ ORIGIN_BYTES: Final = ORIGIN.size
 COMMAND_OVERHEAD_BYTES: Final = COMMIT_TS.size
 
 
-class Origin(NamedTuple):
+class Origin(msgspec.Struct, frozen=True, gc=False):
     """The proposer of an entry, and the epoch with which the entry was checked."""
 
     marker: int

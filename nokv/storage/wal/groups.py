@@ -14,7 +14,9 @@ but not after replay has finished.
 
 from array import array
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from nokv.proto.ids import LogIndex, RegionId, Term
 from nokv.proto.raft import ConfState, HardState
@@ -27,7 +29,7 @@ NO_HARD_STATE: Final = HardState()
 NO_CONF_STATE: Final = ConfState()
 
 
-class Place(NamedTuple):
+class Place(Struct, frozen=True, gc=False):
     """The position of a record."""
 
     segment: int
@@ -155,7 +157,9 @@ class GroupIndex:
         """Record that a live entry was copied. From now on the copy counts."""
         old = self.place(index)
         at = index - self.base_index - 1
-        self.segments[at], self.offsets[at], self.lengths[at] = place
+        self.segments[at] = place.segment
+        self.offsets[at] = place.offset
+        self.lengths[at] = place.length
         self._table.pin(self.region_id, place.segment, place.length)
         self._table.unpin(self.region_id, old.segment, old.length)
 

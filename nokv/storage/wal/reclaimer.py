@@ -104,7 +104,7 @@ class LogReclaimer:
                 if copy_bytes <= 0:
                     return
                 old = group.place(index)
-                payload = self._wal.payload(old, self._wal.read(*old), 0)
+                payload = self._wal.payload(old, self._wal.read(old.segment, old.offset, old.length), 0)
                 group.move(index, self._wal.append(RecordKind.MOVED, region_id, payload))
                 copy_bytes -= max(old.length, RECORD_COST_BYTES)
 

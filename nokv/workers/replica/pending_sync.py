@@ -68,19 +68,25 @@ class PendingSync:
             # So each committed change is directly followed by a hard state with its index as the commit index.
             below = LogIndex(entries[0].index - 1) if commits_new else commit
             log.set_hard_state(HardState(message.term, message.vote, below))
-        if entries:
-            begun = 0
-            for at, entry in enumerate(entries if commits_new else (), start=1):
-                if entry.type is not EntryType.NORMAL and entry.index <= commit:
-                    log.append(entries[begun:at])
-                    log.set_hard_state(HardState(message.term, message.vote, entry.index))
-                    begun = at
-            log.append(entries[begun:])
         if commits_new:
-            log.set_hard_state(HardState(message.term, message.vote, commit))
+            self._append_committed(message)
+        elif entries:
+            log.append(entries)
         for response in message.responses:
             (self._new if response.snapshot is None else self._after_restore).append(response)
         return urgent
+
+    def _append_committed(self, message: Message) -> None:
+        """Write entries of which some are already committed, and the commit index."""
+        log = self._log
+        begun = 0
+        for end, entry in enumerate(message.entries, start=1):
+            if entry.type is not EntryType.NORMAL and entry.index <= message.commit:
+                log.append(message.entries[begun:end])
+                log.set_hard_state(HardState(message.term, message.vote, entry.index))
+                begun = end
+        log.append(message.entries[begun:])
+        log.set_hard_state(HardState(message.term, message.vote, message.commit))
 
     def send_after_sync(self, message: Message) -> None:
         """Hold back a message until all records that were written so far are durable."""

@@ -294,7 +294,8 @@ class Proposals:
             batch.sort(key=_start_ts)
             if any(map(_refreshes, batch)):
                 self.note_read(self.max_known_ts)
-            floor, commands = self._max_read_ts, list[tuple[int, bytes]]()
+            floor = self._max_read_ts
+            commands: list[tuple[int, bytes]] = []
             taken: dict[bytes, bytes] = {}
             for write in tuple(batch):
                 if write.complete is not None:

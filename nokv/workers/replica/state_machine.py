@@ -204,7 +204,8 @@ class RegionStateMachine:
         if origin.marker != COMMANDS:
             raise EntryError(f"marker {origin.marker:#x} in the log of region {self.region.id}")
         stale |= self.frozen or self._findings.is_abandoned(origin)
-        self.issued_ts = max(self.issued_ts, origin.ts_limit)
+        if origin.ts_limit > self.issued_ts:
+            self.issued_ts = origin.ts_limit
         results: list[Result] = []
         for commit_ts, frame in commands_of(data):
             self.commands += 1

@@ -170,6 +170,7 @@ class RaftLog:
         site("log.compact")
         term = self.term(index)
         group.drop_to(index, term, self._append_record(RecordKind.COMPACTED, self.region_id, encode_base(index, term)))
+        self._wal.cache.compact(group.cached, index)
 
     def apply_snapshot(self, metadata: SnapshotMetadata) -> None:
         """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate unless the snapshot is newer than

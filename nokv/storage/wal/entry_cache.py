@@ -3,8 +3,10 @@ several times, and reading them from the file would cost a system call and a che
 cached: lagging followers need them only once, and they would displace new ones.
 
 The oldest entry of any group is removed first. `held_bytes` counts every entry that the cache keeps alive. An entry
-that its group has truncated or compacted stays in the cache until it is the oldest, but is never returned. Its index
-can become readable again only through an append, and the append replaces the cached entry.
+that its group has truncated stays in the cache until it is the oldest, but is never returned. Its index can become
+readable again only through an append, and the append replaces the cached entry.
+
+Compacted entries are released in batches. Otherwise the memory of a worker with few writes would grow for hours.
 """
 
 from collections import deque
@@ -23,11 +25,12 @@ CachedEntries = dict[LogIndex, Entry]
 class EntryCache:
     """A queue of (group's dict, entry), oldest first."""
 
-    __slots__ = ("_queue", "bytes_max", "held_bytes")
+    __slots__ = ("_compacted", "_queue", "bytes_max", "held_bytes")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max: Final = bytes_max
         self.held_bytes = 0
+        self._compacted = 0  # entries since the last batch
         self._queue: deque[tuple[CachedEntries, Entry]] = deque()
 
     def add(self, group: CachedEntries, entry: Entry) -> None:
@@ -40,3 +43,13 @@ class EntryCache:
             self.held_bytes -= len(oldest.data) + ENTRY_OBJECT_BYTES
             if owner.get(oldest.index) is oldest:
                 del owner[oldest.index]
+
+    def compact(self, group: CachedEntries, last: LogIndex) -> None:
+        """Remove a group's entries up to `last`."""
+        for index in [index for index in group if index <= last]:
+            del group[index]
+            self._compacted += 1
+        if self._compacted > len(self._queue) // 4:
+            self._compacted = 0
+            self._queue = deque((owner, entry) for owner, entry in self._queue if owner.get(entry.index) is entry)
+            self.held_bytes = sum(len(entry.data) + ENTRY_OBJECT_BYTES for _owner, entry in self._queue)

@@ -134,6 +134,19 @@ def test_a_record_longer_than_a_segment_gets_one_of_its_own(disk: Disk) -> None:
     assert RaftLog(small_wal(disk), region(1)).entries(LogIndex(1), LogIndex(5), NO_LIMIT) == added
 
 
+def test_the_cache_releases_compacted_entries_also_behind_those_of_an_idle_group() -> None:
+    wal = small_wal(MemoryDisk(), cache_bytes=10**9)
+    RaftLog(wal, region(1)).append([entry(1)])
+    log = RaftLog(wal, region(2))
+    sizes = []
+    for first in range(1, 1000, 10):
+        log.append(entries(first, first + 9, size=100))
+        log.compact(LogIndex(first))
+        sizes.append(wal.statistics().cached_bytes)
+    assert max(sizes) <= 1.5 * sizes[0]
+    assert [len(group.cached) for group in wal.groups.values()] == [1, 9]
+
+
 def test_the_cache_is_bounded_and_older_entries_can_be_read() -> None:
     wal = small_wal(MemoryDisk(), cache_bytes=10_000)
     logs = [RaftLog(wal, region(number)) for number in range(5)]

@@ -89,7 +89,7 @@ class ReplicaHost:
         """Whether a replica stops if its committed log differs from the leader's. The remedy needs SCRUB_FORMAT."""
         self.meter: Final = Meter()
         self.meter.set_slow_ms(config.log.slow_ms)
-        self.ranking: Final = StoreRanking(self.meter)
+        self.ranking: Final = StoreRanking(self.meter, StoreId(config.node.store_id))
         self.tracker: Final = ChangeTracker(self.replicas)
         self.checkpoint: Final = Checkpoint()
         self.pacer: Final = Pacer(clock_ms)

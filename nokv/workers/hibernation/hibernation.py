@@ -82,7 +82,7 @@ MANY_REGIONS: Final = 32
 STEADY_TICKS: Final = 5
 """A steady leader gets one in this many ticks, and is no longer steady after this many ticks without a write."""
 STEADY_REGIONS_MIN: Final = 4
-"""Number of awake replicas from which a worker skips ticks (`python -m ops.bench.scaling replicated`)."""
+"""Number of awake replicas from which a worker skips ticks (`python -m ops.bench.scaling.replicated`)."""
 
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""

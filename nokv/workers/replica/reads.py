@@ -103,6 +103,9 @@ class ReadQueue:
         self.has_stale = False
         """Whether a `StaleRead` may wait for its proof."""
 
+    def __bool__(self) -> bool:
+        return bool(self._waiting or self.unasked or self._asked)
+
     def __len__(self) -> int:
         return len(self._waiting) + len(self.unasked) + len(self._asked)
 

@@ -33,6 +33,7 @@ from nokv.raft import (
     LOCAL_APPLY_THREAD,
     ProposalDropped,
     RawNode,
+    Ready,
     Role,
     SnapshotTemporarilyUnavailable,
     StepError,
@@ -211,6 +212,7 @@ class Replica:
             partial(host.begin_snapshot, self),
             host.ranking,
             lazy_appends=config.raft.lazy_appends,
+            message_bytes_max=config.raft.max_message_bytes,
         )
         self._campaign_ticks = campaign_ticks
         self.timestamp_floor: Final = TimestampFloor(store_id, self.proposals, needed=machine.needs_timestamp_floor)
@@ -651,7 +653,7 @@ class Replica:
         due = self.pending_sync.synced(position)
         for message in due:
             if message.to != self.peer_id:
-                self._send(message, effects)
+                self.sender.send_now(message, self.machine.region, effects)
                 continue
             try:
                 self.node.step(message)
@@ -681,31 +683,34 @@ class Replica:
 
     def collect(self, effects: Effects) -> bool:
         """Process the output of the Raft node. Returns whether records or messages now wait for a sync."""
-        logged = False
-        node = self.node
-        while node.has_ready():
-            ready = node.ready()
-            hard_state = ready.hard_state
-            if ready.soft_state is not None or (hard_state is not None and hard_state.term != self.term):
-                self._update_status(effects)
-            elif hard_state is not None:
-                self.commit = hard_state.commit
-            for state in ready.read_states:
-                self.reads.confirm(state.context, state.index)
-            for message in ready.messages:
-                if message.to == LOCAL_APPEND_THREAD:
-                    logged |= self.pending_sync.append(message)
-                    if message.snapshot is not None:
-                        self._enter(State.RESTORING)
-                elif message.to == LOCAL_APPLY_THREAD:
-                    self._to_apply.append(message)
-                elif message.type is MessageType.VOTE:
-                    self.pending_sync.send_after_sync(message)
-                    logged = True
-                else:
-                    self._send(message, effects)
+        logged = self.node.has_ready() and self._handle_ready(self.node.ready(), effects)
         if self.sender.is_urgent:
             self.sender.flush(self.region, self.term, effects)
+        return logged
+
+    def _handle_ready(self, ready: Ready, effects: Effects) -> bool:
+        """This gives the node no further work, so one Ready is enough for each visit."""
+        hard_state = ready.hard_state
+        if ready.soft_state is not None or (hard_state is not None and hard_state.term != self.term):
+            self._update_status(effects)
+        elif hard_state is not None:
+            self.commit = hard_state.commit
+        for state in ready.read_states:
+            self.reads.confirm(state.context, state.index)
+        logged = False
+        last_index = self.log.last_index()
+        for message in ready.messages:
+            if message.to == LOCAL_APPEND_THREAD:
+                logged |= self.pending_sync.append(message)
+                if message.snapshot is not None:
+                    self._enter(State.RESTORING)
+            elif message.to == LOCAL_APPLY_THREAD:
+                self._to_apply.append(message)
+            elif message.type is MessageType.VOTE:
+                self.pending_sync.send_after_sync(message)
+                logged = True
+            else:
+                self.sender.send(message, self.machine.region, last_index, effects)
         return logged
 
     def may_defer_apply(self) -> bool:
@@ -796,9 +801,6 @@ class Replica:
             self.proposals.propose_compaction(floor)
 
     # ---- Raft output -------------------------------------------------------------------------------------------------
-
-    def _send(self, message: Message, effects: Effects) -> None:
-        self.sender.send(message, self.machine.region, self.log.last_index(), effects)
 
     def _update_status(self, effects: Effects | None = None) -> None:
         """Copy term, leader and role from Raft, and react if the leadership of this replica began or ended."""

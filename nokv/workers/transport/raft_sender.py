@@ -34,6 +34,10 @@ GROUP_MESSAGE_KINDS: Final = {
 """Messages that are sent within the group heartbeats (store_heartbeats.py), if the Effects object collects group
 messages."""
 
+LARGE_BYTES: Final = 64 << 10
+"""Minimum size of a large message. At 200 KiB/s, a message of this size takes a third of a second, which is an
+acceptable delay for heartbeats."""
+
 UNKNOWN_PEERS_MAX: Final = 64
 """Maximum number of replicas outside the applied membership whose stores are remembered (`remember_store`)."""
 
@@ -47,7 +51,7 @@ class RaftSender:
         node: Raft node of the replica. The Raft node is told if a snapshot cannot be sent.
         begin_snapshot: begins to send the snapshot of a Raft message, or returns False if it cannot now.
         ranking: the order in which the process prefers other stores.
-        lazy_appends: see AppendBatcher.
+        lazy_appends, message_bytes_max: see AppendBatcher.
     """
 
     def __init__(
@@ -59,11 +63,12 @@ class RaftSender:
         ranking: StoreRanking,
         *,
         lazy_appends: int,
+        message_bytes_max: int,
     ) -> None:
         self._store_id: Final = store_id
         self._node: Final = node
         self._ranking: Final = ranking
-        self.batcher: Final = AppendBatcher(own_id, lazy_appends=lazy_appends)
+        self.batcher: Final = AppendBatcher(own_id, lazy_appends=lazy_appends, message_bytes_max=message_bytes_max)
         self._large_appends: Final = LargeAppends(node.match_indexes)
         self._begin_snapshot: Final = begin_snapshot
         self.is_urgent = False
@@ -93,17 +98,17 @@ class RaftSender:
                 self._node.report_snapshot(message.to, ok=False)
             return
         for ready in self.batcher.add(message, last_index):
-            self._send_to_store(ready, region, effects)
+            self.send_now(ready, region, effects)
 
     def flush(self, region: Region, term: Term, effects: Effects) -> None:
         """Send all delayed messages."""
         for message in self.batcher.flush(term):
-            self._send_to_store(message, region, effects)
+            self.send_now(message, region, effects)
 
     def flush_entries(self, region: Region, term: Term, effects: Effects) -> None:
         """Send the delayed entries, but no message that has only a commit index."""
         for message in self.batcher.flush_entries(term):
-            self._send_to_store(message, region, effects)
+            self.send_now(message, region, effects)
 
     def tick(self, region: Region, term: Term, last_index: LogIndex, effects: Effects) -> None:
         """Send all delayed messages, and choose the followers whose appends may be delayed until the next tick."""
@@ -116,7 +121,8 @@ class RaftSender:
             voters = []
         self.batcher.choose_delayed(voters, matches, last_index)
 
-    def _send_to_store(self, message: Message, region: Region, effects: Effects) -> None:
+    def send_now(self, message: Message, region: Region, effects: Effects) -> None:
+        """Send a message past the delayed ones."""
         store_id = self.store_of(message.to, region)
         if store_id is None:
             return
@@ -153,12 +159,14 @@ class AppendBatcher:
         own_id: the replica that sends.
         lazy_appends: maximum number of delayed appends to one follower. With a further append, all delayed appends are
             sent. 0 disables delays.
+        message_bytes_max: merged appends stay below this size, and below LARGE_BYTES.
     """
 
-    def __init__(self, own_id: PeerId, *, lazy_appends: int) -> None:
+    def __init__(self, own_id: PeerId, *, lazy_appends: int, message_bytes_max: int = LARGE_BYTES) -> None:
         assert lazy_appends >= 0
         self._own_id: Final = own_id
         self._lazy_appends: Final = lazy_appends
+        self._merged_bytes_max: Final = min(message_bytes_max, LARGE_BYTES)
 
         self._delayed: frozenset[PeerId] = frozenset()
         self._last_index = LogIndex(0)
@@ -178,7 +186,7 @@ class AppendBatcher:
         held.append(message)
         delay = to in self._delayed and message.entries[-1].index >= last_index
         if not delay or len(held) > self._lazy_appends:
-            return held if len(held) == 1 else merge_appends(held)
+            return held if len(held) == 1 else merge_appends(held, self._merged_bytes_max)
         self._appends[to] = held
         return ()
 
@@ -209,7 +217,7 @@ class AppendBatcher:
         for peer, held in self._appends.items():
             if peer in self._commits:
                 held.append(self._commits.pop(peer))
-            messages += [message for message in merge_appends(held) if message.term == term]
+            messages += [message for message in merge_appends(held, self._merged_bytes_max) if message.term == term]
         self._appends.clear()
         return messages
 
@@ -234,19 +242,14 @@ class AppendBatcher:
         self._delayed = frozenset(others) - frozenset(healthy[:needed]) if len(healthy) >= needed else frozenset()
 
 
-LARGE_BYTES: Final = 64 << 10
-"""Minimum size of a large message. At 200 KiB/s, a message of this size takes a third of a second, which is an
-acceptable delay for heartbeats."""
-
-
-def merge_appends(appends: Sequence[Message]) -> list[Message]:
-    """Join appends to one follower that continue each other, as long as they stay below LARGE_BYTES."""
+def merge_appends(appends: Sequence[Message], bytes_max: int) -> list[Message]:
+    """Join appends to one follower that continue each other, as long as they stay below `bytes_max`."""
     merged: list[Message] = []
     size_bytes = 0
     for append in appends:
         added_bytes = payload_bytes(append.entries)
         size_bytes += added_bytes
-        if merged and size_bytes < LARGE_BYTES and _continues(append, merged[-1]):
+        if merged and size_bytes < bytes_max and _continues(append, merged[-1]):
             merged[-1] = replace(merged[-1], entries=merged[-1].entries + append.entries, commit=append.commit)
         else:
             merged.append(append)

@@ -4,13 +4,14 @@ disks. Leaders send entries at once to the first stores of this order, so that a
 - All regions of a process share one order, so their entries share messages and syncs.
 - At most one append to each store is timed in a tick, from when it is sent. So delayed followers are measured too, and
   the cost does not depend on the number of regions.
+- At first each store prefers the stores with the next ids. A preferred store has more work, so they all share it.
 - A store loses its place only to a store that is clearly faster.
 """
 
 from collections import deque
 from typing import Final, NamedTuple
 
-from nokv.proto.ids import LogIndex, RegionId, StoreId
+from nokv.proto.ids import U64_MAX, LogIndex, RegionId, StoreId
 from nokv.proto.raft import Message
 from nokv.proto.region import Peer
 from nokv.workers.metrics.meter import Meter
@@ -57,8 +58,9 @@ class RoundTrips:
 class StoreRanking:
     """The order of stores for all leaders of a process. `meter` has the time of the current pass."""
 
-    def __init__(self, meter: Meter) -> None:
+    def __init__(self, meter: Meter, own: StoreId) -> None:
         self._meter: Final = meter
+        self._own: Final = own
         self._round_trips: Final[dict[StoreId, RoundTrips]] = {}
         self._ranks: dict[StoreId, int] = {}
 
@@ -66,8 +68,11 @@ class StoreRanking:
         """The stores for which no further append is timed now. None: the append was acknowledged in this tick."""
 
     def rank(self, peer: Peer) -> int:
-        """The sort key of a replica. Stores that were never timed come last, in the order of their ids."""
-        return self._ranks.get(peer.store_id, len(self._ranks) + peer.store_id)
+        """The sort key of a replica. Stores that were never timed come last."""
+        return self._ranks.get(peer.store_id, len(self._ranks) + self._place_in_ring(peer.store_id))
+
+    def _place_in_ring(self, store_id: StoreId) -> int:
+        return (store_id - self._own) % U64_MAX
 
     def sent(self, store_id: StoreId, region_id: RegionId, append: Message) -> None:
         """Time an append with entries. REQUIRES: the store is not in `timed`."""
@@ -99,7 +104,7 @@ class StoreRanking:
     def _reorder(self) -> None:
         """Give each place to the first remaining store that is not clearly slower than the fastest remaining store."""
         trips = self._round_trips
-        remaining = [*self._ranks, *sorted(trips.keys() - self._ranks.keys())]
+        remaining = [*self._ranks, *sorted(trips.keys() - self._ranks.keys(), key=self._place_in_ring)]
         by_speed = sorted(remaining, key=lambda store_id: trips[store_id].usual_us)
         self._ranks = {}
         while remaining:

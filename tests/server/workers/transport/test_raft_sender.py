@@ -1,9 +1,11 @@
 """Which Raft appends are sent at once, which ones are delayed, and which ones use the connection for large messages."""
 
+import pytest
+
 from nokv.proto.ids import LogIndex, PeerId, Term
 from nokv.proto.raft import Entry, EntryType, Message, MessageType
 from nokv.workers.transport.large_frame import LargeFrame
-from nokv.workers.transport.raft_sender import LARGE_BYTES, AppendBatcher, LargeAppends
+from nokv.workers.transport.raft_sender import LARGE_BYTES, AppendBatcher, LargeAppends, merge_appends
 
 OWN, NEEDED, DELAYED = PeerId(1), PeerId(2), PeerId(3)
 VOTERS = [OWN, NEEDED, DELAYED]
@@ -68,6 +70,27 @@ def test_a_commit_index_alone_waits_for_entries_or_the_tick() -> None:
     assert batcher.add(commit(NEEDED), LogIndex(10)) == ()
     assert indexes(batcher.add(append(NEEDED, 11), LogIndex(11))) == [11]
     assert batcher.flush(Term(1)) == [], "the commit index must not be sent alone after the entries have contained it"
+
+
+def following(index: int, data: bytes = b"x", term: int = 1) -> Message:
+    """The append of entry `index`, after the entry before it was committed."""
+    entries = (Entry(term, index, data=data),)
+    return Message(MessageType.APP, DELAYED, OWN, term, log_term=1, index=index - 1, entries=entries, commit=index - 1)
+
+
+def test_delayed_entries_and_their_commit_index_become_one_message() -> None:
+    batcher = batcher_of_leader()
+    notice = Message(MessageType.APP, DELAYED, OWN, Term(1), log_term=1, index=12, commit=12)
+    for message in (following(11), following(12), notice, commit(NEEDED)):
+        assert batcher.add(message, LogIndex(11)) == ()
+    (merged,) = batcher.flush_entries(Term(1))
+    assert (merged.index, [entry.index for entry in merged.entries], merged.commit) == (10, [11, 12], 12)
+    assert batcher.flush(Term(1)) == [commit(NEEDED)]
+
+
+@pytest.mark.parametrize("second", [following(13), following(11), following(12, term=2), following(12, bytes(99))])
+def test_appends_stay_apart_after_a_gap_in_another_term_or_above_the_limit(second: Message) -> None:
+    assert merge_appends([following(11), second], 100) == [following(11), second]
 
 
 def test_a_lagging_follower_is_not_delayed() -> None:

@@ -73,7 +73,7 @@ def preferred_after_tick(ranking: StoreRanking, meter: Meter, round_trips_us: di
 @pytest.mark.parametrize("sync_us", [300, 20_000])
 def test_an_equal_store_does_not_replace_the_preferred_one_that_waits_for_earlier_syncs(sync_us: int) -> None:
     meter = Meter()
-    ranking = StoreRanking(meter)
+    ranking = StoreRanking(meter, StoreId(1))
     rng = Random(1)
     for tick in range(2000):
         preferred_us = sync_us if tick % 10 == 0 else rng.randint(sync_us, 2 * sync_us)
@@ -83,6 +83,6 @@ def test_an_equal_store_does_not_replace_the_preferred_one_that_waits_for_earlie
 
 def test_a_store_that_does_not_answer_loses_its_place() -> None:
     meter = Meter()
-    ranking = StoreRanking(meter)
+    ranking = StoreRanking(meter, StoreId(1))
     preferred = [preferred_after_tick(ranking, meter, {2: UNANSWERED_US, 3: 30_000}) for _ in range(SAMPLES_MAX)]
     assert (preferred[0], preferred[-1]) == (2, 3)

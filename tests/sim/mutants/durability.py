@@ -50,7 +50,7 @@ def votes_asked_for_too_early() -> Patches:
         logged, held = collect(self, effects), self.pending_sync._new
         for request in [message for message in held if message.type is MessageType.VOTE]:
             held.remove(request)
-            self._send(request, effects)
+            self.sender.send_now(request, self.region, effects)
         return logged
 
     return [patch.object(Replica, "collect", patched)]

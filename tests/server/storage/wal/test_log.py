@@ -5,6 +5,7 @@ import threading
 from pathlib import Path
 
 import pytest
+from msgspec.structs import astuple
 
 from nokv.proto.ids import LogIndex, RegionId
 from nokv.raft.storage import entries_bytes
@@ -192,7 +193,7 @@ def test_a_damaged_entry_is_never_returned(disk: Disk) -> None:
     save(wal)
     group = wal.groups[region(1)]
     place = group.place(LogIndex(2))
-    data = wal.read(*place)
+    data = wal.read(*astuple(place))
     for at in (0, 4, 24, 30, place.length - 1):
         flipped = bytearray(data)
         flipped[at] ^= 1
@@ -201,7 +202,7 @@ def test_a_damaged_entry_is_never_returned(disk: Disk) -> None:
     with pytest.raises(StorageError):
         wal.payload(place, data[:-1], 0)
     with pytest.raises(StorageError):
-        wal.payload(group.place(LogIndex(1)), wal.read(*group.place(LogIndex(1))) + data, place.length + 1)
+        wal.payload(group.place(LogIndex(1)), wal.read(*astuple(group.place(LogIndex(1)))) + data, place.length + 1)
 
 
 def test_a_log_that_ends_below_the_applied_index_is_refused(disk: Disk) -> None:

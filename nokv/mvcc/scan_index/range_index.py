@@ -99,7 +99,7 @@ class RangeIndex:
         self._pending: list[bytes] = []
         """Keys that were deleted or got a value that expires, and are not yet processed."""
         self._now = NO_TS
-        """The latest timestamp that the index has seen in a commit or a scan. Only speed depends on it."""
+        """The present time, as far as the latest commits and scans show it. Only speed depends on it."""
         self._isolated = 0
         self._stored = False
         """Whether the open transaction contains an index."""
@@ -153,6 +153,7 @@ class RangeIndex:
         if is_lock(raw):
             return  # a LOCK changes no value
         key = stored[:-TS_BYTES]
+        self._now = decode_ts(stored)  # also if it is lower: a scan may have read far in the future
         if not is_deletion(raw) and (found := self.ranges.covering(key)) is not None:
             self._add_expiring(found, stored)
         else:
@@ -220,7 +221,7 @@ class RangeIndex:
         But a range that is already empty is split. So is a full range, because new values could otherwise postpone its
         `since` for ever."""
         key = stored[:-TS_BYTES]
-        if found.keys < self.limits.range_keys_max and found.since > decode_ts(stored):
+        if found.keys < self.limits.range_keys_max and found.since > self._now:
             self._update_range(found, key, new=self._is_new(key))
         elif self._engine.seek_key(_WRITE, key) == stored:
             self._remove_key(found, key)

@@ -229,6 +229,7 @@ def test_a_scan_of_keys_that_come_and_go_does_not_get_slower(lives: tuple[int, .
     rng = Random(1)
     engine = CountingEngine()
     store = Store(IndexLimits(), engine)
+    store.index.learn(encode_key(key_of(0)), ms(10**9))  # a scan in the future has no lasting effect
     alive: list[int] = []
     costs = []
     for turn, number in enumerate(order_of(way)[:1000]):

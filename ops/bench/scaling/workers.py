@@ -36,15 +36,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, count, cycle, islice
 from multiprocessing.synchronize import Event
-from pathlib import Path
 from random import Random
 from statistics import mean, median
 from typing import Any, Final, NamedTuple
 
-import psutil
-
 import nokv
 from nokv.config import ScheduleSection
+from nokv.node import cgroups
 from nokv.testing.cluster import LocalCluster
 from ops.bench.comparison.cpu_time import cpu_seconds
 
@@ -207,10 +205,14 @@ def _client(
 @contextmanager
 def limited(pid: int, share: float) -> Iterator[None]:
     """Limit a process to a share of a core during the block."""
-    root, quota_us = Path("/sys/fs/cgroup"), round(share * PERIOD_US)
+    quota_us = round(share * PERIOD_US)
+    groups = list(cgroups.directories(cgroups.PROC_SELF, "cpu"))
+    of_version_1 = [one for one in groups if (one / "cpu.cfs_quota_us").exists()]
+    # In version 2, only the top group can have both processes and limited children.
+    root = of_version_1[0] if of_version_1 else groups[-1]
     limits: dict[str, object] = {"cpu.max": f"{quota_us} {PERIOD_US}"}
-    if (root / "cpu").is_dir():  # version 1 of control groups
-        root, limits = root / "cpu", {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
+    if of_version_1:
+        limits = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
     group = root / f"nokv-bench-{pid}"
     group.mkdir()
     try:
@@ -239,16 +241,27 @@ def under_load(
 ) -> Iterator[Callable[[float], Period]]:
     """Saturate a new node. Yields a function that measures for some seconds. `share` 1: the workers are not limited."""
     settings = {"schedule.worker_busy_min": ScheduleSection().worker_busy_min * share} if automatic else {}
-    spawn = multiprocessing.get_context("spawn")
-    calls, stop = spawn.RawArray("q", PROCESSES), spawn.Event()
-    with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(1, workers, regions=1, settings=settings, fixed_layout=False))
+    with LocalCluster(1, workers, regions=1, settings=settings, fixed_layout=False) as cluster:
         asyncio.run(prepare(cluster.url, load, 1 if automatic else workers))
         time.sleep(PAUSE_S * automatic)
-        pids = [worker.pid for worker in cluster.status(cluster.nodes[0]).node.workers]
-        node = psutil.Process(psutil.Process(pids[0]).ppid())
-        routers = [one.pid for one in node.children() if " router" in " ".join(one.cmdline())]
-        tasks = (OWN_CLIENTS_PER_WORKER if own_clients else CALLS_PER_WORKER) * workers // PROCESSES
+        in_flight = (OWN_CLIENTS_PER_WORKER if own_clients else CALLS_PER_WORKER) * workers
+        with saturated(cluster, load, share, in_flight, own_clients=own_clients) as measure:
+            yield measure
+
+
+@contextmanager
+def saturated(
+    cluster: LocalCluster, load: str, share: float, in_flight: int, *, own_clients: bool = False
+) -> Iterator[Callable[[float], Period]]:
+    """Limit the workers of a prepared cluster, and keep calls in flight. Yields the same as `under_load`."""
+    spawn = multiprocessing.get_context("spawn")
+    calls = spawn.RawArray("q", PROCESSES)
+    stop = spawn.Event()
+    with ExitStack() as stack:
+        pids = [worker.pid for node in cluster.nodes for worker in cluster.status(node).node.workers]
+        processes = [one for node in cluster.nodes for one in node.processes()]
+        routers = [one.pid for one in processes if " router" in " ".join(one.cmdline())]
+        tasks = in_flight // PROCESSES
         shape = tasks, tasks if own_clients else 1
         clients = [
             spawn.Process(target=_client, args=(cluster.url, load, process, *shape, calls, stop), daemon=True)

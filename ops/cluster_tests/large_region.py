@@ -5,13 +5,13 @@ an operator, with their default timeouts:
 
     copy       a fourth node joins, and takes the place of a follower
     move       the leader's replica moves to the other worker
-    scrub      all files are checked, and the replicas are compared
     backup     all keys are saved
+    scrub      all files are checked, and the replicas are compared
     split      `schedule.split_by_size` is switched on, and divides the region
 
 The run passes if each step ends, the first snapshot suffices, no call fails and no write is lost. It needs free disk
 space of about ten times the region's size. `--set raft.snapshot_bytes_per_s=1M` lets a small region take as long to
-copy as a large one.
+copy as a large one. The scrub takes longest, and is shorter with a larger --value-bytes.
 """
 
 import subprocess
@@ -159,7 +159,7 @@ def run(options: Options, *, log: Log) -> Report:
         operator = Operator(cluster)
         with SteadyLoad(cluster.url, keys, options.rate, CALL_TIMEOUT_S) as load:
             load.collect()  # waits until the load runs
-            acts = (operator.copy, operator.move, operator.scrub, operator.backup, operator.split)
+            acts = (operator.copy, operator.move, operator.backup, operator.scrub, operator.split)
             steps = {act.__name__: measure(act, cluster, load, log) for act in acts}
             lost = load.finish() + wrong_in_sample(db, keys)
         snapshots = sum(worker.stats.snapshots_taken for worker in cluster.status(cluster.nodes[-1]).node.workers)

@@ -16,7 +16,7 @@ no more data is written until such a checkpoint has begun. While the node serves
 most DISK_SHARE of the time: a slow or contended disk slows the copy down.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from nokv.config import MIB
@@ -39,6 +39,11 @@ DISK_SHARE: Final = 0.5
 """Share of the time in which checkpoints with copied data may run while the node serves requests."""
 PAUSE_MS_MAX: Final = 250
 """Longest pause. A step that the machine has held up must not make the other end of a copy repeat its messages."""
+RUN_RECORDS_MIN: Final = 8
+RUN_RECORDS_MAX: Final = 128
+"""Records that are deleted without a look at the clock. Each may be a large value that is not in memory."""
+DELETION_MS_MAX: Final = 5
+"""A step begins no further run of deletions after this time."""
 
 UNSAVED_BYTES_SERVING: Final = MIB
 """Copied data that begins a checkpoint in a worker that serves requests. Writing it blocks the engine for 1 to 2 ms."""
@@ -162,6 +167,16 @@ class Pace:
     def begin_step(self) -> None:
         """Begin to measure a step."""
         self._began_ms = self._pacer.clock_ms()
+
+    def runs(self, records: int) -> Iterator[int]:
+        """Divide the deletions of the current step into growing runs, which end early if the step takes long."""
+        size = RUN_RECORDS_MIN
+        while records > 0:
+            yield min(size, records)
+            if self._pacer.clock_ms() - self._began_ms >= DELETION_MS_MAX:
+                return
+            records -= size
+            size = min(2 * size, RUN_RECORDS_MAX)
 
     def earned_ms(self, now_ms: int) -> float:
         """The share of the time that requests have taken since the last step. After a long pass, it suffices for

@@ -345,7 +345,7 @@ class SnapshotReceiver(Job):
 
     def _clear_for_chunks(self, snapshot: IncomingSnapshot) -> bool:
         """Before the first chunk for a replica without a state, delete what failed transfers have left in its range, so
-        that the chunks are installed at once. Returns whether records were deleted.
+        that the chunks are installed at once. Returns whether records may be left.
 
         A snapshot that exceeds the replica's range or ends other replicas is staged, because nothing would delete its
         records after a failure. The manifest reads the records of group 0 at any time.
@@ -357,7 +357,8 @@ class SnapshotReceiver(Job):
         exceeds = new.start < own.start or (own.end and (not new.end or new.end > own.end))
         if exceeds or any(region_id in self._replicas for region_id in absorbed_of(staged.head)):
             return False
-        if clear_extent(self._engine, extent_of(own), DELETED_RECORDS_MAX):
+        extent = extent_of(own)
+        if all(clear_extent(self._engine, extent, records) for records in self._pace.runs(DELETED_RECORDS_MAX)):
             return True
         snapshot.staged = msgspec.structs.replace(staged, cleared=True)
         return False
@@ -416,7 +417,11 @@ class SnapshotReceiver(Job):
             installer = SnapshotInstaller(self._engine, replica.region_id, snapshot.staged, replica.region)
             snapshot.installer = installer
             self._end_absorbed(snapshot, installer)
-        finished = installer.step(DELETED_RECORDS_MAX)
+        finished = False
+        for records in self._pace.runs(DELETED_RECORDS_MAX):
+            finished = installer.step(records)
+            if finished or installer.step_bytes:
+                break
         self.rate_limit.charge(installer.step_bytes, now_ms)
         self._pacer.wrote(installer.step_bytes)
         if finished:

@@ -88,3 +88,14 @@ def test_a_slow_disk_slows_the_copy_down(requests: int, limit_bytes: int, pause_
     machine.now_ms += 40
     pacer.checkpoint_ended()
     assert (pacer.may_write, max(0, pacer.checkpoint_due_ms - machine.now_ms)) == (False, pause_ms)
+
+
+@pytest.mark.parametrize(("record_us", "deleted"), [(1, 1000), (100, 56), (2000, 8)])
+def test_a_step_deletes_fewer_records_if_they_are_slow_to_read(record_us: int, deleted: int) -> None:
+    runs: list[int] = []
+    pacer = Pacer(lambda: sum(runs) * record_us // 1000)
+    pace = Pace(pacer, pacer.copy_share)
+    pace.begin_step()
+    for records in pace.runs(1000):
+        runs.append(records)  # noqa: PERF402 - each run advances the clock
+    assert sum(runs) == deleted

@@ -528,15 +528,21 @@ class WorkerMoves(Job):
         return pacer.move_target_share() if awaited else pacer.copy_share()
 
     def _delete_data(self) -> None:
-        """Delete as many records as one pass may delete. A deletion that only waits for its log does not use up the
-        limit."""
-        records = DELETED_RECORDS_MAX
+        """Delete as many records as one pass may delete."""
+        for records in self._delete_pace.runs(DELETED_RECORDS_MAX):
+            if not self._delete_run(records):
+                return
+
+    def _delete_run(self, records: int) -> bool:
+        """Delete up to `records` records, and return whether there were as many. A deletion that only waits for its log
+        does not use up the limit."""
         for region_id, deletion in tuple(self._deletions.items()):
             if deletion.data.step(records, log_deleted=deletion.log_position <= self._host.durable_position):
                 del self._deletions[region_id]
             elif deletion.data.step_records == records:
-                return
+                return True
             records -= deletion.data.step_records
+        return False
 
     # ---- output ----------------------------------------------------------------------------------------------------
 

@@ -440,3 +440,14 @@ async def test_an_idle_worker_ends_at_its_timeout_or_deadline() -> None:
         with pytest.raises(nokv.TimeoutError, match="deadline"), nokv.deadline(1):
             await queue.get()
         assert now() == pytest.approx(5, abs=0.01)
+
+
+@virtual
+async def test_the_first_call_of_a_client_joins_the_line_without_a_read() -> None:
+    store = Store()
+    async with ClusterLikeClient(store) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int())
+        [wait] = await start_in_order([queue.get()])
+        await queue.put(1)
+        assert (await wait).value == 1
+        assert store.requests.keys().isdisjoint({Kind.KV_SCAN, Kind.KV_LOOKUP})

@@ -91,14 +91,17 @@ class NextJobs(Generic[V]):
             return None
         since = self.db.expiry_clock().now()
         reply = None
-        if may_wait and self._leader_serves_line and not self.hints.listed:
+        has_line = self._leader_serves_line
+        if may_wait and has_line and not self.hints.listed:
             reply = self._claim_or_join()
         if reply is None:
             if self.hints.was_empty:
                 return None
             if not self.hints.listed:
                 reply = self._claim_first()
-            if reply is None or reply.claimed == ():
+            if reply is not None and reply.claimed == () and may_wait and self._leader_serves_line and not has_line:
+                reply = self._claim_or_join()  # the client has connected meanwhile, and learned the data format
+            if reply is None or (reply.claimed == () and not reply.ticket):
                 reply = self._claim_listed()
         if reply is not None and reply.ticket:
             self.was_empty = True

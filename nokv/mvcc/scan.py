@@ -177,7 +177,7 @@ class Skips:
         if self.dead >= index.limits.run_keys_min:
             index.close_gap(encoded if reverse else self._position)
             self.explored += index.learn(encoded, self._empty_since)
-        skip = index.ranges.skip_down if reverse else index.ranges.skip_up
+        skip = index.skip_down if reverse else index.skip_up
         found = skip(encoded, self._empty_since)
         self._position = found or encoded
         return found

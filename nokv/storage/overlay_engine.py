@@ -79,6 +79,10 @@ class OverlayEngine(MemoryEngine):
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
         """Ignore the watcher."""
 
+    def added_keys(self, cf: ColumnFamily) -> list[bytes]:
+        """The keys of the records that were written on top of the base."""
+        return list(self.tables[cf])
+
     def _hide(self, cf: ColumnFamily, start: bytes, end: bytes) -> None:
         ranges = self._hidden_ranges[cf]
         touched = [(low, high) for low, high in ranges if low <= end and start <= high]

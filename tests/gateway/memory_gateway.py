@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 
+from nokv import AsyncClient
 from nokv.client.hooks import Hooks
 from nokv.config import RedisSection
 from nokv.gateway.call import Identity
@@ -24,10 +25,11 @@ from tests.client.fakes.full_store import FullStore
 class MemoryGateway:
     """Commands on a store whose clock stands still. Calls use one connection."""
 
-    def __init__(self, *hooks: Hooks, regions: int = 3) -> None:
+    def __init__(self, *hooks: Hooks, regions: int = 3, db: AsyncClient | None = None) -> None:
+        """`db`: a client of another store."""
         self.clock = ManualClock()
         self.store = FullStore(regions=regions, clock=self.clock)
-        self.db = AsyncMemoryClient(self.store, hooks=hooks)
+        self.db = db or AsyncMemoryClient(self.store, hooks=hooks)
         self.metrics = GatewayMetrics()
         self.sessions: dict[int, Session] = {}
         self.commands = self.other_gateway()

@@ -25,8 +25,9 @@ Invariant: every range is correct (see empty_ranges.py) after every single write
 installed or a replica is deleted.
 """
 
-from bisect import bisect_left
-from collections.abc import Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from nokv.mvcc.key_state import newest_version
@@ -91,7 +92,7 @@ def index_of(engine: Engine) -> "RangeIndex":
 class RangeIndex:
     """The empty ranges of one engine. The engine reports every change of a commit record to this object."""
 
-    __slots__ = ("_engine", "_isolated", "_now", "_pending", "_stored", "limits", "ranges")
+    __slots__ = ("_engine", "_isolated", "_now", "_pending", "_stops", "_stored", "limits", "ranges")
 
     def __init__(self, engine: Engine, limits: IndexLimits = INDEX_LIMITS) -> None:
         self._engine: Final = engine
@@ -100,6 +101,8 @@ class RangeIndex:
         """Keys that were deleted or got a value that expires, and are not yet processed."""
         self._now = NO_TS
         """The present time, as far as the latest commits and scans show it. Only speed depends on it."""
+        self._stops: list[bytes] = []
+        """See `stopping_at`. The keys are sorted."""
         self._isolated = 0
         self._stored = False
         """Whether the open transaction contains an index."""
@@ -138,6 +141,29 @@ class RangeIndex:
         if ranges.pages or self._stored:
             self._stored = True
             engine.put(_META, EMPTY_RANGES_KEY, _STAMP % engine.transaction())
+
+    # ---- skipping ---------------------------------------------------------------------------------------------------
+
+    def skip_up(self, key: bytes, ts: Ts) -> bytes:
+        """As `EmptyRanges.skip_up`, but not beyond the next stop."""
+        found = self.ranges.skip_up(key, ts)
+        at = bisect_right(self._stops, key)
+        return min(found, self._stops[at]) if at < len(self._stops) else found
+
+    def skip_down(self, key: bytes, ts: Ts) -> bytes:
+        """As `EmptyRanges.skip_down`, but not beyond the next stop."""
+        found = self.ranges.skip_down(key, ts)
+        at = bisect_left(self._stops, key)
+        return max(found, after_versions(self._stops[at - 1])) if found and at else found
+
+    @contextmanager
+    def stopping_at(self, keys: Iterable[bytes]) -> Iterator[None]:
+        """Let no scan skip these encoded keys, so that the index serves a reader in which they have further commits."""
+        self._stops = sorted(keys)
+        try:
+            yield
+        finally:
+            self._stops = []
 
     # ---- updates ---------------------------------------------------------------------------------------------------
 

@@ -8,7 +8,8 @@ only in their state machines.
 - A refused command is a valid result. A StorageError is not, and stops the process.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final, Protocol, assert_never
 
 import msgspec
@@ -17,7 +18,7 @@ from nokv.mvcc.evaluate import evaluate, evaluate_read
 from nokv.mvcc.gc import read_gc_state, write_gc_state
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.lookup import Leaders, NewestValues, newest_lookup
-from nokv.mvcc.scan_index.range_index import RangeIndex, index_of
+from nokv.mvcc.scan_index.range_index import index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.watch.recent_changes import RecentChanges
 from nokv.proto.errors import (
@@ -61,8 +62,8 @@ from nokv.proto.replication.region_changes import (
 from nokv.region.merge import Merging, cancelled
 from nokv.region.split import FIRST_INDEX, FIRST_TERM, split, split_fault, with_fixed_start
 from nokv.runtime.fault_sites import site
-from nokv.storage.engine import CorruptionError, Engine, Reader
-from nokv.storage.keys import encode_bounds
+from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
+from nokv.storage.keys import TS_BYTES, encode_bounds
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.workers.damage.findings import Findings
 from nokv.workers.fairness.reply_budget import Allowance
@@ -370,26 +371,27 @@ class RegionStateMachine:
             return newest_lookup(self._engine, request, self.region.start, self.region.end, self.limits, *state)
         if self.recent is not None and isinstance(request, ChangesRequest) and request.recorder == self.recent.id:
             self.recent.known_at(request.ts)
-        outcome = self._evaluate_read(self._engine, request, self._index, allowance)
+        outcome = self._evaluate_read(self._engine, request, allowance)
         if type(outcome) is KeyIsLocked and outcome.start_ts in self.decided and type(request) is not ChangesRequest:
             met = [self.decided[outcome.start_ts]] if type(request) is GetRequest else self.decided.values()
-            return self._evaluate_read(self._after(met), request, None, allowance)
+            with self._after(met) as reader:
+                return self._evaluate_read(reader, request, allowance)
         if type(outcome) is KeyIsLocked and self._undecided.passes(outcome, request.ts):
-            outcome = self._evaluate_read(self._undecided, request, self._index, allowance)
+            outcome = self._evaluate_read(self._undecided, request, allowance)
         if type(outcome) is KeyIsLocked:
             self._undecided.note_blocked(self.region.id, outcome, request.ts, self.issued_ts)
         return outcome
 
-    def _after(self, commits: Iterable[ResolveLockRequest]) -> Reader:
-        """The data as it will be after these commits. The range index does not describe it."""
+    @contextmanager
+    def _after(self, commits: Iterable[ResolveLockRequest]) -> Iterator[Reader]:
+        """The data as it will be after these commits. The range index describes it during the block."""
         overlay = OverlayEngine(self._engine)
         for request in commits:
             evaluate(overlay, request)
-        return overlay
+        with self._index.stopping_at(stored[:-TS_BYTES] for stored in overlay.added_keys(ColumnFamily.WRITE)):
+            yield overlay
 
-    def _evaluate_read(
-        self, reader: Reader, request: ReadRequest, index: RangeIndex | None, allowance: Allowance
-    ) -> msgspec.Struct:
+    def _evaluate_read(self, reader: Reader, request: ReadRequest, allowance: Allowance) -> msgspec.Struct:
         limits = self.limits
         if allowance is not _ANYTHING:
             limits = msgspec.structs.replace(limits, batch_get_bytes_max=limits.scan_bytes_max)
@@ -402,7 +404,7 @@ class RegionStateMachine:
             region_start=self.region.start,
             region_end=self.region.end,
             limits=limits,
-            index=index,
+            index=self._index,
             recent=self.recent,
             leaders=self._leaders,
             newest=self._newest if reader is self._engine else None,
@@ -416,7 +418,8 @@ class RegionStateMachine:
             added = [key for one in self.decided.values() for key in one.keys if key.startswith(request.prefix)]
             if added:
                 after = max(after, min([*names, *(key[len(request.prefix) :] for key in added)])[:-1])
-                names = free_names(self._after(self.decided.values()), request, after, ts, end) or names
+                with self._after(self.decided.values()) as reader:
+                    names = free_names(reader, request, after, ts, end, self._index) or names
         if names:
             taken[request.prefix] = names[-1]
         return msgspec.structs.replace(request, names=names)

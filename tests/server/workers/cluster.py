@@ -82,7 +82,14 @@ class Answer:
 class Cluster:
     """Stores 1..n with the given regions and one worker each."""
 
-    def __init__(self, *regions: Region, stores: int = 3, seed: int = 1, config: NodeConfig | None = None) -> None:
+    def __init__(
+        self,
+        *regions: Region,
+        stores: int = 3,
+        seed: int = 1,
+        config: NodeConfig | None = None,
+        new_engine: Callable[[], MemoryEngine] = MemoryEngine,
+    ) -> None:
         self.regions = regions or (region(stores=stores),)
         self.rng = Random(seed)
         self.now_ms = 1000
@@ -106,7 +113,7 @@ class Cluster:
         self.answers: dict[tuple[bytes, int], list[Answer]] = {}
         self.next_request = 0
         self.sent_unsynced: list[str] = []
-        self.stores = {StoreId(i): Store(StoreId(i), MemoryEngine(), MemoryDisk()) for i in range(1, stores + 1)}
+        self.stores = {StoreId(i): Store(StoreId(i), new_engine(), MemoryDisk()) for i in range(1, stores + 1)}
         for store in self.stores.values():
             self.start(store)
 
@@ -281,7 +288,7 @@ class Cluster:
             store.fresh = False
         elif frame.kind == Kind.PEER_TSO and self.oracle_answers:
             request = msgspec.msgpack.decode(frame.body, type=control.PeerTsoRequest)
-            grant = control.PeerTsoGrant(self.timestamp(), request.term, request.version)
+            grant = control.PeerTsoGrant(self.timestamp(), request.term, request.version, request.count)
             message = encode(Kind.PEER_TSO_GRANT, 0, request.region_id, encode_body(grant))
             store.inbox.append((b"P", message))
         elif frame.kind == Kind.PEER_IDS and self.oracle_answers:

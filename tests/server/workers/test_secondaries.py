@@ -75,6 +75,21 @@ def test_reads_see_the_commit_before_its_log_entry() -> None:
     assert not txn.is_unlocked()
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_that_skips_deleted_keys_sees_a_commit_among_them_before_its_log_entry(reverse: bool) -> None:
+    txn = Txn()
+    keys = [b"%c%d" % (side, number) for side in b"pr" for number in range(40)]
+    for op in (kv.MutationOp.PUT, kv.MutationOp.DELETE):
+        mutations = tuple(kv.Mutation(op, key) for key in keys)
+        txn.ask(2, Kind.KV_ONE_PHASE, kv.OnePhaseRequest(FIRST_EPOCH, mutations, txn.cluster.timestamp()))
+    txn.decide()
+
+    request = kv.ScanRequest(FIRST_EPOCH, b"m", b"", 9, txn.cluster.timestamp(), reverse=reverse)
+
+    assert txn.ask(2, Kind.KV_SCAN, request).pairs == ((KEY, b"new"),)
+    assert not txn.is_unlocked()
+
+
 def test_a_claim_takes_an_item_whose_commit_waits() -> None:
     txn = Txn()
     txn.decide()

@@ -35,6 +35,15 @@ class CountingEngine(MemoryEngine):
             self.calls["step"] += 1
             yield pair
 
+    def record_sizes(
+        self, cf: ColumnFamily, start: bytes, end: bytes, cost: int
+    ) -> tuple[list[tuple[bytes, int]], bytes]:
+        """Not counted: a worker measures its regions in the background, not for a request."""
+        steps = self.calls["step"]
+        found = super().record_sizes(cf, start, end, cost)
+        self.calls["step"] = steps
+        return found
+
     def put(self, cf: ColumnFamily, key: bytes, value: bytes) -> None:
         self.calls["put"] += 1
         super().put(cf, key, value)

@@ -44,6 +44,7 @@ from nokv.proto.kv import (
     ReadRequest,
     ResolveLockRequest,
     ScanRequest,
+    SequenceReply,
     SequenceRequest,
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
@@ -70,6 +71,7 @@ from nokv.workers.fairness.reply_budget import Allowance
 from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.metrics.meter import TxnStatistics, ends_primary
 from nokv.workers.region_changes import merge_entries
+from nokv.workers.replica.claim_replies import ClaimReplies
 from nokv.workers.replica.short_reader import LongValueError, ShortReader
 from nokv.workers.replica.stored_state import write_applied, write_region
 from nokv.workers.replica.undecided import UndecidedTxns
@@ -168,6 +170,7 @@ class RegionStateMachine:
         self.limits = limits
         self._index: Final = index_of(engine)
         self._newest: Final[NewestValues] = {}
+        self._claim_replies: Final = ClaimReplies()
         self._writer = engine
         self.recent: RecentChanges | None = None
         """The recent changes, while clients watch keys of the region (change_waits.py)."""
@@ -326,6 +329,8 @@ class RegionStateMachine:
         )
         if isinstance(request, GcRequest) and isinstance(outcome, GcReply):
             self._collected(request, outcome)
+        elif answer and type(request) is SequenceRequest and type(outcome) is SequenceReply:
+            outcome = self._claim_replies.reply_to(request, outcome, commit_ts)
         if counted:
             self._txns.note(request, outcome, ends_primary=ends)
         return outcome
@@ -412,6 +417,8 @@ class RegionStateMachine:
 
     def with_free_items(self, request: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]) -> SequenceRequest:
         """The claim with the names of the items that are free at `ts`. `taken`: see PendingWrite.complete."""
+        if self._claim_replies.has(request):  # it must not keep items from the next claims
+            return msgspec.structs.replace(request, names=())
         after, end = taken.get(request.prefix, b""), self.region.end
         names = free_names(self._engine, request, after, ts, end, self._index)
         if self.decided:  # the claim follows these commits in the log

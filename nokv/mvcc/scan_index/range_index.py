@@ -269,7 +269,13 @@ class RangeIndex:
             bounds.append((found.start, key))
         if (upper := self._engine.seek_key(_WRITE, after_versions(key))) is not None and upper < found.end:
             bounds.append((upper[:-TS_BYTES], found.end))
-        parts = [EmptyRange(start, end, found.since, found.keys // len(bounds)) for start, end in bounds]
+        self._keep_parts(found, bounds, found.keys)
+
+    def _keep_parts(self, found: EmptyRange, bounds: list[tuple[bytes, bytes]], keys: int) -> None:
+        """Replace a range by up to two parts that have `keys` keys together. No key is lost to rounding, because a
+        range that is split and merged for each new key would then never become full."""
+        shares = (keys // 2, keys - keys // 2) if len(bounds) == 2 else (keys,)
+        parts = [EmptyRange(*part, found.since, share) for part, share in zip(bounds, shares, strict=False)]
         self.ranges.replace(found, *parts)
 
     # ---- exploration -----------------------------------------------------------------------------------------------
@@ -329,9 +335,8 @@ class RangeIndex:
         start, below = self._explore_down(key, found.start, self._now)
         end, above = self._explore_up(key, found.end, self._now)
         count = len(below) + 1 + len(above)
-        rest = max(1, (found.keys - count) // 2)
-        parts = EmptyRange(found.start, start, found.since, rest), EmptyRange(end, found.end, found.since, rest)
-        self.ranges.replace(found, *[part for part in parts if self._has_records(part.start, part.end)])
+        bounds = [part for part in ((found.start, start), (end, found.end)) if self._has_records(*part)]
+        self._keep_parts(found, bounds, max(1, found.keys - count))
         return count + 2
 
     def _has_records(self, start: bytes, end: bytes) -> bool:

@@ -245,6 +245,17 @@ def test_a_scan_of_keys_that_come_and_go_does_not_get_slower(lives: tuple[int, .
     assert sum(costs[-200:]) <= 1.25 * sum(costs[100:300])
 
 
+@pytest.mark.parametrize("lives", [0, 10**6])
+def test_ranges_stay_small_if_random_keys_come_and_go(lives: int) -> None:
+    """A scan that began just before a deletion reads the whole range of the deleted key."""
+    store = Store(IndexLimits())
+    for turn, number in enumerate(order_of("at random")[:1000]):
+        store.put(number, 10 + 2 * turn, lives=lives)
+        store.commit(number, 11 + 2 * turn, WriteKind.DELETE)
+        store.index.process_pending()
+    assert len(store.index.ranges) >= 1000 // store.limits.range_keys_max
+
+
 def test_the_range_index_is_complete_after_a_crash() -> None:
     store, engine = counted()
     for number in order_of("at random"):

@@ -97,9 +97,10 @@ class _RoleBytes:
         if purpose <= Purpose.DRAINS:
             if self.stored_bytes >= limit:
                 limit = self._reserve_from = self._reserve_from or self.stored_bytes
+                # Only for a full role: claims that find few items would otherwise keep its estimate above the limit.
+                if isinstance(request, kv.SequenceRequest) and request.claim is not None:
+                    size_bytes *= request.claim.limit
             limit += max(role.max_bytes // 2, RESERVE_BYTES_MIN)
-            if isinstance(request, kv.SequenceRequest) and request.claim is not None:
-                size_bytes *= request.claim.limit
         if self.stored_bytes < limit:
             if estimate > limit + max(role.max_bytes // 10, UNMEASURED_BYTES_MIN):
                 return throttling(f"role {role.name} is near its limit of bytes", UNMEASURED_WAIT_MS)

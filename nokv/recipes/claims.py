@@ -47,6 +47,7 @@ class Hints(Struct):
     """What the earlier calls of a queue object have found. It only chooses between requests with the same result."""
 
     was_empty: bool = False
+    timed_out: bool = False
     met_repeated: bool = False
     may_write_tickets: bool = True
     listed: int = 0

@@ -451,3 +451,15 @@ async def test_the_first_call_of_a_client_joins_the_line_without_a_read() -> Non
         await queue.put(1)
         assert (await wait).value == 1
         assert store.requests.keys().isdisjoint({Kind.KV_SCAN, Kind.KV_LOOKUP})
+
+
+@virtual
+async def test_a_worker_that_polls_an_empty_queue_knows_that_it_took_nothing_in_an_outage() -> None:
+    store = Store()
+    async with AsyncExitStack() as stack:
+        queue = await connected_queue(stack, store)
+        with pytest.raises(nokv.TimeoutError):
+            await queue.get(1)
+        with store.losing_answers(), pytest.raises(nokv.NokvError) as raised:
+            await queue.get(1)
+        assert raised.value.outcome == "not_applied"

@@ -86,8 +86,9 @@ class NextJobs(Generic[V]):
 
     def take_at_once(self, *, may_wait: bool) -> tuple[Taken[V], Written] | Joined | None:
         """A claim is a log entry even if it finds no job. So a worker that is mostly idle reads first, unless that
-        entry can add its ticket."""
-        if self._skips_leader or self.was_empty:
+        entry can add its ticket. A worker that polls an empty queue always reads first, so an outage does not leave
+        the outcome of its call unknown."""
+        if self._skips_leader or self.was_empty or (self.hints.was_empty and self.hints.timed_out):
             return None
         since = self.db.expiry_clock().now()
         reply = None

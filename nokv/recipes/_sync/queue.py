@@ -199,6 +199,7 @@ class Queue(Iterator[Job[V]]):
         wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, self._hints)
         result = Waiter(db, keys.tickets, wanted, retries).take()
         self._hints.was_empty = wanted.was_empty
+        self._hints.timed_out = result is None
         self._hints.met_repeated = wanted.met_repeated
         if result is None:
             raise TimeoutError(NO_JOB)

@@ -158,6 +158,18 @@ def test_fast_writes_wait_for_the_measurement_instead_of_running_far_beyond_the_
     assert router.passed("ann", Kind.KV_ONE_PHASE, write(b"a/1"))
 
 
+def test_large_claims_of_idle_workers_do_not_throttle_a_role_that_has_space_again() -> None:
+    router = Router(stored_bytes=8 * MIB, max_bytes=8 * MIB)
+    marks = (kv.Mark(kv.MutationOp.PUT, b"a/claim:"),)
+    claim = kv.SequenceRequest(EPOCH, b"a/intake:1", TS, b"a/job:", claim=kv.Claim(256, marks))
+    for second in range(3 * UNMEASURED_REPORTS):
+        if second == UNMEASURED_REPORTS:
+            router.quotas.set_usage({"app": RoleUsage(7 * MIB)}, (1, 0))
+        router.quotas.take_rates(NOW_MS)
+        assert router.passed("ann", Kind.KV_SEQUENCE, claim, 32, 300) == 32
+    assert router.passed("ann", Kind.KV_ONE_PHASE, write(b"a/1"))
+
+
 def test_each_user_has_its_own_budget_in_the_control_plane() -> None:
     router = Router()
     assert [router.passed(user, Kind.TSO, TsoRequest(2048), 99) for user in ("ann", "bob", "ops")] == [16, 16, 99]

@@ -3,6 +3,7 @@
 
 import math
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from msgspec import Struct
@@ -43,11 +44,18 @@ class Free(NamedTuple):
     attempts: int
 
 
+class LastCall(Enum):
+    """How the last call for jobs has ended."""
+
+    FOUND_JOB = auto()
+    WAITED = auto()
+    TIMED_OUT = auto()
+
+
 class Hints(Struct):
     """What the earlier calls of a queue object have found. It only chooses between requests with the same result."""
 
-    was_empty: bool = False
-    timed_out: bool = False
+    last_call: LastCall | None = None
     met_repeated: bool = False
     may_write_tickets: bool = True
     listed: int = 0

@@ -36,7 +36,18 @@ from nokv.recipes._async.lease import remove_lease, run_timed
 from nokv.recipes._async.line import TICKET_TTL_S
 from nokv.recipes._async.retries import add_to, transact
 from nokv.recipes._async.turns import Turns
-from nokv.recipes.claims import PAGE, Claimed, Claims, Free, Hints, Taken, Undecodable, claim_request, claims_in
+from nokv.recipes.claims import (
+    PAGE,
+    Claimed,
+    Claims,
+    Free,
+    Hints,
+    LastCall,
+    Taken,
+    Undecodable,
+    claim_request,
+    claims_in,
+)
 from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import Predecessors, Terms, Written
 from nokv.recipes.local_line import Blocked, Joined
@@ -69,10 +80,9 @@ class NextJobs(Generic[V]):
     """Whether the call has found no free job at some time."""
     met_repeated: bool = False
     """Whether a batch has ended at a job that is tried again. The leader would claim too many of the next jobs."""
+    skips_leader: bool = False
+    """Whether only a transaction can choose the next jobs."""
     tried: Taken[V] | None = None
-
-    def __post_init__(self) -> None:
-        self._skips_leader = self.hints.met_repeated
 
     @cached_property
     def _predecessors(self) -> Predecessors:
@@ -81,9 +91,10 @@ class NextJobs(Generic[V]):
     def _batch_of(self, jobs: list[Free]) -> list[Free]:
         """The first of the jobs that a worker gets together. A job that is tried again may have killed its last worker,
         so it comes alone."""
-        batch = list(takewhile(lambda job: not job.attempts, jobs)) or jobs[:1]
-        self.met_repeated = self.limit > 1 and any(job.attempts for job in jobs)
-        return batch
+        if self.limit == 1:
+            return jobs[:1]
+        self.met_repeated = any(job.attempts for job in jobs)
+        return list(takewhile(lambda job: not job.attempts, jobs)) or jobs[:1]
 
     def _terms(self, taken: Taken[V], job_id: bytes) -> Terms:
         claim = Terms(self.keys.claims + job_id, taken.token, self.ttl)
@@ -91,26 +102,27 @@ class NextJobs(Generic[V]):
 
     @property
     def _leader_serves_line(self) -> bool:
-        return self.db.limits.data_format >= LINE_FORMAT and self.hints.may_write_tickets and not self._skips_leader
+        return self.db.limits.data_format >= LINE_FORMAT and self.hints.may_write_tickets and not self.skips_leader
 
     async def take_at_once(self, *, may_wait: bool) -> tuple[Taken[V], Written] | Joined | None:
         """A claim is a log entry even if it finds no job. So a worker that is mostly idle reads first, unless that
         entry can add its ticket. A worker that polls an empty queue always reads first, so an outage does not leave
         the outcome of its call unknown."""
-        if self._skips_leader or self.was_empty or (self.hints.was_empty and self.hints.timed_out):
+        hints = self.hints
+        if self.skips_leader or self.was_empty or hints.last_call is LastCall.TIMED_OUT:
             return None
         since = self.db.expiry_clock().now()
         reply = None
-        has_line = self._leader_serves_line
-        if may_wait and has_line and not self.hints.listed:
+        may_join = may_wait and not hints.listed
+        if may_join and hints.last_call is not LastCall.FOUND_JOB and self._leader_serves_line:
             reply = await self._claim_or_join()
         if reply is None:
-            if self.hints.was_empty:
+            if hints.last_call is LastCall.WAITED:
                 return None
-            if not self.hints.listed:
+            if not hints.listed:
                 reply = await self._claim_first()
-            if reply is not None and reply.claimed == () and may_wait and self._leader_serves_line and not has_line:
-                reply = await self._claim_or_join()  # the client has connected meanwhile, and learned the data format
+            if reply is not None and reply.claimed == () and may_join and self._leader_serves_line:
+                reply = await self._claim_or_join()
             if reply is None or (reply.claimed == () and not reply.ticket):
                 reply = await self._claim_listed()
         if reply is not None and reply.ticket:
@@ -251,7 +263,7 @@ class NextJobs(Generic[V]):
             terms = self._terms(taken, job.job_id)
             if taken.receipt.startswith(keys.claims) and not terms.marker and await self._wait_s(tx, job.job_id):
                 await give_back_job(tx, keys, job.job_id, terms, job.attempts + 1)
-                self._skips_leader = True
+                self.skips_leader = True
             elif await remove_lease(tx, terms):
                 moved += await self._claim(tx, taken, job)
         return moved

@@ -19,7 +19,7 @@ from nokv.recipes._sync.lease import Lease, Keeper
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import ISOLATION, Retries, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
-from nokv.recipes.claims import Hints, Undecodable
+from nokv.recipes.claims import Hints, LastCall, Undecodable
 from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, new_suffix
@@ -196,13 +196,15 @@ class Queue(Iterator[Job[V]]):
     def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> Jobs[V]:
         db, keys = self._db, self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
-        wanted = NextJobs(db, keys, self._codec, self._ttl, self._policy, limit, self._hints)
+        wanted = NextJobs(
+            db, keys, self._codec, self._ttl, self._policy, limit, self._hints, skips_leader=self._hints.met_repeated
+        )
         result = Waiter(db, keys.tickets, wanted, retries).take()
-        self._hints.was_empty = wanted.was_empty
-        self._hints.timed_out = result is None
         self._hints.met_repeated = wanted.met_repeated
         if result is None:
+            self._hints.last_call = LastCall.TIMED_OUT
             raise TimeoutError(NO_JOB)
+        self._hints.last_call = LastCall.WAITED if wanted.was_empty else LastCall.FOUND_JOB
         taken, written = result
         jobs, keeper = Jobs[V](), Keeper()
         for job in taken.jobs:

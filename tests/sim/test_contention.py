@@ -254,7 +254,8 @@ def test_a_slow_serializable_scan_commits_beside_fast_writers_of_its_range() -> 
     run(scenario)
 
 
-def test_a_single_add_is_not_starved_by_transactions_that_add_in_several_regions() -> None:
+@pytest.mark.parametrize("begin_s", [0.0, 0.117])
+def test_a_single_add_is_not_starved_by_transactions_that_add_in_several_regions(begin_s: float) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
         async def add_to_all(db: nokv.AsyncClient) -> None:
             async with db.begin() as tx:
@@ -266,6 +267,8 @@ def test_a_single_add_is_not_starved_by_transactions_that_add_in_several_regions
             for key in keys[:2]:
                 await db.add(key)
 
+        if begin_s:
+            await asyncio.sleep(begin_s)
         single, *_ = await asyncio.gather(
             repeat(world, 0, add_to_each, 1.0), *(repeat(world, at, add_to_all, 1.0) for at in range(1, 5))
         )

@@ -250,6 +250,10 @@ class _RegionQueues:
             elif oldest.priority < start_ts and (oldest.strict or not is_exempt):
                 self._note_refusal(address, frame.trace, keys)
                 return key
+            elif own is None and (address, frame.trace) in self._priorities:
+                # An older reservation has gone ahead. The write still ends its own, which would delay the others.
+                reservations = (self._reservations[place] for place in queue)
+                own = next((one for one in reservations if one.trace == frame.trace), None)
         began_ts = min(start_ts, self.priority_of(address, frame))  # a younger reader may have been granted too
         for reader in self._readers.values():
             may_refuse = reader.priority < began_ts and reader.trace != frame.trace and (reader.strict or not is_exempt)

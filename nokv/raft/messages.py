@@ -59,6 +59,11 @@ AFTER_APPEND_TYPES: Final = frozenset({_T.APP_RESP, _T.VOTE_RESP, _T.PRE_VOTE_RE
 VOTE in the same way. VOTE is not in this set, because the test cases of etcd/raft expect it to be sent as an ordinary
 message."""
 
+_LEADER: Final = Role.LEADER
+_STORAGE_APPEND_RESP: Final = _T.STORAGE_APPEND_RESP
+_STORAGE_APPLY_RESP: Final = _T.STORAGE_APPLY_RESP
+"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+
 
 def check_storage_response(raft: "Raft", message: Message) -> None:
     """Check the response of a local thread.
@@ -67,7 +72,7 @@ def check_storage_response(raft: "Raft", message: Message) -> None:
         StepError: the response is malformed or did not come from a local thread.
     """
     kind = message.type
-    if kind is not _T.STORAGE_APPEND_RESP and kind is not _T.STORAGE_APPLY_RESP:
+    if kind is not _STORAGE_APPEND_RESP and kind is not _STORAGE_APPLY_RESP:
         raise StepLocalMessage
     entries, snapshot, log = message.entries, message.snapshot, raft.log
     if message.term > raft.term:
@@ -137,12 +142,12 @@ def _check_snapshot(raft: "Raft", message: Message) -> None:
 
 
 def _check_no_rival(raft: "Raft", message: Message) -> None:
-    if message.term == raft.term and raft.role is Role.LEADER:
+    if message.term == raft.term and raft.role is _LEADER:
         raise StepMalformed(f"{message.sender:x} claims to lead term {raft.term}, which this node leads")
 
 
 def _check_append_response(raft: "Raft", message: Message) -> None:
-    if not message.reject and raft.role is Role.LEADER and message.term == raft.term:
+    if not message.reject and raft.role is _LEADER and message.term == raft.term:
         last = raft.log.last_index()
         if message.index > last:
             raise StepMalformed(f"entry {message.index} is acknowledged, but the log ends at {last}")

@@ -35,6 +35,13 @@ from nokv.raft.roles import Leader, Role
 
 _EMPTY_HARD_STATE: Final = HardState()
 
+_STORAGE_APPEND: Final = MessageType.STORAGE_APPEND
+_STORAGE_APPEND_RESP: Final = MessageType.STORAGE_APPEND_RESP
+_STORAGE_APPLY: Final = MessageType.STORAGE_APPLY
+_STORAGE_APPLY_RESP: Final = MessageType.STORAGE_APPLY_RESP
+_FOLLOWER: Final = Role.FOLLOWER
+"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+
 
 class RawNode:
     """One member of a Raft group.
@@ -271,7 +278,7 @@ class RawNode:
                 promises.append(self._stored(ready))
             ready.messages.append(
                 Message(
-                    type=MessageType.STORAGE_APPEND,
+                    type=_STORAGE_APPEND,
                     to=LOCAL_APPEND_THREAD,
                     sender=raft.id,
                     term=hard_state.term,
@@ -286,7 +293,7 @@ class RawNode:
             response = self._applied(ready.committed_entries)
             ready.messages.append(
                 Message(
-                    type=MessageType.STORAGE_APPLY,
+                    type=_STORAGE_APPLY,
                     to=LOCAL_APPLY_THREAD,
                     sender=raft.id,
                     entries=response.entries,
@@ -307,7 +314,7 @@ class RawNode:
         raft = self._raft
         term, index = raft.log.last_id() if raft.log.unstable.entries else (Term(0), LogIndex(0))
         return Message(
-            type=MessageType.STORAGE_APPEND_RESP,
+            type=_STORAGE_APPEND_RESP,
             to=raft.id,
             sender=LOCAL_APPEND_THREAD,
             term=raft.term,
@@ -319,7 +326,7 @@ class RawNode:
     def _applied(self, committed: list[Entry]) -> Message:
         """The response that the apply thread returns."""
         return Message(
-            type=MessageType.STORAGE_APPLY_RESP,
+            type=_STORAGE_APPLY_RESP,
             to=self._raft.id,
             sender=LOCAL_APPLY_THREAD,
             entries=tuple(committed),
@@ -334,7 +341,7 @@ class RawNode:
     @property
     def has_leader(self) -> bool:
         """Whether this node is a follower that knows its leader."""
-        return self._raft.role is Role.FOLLOWER and bool(self._raft.lead)
+        return self._raft.role is _FOLLOWER and bool(self._raft.lead)
 
     @property
     def is_transferring(self) -> bool:
@@ -393,7 +400,7 @@ class RawNode:
     def follows(self, leader: PeerId, term: Term) -> bool:
         """Whether this node follows `leader` in `term`."""
         raft = self._raft
-        return raft.role is Role.FOLLOWER and raft.lead == leader and raft.term == term
+        return raft.role is _FOLLOWER and raft.lead == leader and raft.term == term
 
     def has_applied_all(self, commit: LogIndex) -> bool:
         """Whether the log ends at `commit`, and all of it is committed and applied."""

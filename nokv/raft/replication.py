@@ -8,7 +8,7 @@
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from nokv.proto.ids import LogIndex, PeerId
 from nokv.proto.raft import NO_PEER, Entry, EntryType, Message, MessageType
@@ -23,6 +23,12 @@ if TYPE_CHECKING:
 
 Payload = tuple[EntryType, bytes]
 """An entry that has no index yet."""
+
+_PROBE: Final = Flow.PROBE
+_REPLICATE: Final = Flow.REPLICATE
+_APP: Final = MessageType.APP
+_APP_RESP: Final = MessageType.APP_RESP
+"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
 
 # ---- the leader: proposals -------------------------------------------------------------------------------------------
 
@@ -61,7 +67,7 @@ def append(raft: "Raft", payloads: Sequence[Payload]) -> bool:
         return False
     # The leader's own copy counts toward the quorum only when it is durable. At that point the leader sends an
     # acknowledgement to itself.
-    raft.send(MessageType.APP_RESP, raft.id, index=raft.log.append(entries))
+    raft.send(_APP_RESP, raft.id, index=raft.log.append(entries))
     return True
 
 
@@ -110,7 +116,7 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
         log_term = log.term(previous)
         # If the window is full, only an empty append may be sent. If all appends in the window were lost, the response
         # to the empty one reopens the window.
-        if not has_all and (progress.flow is not Flow.REPLICATE or not progress.inflights.full):
+        if not has_all and (progress.flow is not _REPLICATE or not progress.inflights.full):
             entries = log.entries(progress.next, raft.config.max_size_per_msg)
     except StorageReadError:
         return snapshot.send(raft, peer, progress)
@@ -118,7 +124,7 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
         return False
     raft.post(
         Message(
-            type=MessageType.APP,
+            type=_APP,
             to=peer,
             sender=raft.id,
             term=raft.term,
@@ -190,7 +196,7 @@ def on_append_response(raft: "Raft", message: Message) -> None:
     progress.recent_active = True
     if message.reject:
         _on_rejection(raft, message, progress)
-    elif progress.acked(message.index) or (0 < progress.match == message.index and progress.flow is Flow.PROBE):
+    elif progress.acked(message.index) or (0 < progress.match == message.index and progress.flow is _PROBE):
         # A response with index 0 is not an acknowledgement. It answers a message from the leader of an older term, and
         # that leader may have been this node.
         _on_ack(raft, message, progress)
@@ -211,16 +217,16 @@ def _on_rejection(raft: "Raft", message: Message, progress: Progress) -> None:
     if progress.lost(message.index, hint) or progress.rejected(message.index, hint):
         if sink is not None:
             sink.debug(f"{raft.id:x} decreased progress of {peer:x} to [{progress.describe()}]")
-        if progress.flow is Flow.REPLICATE:
+        if progress.flow is _REPLICATE:
             progress.become_probe()
         send_append(raft, peer, progress)
 
 
 def _on_ack(raft: "Raft", message: Message, progress: Progress) -> None:
     peer, log = message.sender, raft.log
-    if progress.flow is Flow.PROBE:
+    if progress.flow is _PROBE:
         progress.become_replicate()
-    elif progress.flow is Flow.REPLICATE:
+    elif progress.flow is _REPLICATE:
         progress.inflights.free_to(message.index)
     elif progress.match + 1 >= log.first_index():
         # The leader has all entries after the peer's match index, so replication can resume. The peer may have applied
@@ -256,7 +262,7 @@ def on_heartbeat_response(raft: "Raft", message: Message) -> None:
     progress.paused_after_append = False
     # A peer in state PROBE gets an append even if it lacks no entries, because only the response to an append moves the
     # peer to REPLICATE.
-    if progress.match < raft.log.last_index() or progress.flow is Flow.PROBE:
+    if progress.match < raft.log.last_index() or progress.flow is _PROBE:
         send_append(raft, peer, progress)
     if message.context:
         reads.on_ack(raft, peer, message.context)
@@ -274,7 +280,7 @@ def unreachable(raft: "Raft", peer: PeerId) -> None:
     progress = raft.tracker.progress.get(peer)
     if raft.role is not Role.LEADER or progress is None:
         return
-    if progress.flow is Flow.REPLICATE:
+    if progress.flow is _REPLICATE:
         progress.become_probe()
     if raft.sink is not None:
         raft.sink.debug(
@@ -292,7 +298,7 @@ def on_append(raft: "Raft", message: Message) -> None:
     log, leader, previous = raft.log, message.sender, message.index
     if previous < log.committed:
         # The append is outdated, because the entries up to the commit index are already in the log.
-        raft.send(MessageType.APP_RESP, leader, index=log.committed)
+        raft.send(_APP_RESP, leader, index=log.committed)
         return
     if not log.matches(message.log_term, previous):
         if raft.sink is not None:
@@ -302,7 +308,7 @@ def on_append(raft: "Raft", message: Message) -> None:
             )
         hint = min(previous, log.last_index())
         hint, hint_term = log.find_conflict_by_term(hint, message.log_term)
-        raft.send(MessageType.APP_RESP, leader, log_term=hint_term, index=previous, reject=True, reject_hint=hint)
+        raft.send(_APP_RESP, leader, log_term=hint_term, index=previous, reject=True, reject_hint=hint)
         return
     entries = message.entries
     last_new = LogIndex(previous + len(entries))
@@ -310,7 +316,7 @@ def on_append(raft: "Raft", message: Message) -> None:
     if new_from is not None:
         log.append(entries[new_from:])
     log.commit_to(min(message.commit, last_new))
-    raft.send(MessageType.APP_RESP, leader, index=last_new)
+    raft.send(_APP_RESP, leader, index=last_new)
 
 
 def on_heartbeat(raft: "Raft", message: Message) -> None:
@@ -321,9 +327,7 @@ def on_heartbeat(raft: "Raft", message: Message) -> None:
     if not learn_commit(raft, commit):
         # The rejection makes the leader probe the log. It names the next index, because the leader ignores rejections
         # of acknowledged entries as outdated.
-        raft.send(
-            MessageType.APP_RESP, message.sender, index=LogIndex(commit + 1), reject=True, reject_hint=log.last_index()
-        )
+        raft.send(_APP_RESP, message.sender, index=LogIndex(commit + 1), reject=True, reject_hint=log.last_index())
     raft.send(MessageType.HEARTBEAT_RESP, message.sender, context=message.context)
 
 

@@ -49,6 +49,12 @@ DEFERRING_MAX: Final = 64
 SLOW_ELECTION_FACTOR: Final = 5
 """Elections may take this much longer while syncs take a second. Each vote needs two syncs in turn."""
 
+_RAFT: Final = Kind.RAFT
+_APP: Final = MessageType.APP
+_APP_RESP: Final = MessageType.APP_RESP
+_TIMEOUT_NOW: Final = MessageType.TIMEOUT_NOW
+"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+
 
 class NoNeighbours:
     """See Neighbours. Group 0 is the only replica of its process."""
@@ -221,15 +227,15 @@ class ReplicaHost:
         return accepted
 
     def _handle(self, replica: Replica, frame: Frame, now_ms: int) -> bool:
-        if frame.kind == Kind.RAFT:
+        if frame.kind == _RAFT:
             message = decode_message(frame.body)
             if frame.request_id and replica.machine.region.peer(message.sender) is None:
                 replica.sender.remember_store(message.sender, StoreId(frame.request_id))
-            if message.type is MessageType.APP_RESP:
+            if message.type is _APP_RESP:
                 self.ranking.acknowledged(StoreId(frame.request_id), replica.region_id, message)
-            elif message.type is MessageType.TIMEOUT_NOW and self._cannot_lead:
+            elif message.type is _TIMEOUT_NOW and self._cannot_lead:
                 return False  # the leader picks another successor after an election timeout
-            if self.reserve.is_exhausted and message.type is MessageType.APP:
+            if self.reserve.is_exhausted and message.type is _APP:
                 lacks_committed = message.commit > replica.log.last_index()
                 if self.reserve.ignores_entries(replica.region, lacks_committed=lacks_committed):
                     return True

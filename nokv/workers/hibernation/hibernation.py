@@ -87,6 +87,13 @@ STEADY_REGIONS_MIN: Final = 4
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""
 
+_NEW: Final = Activity.NEW
+_PRE_VOTE: Final = MessageType.PRE_VOTE
+_READ_INDEX: Final = MessageType.READ_INDEX
+_VOTE: Final = MessageType.VOTE
+_RUNNING: Final = State.RUNNING
+"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+
 
 @dataclass(slots=True, eq=False)
 class FollowedLeader:
@@ -159,7 +166,7 @@ class LedGroup:
 
 def has_work(replica: Replica) -> bool:
     """Whether a replica needs ticks apart from writes, for a deadline or because something is in progress."""
-    return bool(replica.reads) or replica.state is not State.RUNNING or replica.activity is Activity.NEW
+    return bool(replica.reads) or replica.state is not _RUNNING or replica.activity is _NEW
 
 
 class Hibernation:
@@ -329,9 +336,9 @@ class Hibernation:
                 followed.heard_ms = now_ms
             else:
                 self._stop_following(replica)
-        elif group is not None and message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
+        elif group is not None and message.type in (_VOTE, _PRE_VOTE):
             group.hibernating.pop(message.sender, None)  # the sender is awake: its WAKE message was lost or will follow
-        elif message.type is MessageType.READ_INDEX:
+        elif message.type is _READ_INDEX:
             replica.awaited_commit = replica.log.last_index()
 
     def _stop_following(self, replica: Replica, *, notify: bool = True, pending_ticks: int = 0) -> None:

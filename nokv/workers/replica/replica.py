@@ -109,6 +109,17 @@ SPLIT_OFF_MAX: Final = 64
 """Number of regions that a replica remembers as split off from its region. Clients find regions that were split off
 earlier through the control plane."""
 
+_AWAKE: Final = Activity.AWAKE
+_NORMAL_ENTRY: Final = EntryType.NORMAL
+_APP: Final = MessageType.APP
+_PRE_VOTE: Final = MessageType.PRE_VOTE
+_VOTE: Final = MessageType.VOTE
+_MERGING: Final = RegionState.MERGING
+_AWAITING_MERGE: Final = State.AWAITING_MERGE
+_RESTORING: Final = State.RESTORING
+_RUNNING: Final = State.RUNNING
+"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+
 
 class Host(Protocol):
     """What a replica needs from the ReplicaHost that runs it."""
@@ -193,7 +204,7 @@ class Replica:
         # state that exists only in memory
         self.before_entry: Callable[[], None] | None = None
         """Called before each entry is applied, while a comparison waits for an index."""
-        self.state = State.RUNNING
+        self.state = _RUNNING
         self.activity = activity
         self._blocked_by: CommitMerge | Region | None = None
         """The content of the next entry: the merge while AWAITING_MERGE, and the region without this replica while
@@ -240,7 +251,7 @@ class Replica:
             SnapshotTemporarilyUnavailable: no checkpoint contains this replica, or its state is being replaced.
         """
         index, log = max(self.checkpointed, self.checkpoint_written), self.log
-        if not index or index < log.first_index() - 1 or self.state is State.RESTORING:
+        if not index or index < log.first_index() - 1 or self.state is _RESTORING:
             raise SnapshotTemporarilyUnavailable
         _hard_state, members = log.initial_state()
         return Snapshot(metadata=SnapshotMetadata(members, index, log.term(index)))
@@ -281,7 +292,7 @@ class Replica:
     def frozen(self) -> bool:
         """Whether the region is about to be merged into a neighbour. A frozen region refuses all
         requests (merges.py)."""
-        return self.machine.region.state is RegionState.MERGING
+        return self.machine.region.state is _MERGING
 
     @property
     def serves_reads(self) -> bool:
@@ -302,7 +313,7 @@ class Replica:
             or self.reads
             or self._to_apply
             or self.pending_sync
-            or self.state is State.RESTORING
+            or self.state is _RESTORING
             or self._campaign_ticks
             or self.activity is Activity.NEW
         )
@@ -313,8 +324,8 @@ class Replica:
         if self.reads or self.has_backlog:
             return False
         if self.leads:
-            return not self._to_apply and self.activity is Activity.AWAKE
-        return self.state is State.RUNNING
+            return not self._to_apply and self.activity is _AWAKE
+        return self.state is _RUNNING
 
     def proposes_after_apply(self) -> bool:
         """Whether writes wait for an entry that this replica is about to apply."""
@@ -358,20 +369,20 @@ class Replica:
 
     def begin_leaving(self) -> None:
         """Refuse new requests, so that the replica can move. A replica in another state cannot move yet anyway."""
-        if self.state is State.RUNNING:
+        if self.state is _RUNNING:
             self._enter(State.LEAVING)
 
     def end_leaving(self) -> None:
         """Accept requests again after a move has failed."""
         if self.state is State.LEAVING:
-            self._enter(State.RUNNING)
+            self._enter(_RUNNING)
 
     def finish_restore(self, region: Region) -> None:
         """Continue after a snapshot whose data is in the open transaction. The description and the index of the
         snapshot are written into the same transaction."""
         metadata = self.pending_sync.restoring
         assert metadata is not None
-        self._enter(State.RUNNING)
+        self._enter(_RUNNING)
         self.machine.restored(region)
         self.applied, self.applied_term = metadata.index, metadata.term
         write_region(self._engine, region)
@@ -570,13 +581,13 @@ class Replica:
         nothing."""
         if message.to != self.peer_id or message.type not in FROM_PEERS or message.sender == self.peer_id:
             return False  # a message from this replica itself would count as an acknowledgement of its own disk
-        if now_ms < self._vote_grace_until_ms and message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
+        if now_ms < self._vote_grace_until_ms and message.type in (_VOTE, _PRE_VOTE):
             return False
         if message.type in TO_LEADERS and self.node.has_leader:
             return False
         if self.has_log_conflict:
             return False
-        if message.type is MessageType.APP and message.index <= self.commit:
+        if message.type is _APP and message.index <= self.commit:
             follows_applied = message.index == self.commit == self.applied and message.log_term == self.applied_term
             if not follows_applied and self._finds_log_conflict(message):
                 return False
@@ -588,7 +599,7 @@ class Replica:
 
     def _finds_log_conflict(self, append: Message) -> bool:
         """Compare an append with the committed entries. Group 0 is exempt: a node cannot work without its replica."""
-        if append.term < self.term or self.state is State.RESTORING or not self._host.compares_logs:
+        if append.term < self.term or self.state is _RESTORING or not self._host.compares_logs:
             return False
         index = conflicting_index(self.log, self.commit, append)
         if index is not None:
@@ -703,10 +714,10 @@ class Replica:
             if message.to == LOCAL_APPEND_THREAD:
                 logged |= self.pending_sync.append(message)
                 if message.snapshot is not None:
-                    self._enter(State.RESTORING)
+                    self._enter(_RESTORING)
             elif message.to == LOCAL_APPLY_THREAD:
                 self._to_apply.append(message)
-            elif message.type is MessageType.VOTE:
+            elif message.type is _VOTE:
                 self.pending_sync.send_after_sync(message)
                 logged = True
             else:
@@ -725,20 +736,20 @@ class Replica:
         for message in waiting:
             for entry in message.entries:
                 size_bytes += len(entry.data)
-                if entry.type is not EntryType.NORMAL or not entry.data or entry.data[0] != command.COMMANDS:
+                if entry.type is not _NORMAL_ENTRY or not entry.data or entry.data[0] != command.COMMANDS:
                     return False
         return size_bytes <= DEFERRED_BYTES_MAX
 
     def apply(self, effects: Effects) -> bool:
         """Apply committed entries, up to the limit of one pass. Returns whether the Raft node has new work."""
-        if not self._to_apply or self.state is State.RESTORING:
+        if not self._to_apply or self.state is _RESTORING:
             return False
         messages, self._to_apply = self._to_apply, []
         before, bytes_left = self.applied, self.config.limits.apply_turn_bytes
         applied_data: bytes | None = None
         self.has_backlog = False
-        if self.state is State.AWAITING_MERGE:
-            self._enter(State.RUNNING)  # the entry is tried again
+        if self.state is _AWAITING_MERGE:
+            self._enter(_RUNNING)  # the entry is tried again
         for at, message in enumerate(messages):
             for entry in message.entries:
                 if entry.index <= self.applied:
@@ -763,7 +774,7 @@ class Replica:
         reads, more = self.reads, False
         if reads.has_stale and reads.prove_stale(self.applied, clock_ms()) and self.leader:
             self._begin_round(now_ms)
-        if self.serves_reads or (not self.leads and self.state is not State.RESTORING):
+        if self.serves_reads or (not self.leads and self.state is not _RESTORING):
             leased, indexed = reads.take(self.term, self.applied, now_ms)
             if indexed:
                 frames = evaluate_reads(indexed, self.machine, self.region_id, self._host.replies, clock_ms, until_ms)
@@ -847,14 +858,14 @@ class Replica:
         assert entry.index == self.applied + 1, f"entry {entry.index} follows {self.applied}"
         if self.before_entry is not None:
             self.before_entry()
-        is_normal = entry.type is EntryType.NORMAL
+        is_normal = entry.type is _NORMAL_ENTRY
         if not is_normal:
             if not self._apply_members(entry):
                 return False
         elif entry.data:
             try:
                 if entry.data[0] == command.ADMIN and (merge := self.machine.waits_for(entry.data)) is not None:
-                    self._enter(State.AWAITING_MERGE, merge)
+                    self._enter(_AWAITING_MERGE, merge)
                     self._host.events.append(MergeAwaited(self.region_id))
                     return False
                 self._apply_data(entry.data, entry.index, effects)

@@ -41,6 +41,11 @@ acceptable delay for heartbeats."""
 UNKNOWN_PEERS_MAX: Final = 64
 """Maximum number of replicas outside the applied membership whose stores are remembered (`remember_store`)."""
 
+_RAFT: Final = Kind.RAFT
+_APP: Final = MessageType.APP
+_SNAP: Final = MessageType.SNAP
+"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+
 
 class RaftSender:
     """Sends the Raft messages of one replica.
@@ -93,7 +98,7 @@ class RaftSender:
 
     def send(self, message: Message, region: Region, last_index: LogIndex, effects: Effects) -> None:
         """Send a message now or soon. `last_index` is the end of the log."""
-        if message.type is MessageType.SNAP:
+        if message.type is _SNAP:
             if not self._begin_snapshot(message):
                 self._node.report_snapshot(message.to, ok=False)
             return
@@ -128,8 +133,8 @@ class RaftSender:
             return
         kind = GROUP_MESSAGE_KINDS.get(message.type) if effects.group_messages is not None else None
         if kind is None:
-            frame = encode(Kind.RAFT, self._store_id, region.id, encode_message(message))
-            if message.type is MessageType.APP:
+            frame = encode(_RAFT, self._store_id, region.id, encode_message(message))
+            if message.type is _APP:
                 frame = self._large_appends.mark(message, frame)
                 if store_id not in self._ranking.timed and message.entries:
                     self._ranking.sent(store_id, region.id, message)
@@ -175,7 +180,7 @@ class AppendBatcher:
 
     def add(self, message: Message, last_index: LogIndex) -> Sequence[Message]:
         """Take one message, and return the messages to send now. `last_index` is the end of the log."""
-        if message.type is not MessageType.APP:
+        if message.type is not _APP:
             return (message,)
         to = message.to
         if not message.entries:

@@ -509,8 +509,8 @@ def test_every_module_has_a_docstring() -> None:
     assert not silent, f"without a docstring: {silent}"
 
 
-THREAD_MAINS = frozenset({"workers.environment"})
-"""Modules with the main of a helper thread, which hands every error to the loop that owns it."""
+THREAD_MAINS = frozenset({"workers.environment", "recipes._async.worker", "recipes._sync.worker"})
+"""Modules with the main of a helper thread, which hands every error to its owner or logs that of a job's handler."""
 
 
 def test_only_process_mains_catch_all_exceptions() -> None:

@@ -6,7 +6,8 @@ queue of jobs.
     with CachedSpace(db.space(b"price:", key=nokv.Utf8(), value=nokv.Json(float))) as prices:
         prices["tea"]                       # a read from a dict
 
-Each class has a twin for asyncio, whose name begins with `Async`. docs/recipes.md has examples and guarantees.
+Each class has a twin for asyncio, whose name begins with `Async`. The twin of `work` is `async_work`.
+docs/recipes.md has examples and guarantees.
 
 Modules
 -------
@@ -19,6 +20,8 @@ claims            the claims of jobs as workers read and request them
 local_copy        a dict that only its owner changes
 local_line        the order of the waiters within a process
 queue_layout      the keys of a queue, and its rules for jobs that fail
+sigterm           notices SIGTERM during a block
+slots             which thread or task of `work` asks which queue
 
 The recipes use only the public methods of the client.
 """
@@ -33,12 +36,14 @@ if TYPE_CHECKING:
     from nokv.recipes._async.lock import AsyncLock as AsyncLock
     from nokv.recipes._async.queue import AsyncQueue as AsyncQueue
     from nokv.recipes._async.registration import AsyncRegistration as AsyncRegistration
+    from nokv.recipes._async.worker import async_work as async_work
     from nokv.recipes._sync.cached_space import CachedSpace as CachedSpace
     from nokv.recipes._sync.job import Job as Job
     from nokv.recipes._sync.lock import Election as Election
     from nokv.recipes._sync.lock import Lock as Lock
     from nokv.recipes._sync.queue import Queue as Queue
     from nokv.recipes._sync.registration import Registration as Registration
+    from nokv.recipes._sync.worker import work as work
     from nokv.recipes.errors import LeaseLostError as LeaseLostError
     from nokv.recipes.queue_layout import DeadJob as DeadJob
 
@@ -57,6 +62,8 @@ _HOME_OF: Final = {
     "Lock": "nokv.recipes._sync.lock",
     "Queue": "nokv.recipes._sync.queue",
     "Registration": "nokv.recipes._sync.registration",
+    "async_work": "nokv.recipes._async.worker",
+    "work": "nokv.recipes._sync.worker",
 }
 
 if not TYPE_CHECKING:  # type checkers take the names from the imports above

@@ -5,15 +5,23 @@ The task does not inherit the deadline of the block that starts it.
 
 import asyncio
 import builtins
+import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from contextvars import Context
+from typing import Final, TypeVar
 
 from nokv.client.hooks import background_context
+from nokv.recipes.arguments import WORK_HINT
+from nokv.recipes.errors import WrongHandler, overdue
 
 END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
+CANCEL_S: Final = END_S
+"""How long to wait after `cancel`, so that the task can clean up."""
+
+T = TypeVar("T")
 
 _running: Final[set["asyncio.Task[None]"]] = set()
 """A loop keeps only weak references to its tasks."""
@@ -45,13 +53,15 @@ class AsyncHelper:
             return asyncio.current_task() or threading.current_thread()
         return threading.current_thread()
 
-    def start(self, main: Callable[[], Awaitable[None]]) -> None:
-        """Begin the work."""
+    def start(self, main: Callable[[], Awaitable[None]], context: Context | None = None) -> None:
+        """Begin the work. Code of the program needs a copy of the program's `context`."""
+        if context is None:
+            context = background_context()
 
         async def run() -> None:
             await main()
 
-        self._task = self._loop.create_task(run(), name=self._name, context=background_context())
+        self._task = self._loop.create_task(run(), name=self._name, context=context)
         _running.add(self._task)
         self._task.add_done_callback(_running.discard)
 
@@ -79,9 +89,41 @@ class AsyncHelper:
             self._timer.cancel()
         self.notify()
 
+    def cancel(self) -> None:
+        """As `end`, and interrupt `main`."""
+        self.end()
+        if self._task is not None:
+            self._task.cancel()
+
     async def join(self) -> None:
         """Wait for the end of `main`."""
         task = self._task
         if task is not None and task is not asyncio.current_task() and not self.is_loop_closed():
             await asyncio.wait((task,), timeout=END_S)
             task.cancel()
+
+
+def check_handler(handler: object) -> None:
+    """Raises TypeError if the handler cannot be awaited. A plain function passes, because it may return a coroutine."""
+    if inspect.isasyncgenfunction(handler):
+        raise TypeError("the handler is a generator: remove its `yield`")
+
+
+async def call_handler(handler: Callable[[T], Awaitable[object]], job: T, timeout_s: float | None) -> None:
+    """Run a handler of the program, and cancel it after the timeout."""
+    result: object = handler(job)
+    if not inspect.isawaitable(result):
+        raise WrongHandler(f"the handler has returned {type(result).__name__}, which cannot be awaited: {WORK_HINT}")
+    limit = asyncio.timeout(timeout_s)
+    try:
+        async with limit:
+            await result
+    except builtins.TimeoutError as error:
+        if timeout_s is not None and limit.expired():
+            raise overdue(timeout_s) from error.__cause__
+        raise
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is not None and not task.cancelling():
+            raise RuntimeError("the handler has awaited something that was cancelled") from error
+        raise

@@ -1,18 +1,27 @@
 """A background thread that works for a recipe. The twin for event loops is `async_helper`."""
 
+import inspect
 import os
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Final
+from contextlib import nullcontext, suppress
+from contextvars import Context
+from typing import Final, TypeVar
 
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.guard import Guard
+from nokv.client.deadline import deadline
 from nokv.client.hooks import background_context
+from nokv.recipes.arguments import WORK_HINT
+from nokv.recipes.errors import WrongHandler
 
 END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
+CANCEL_S: Final = 0.2
+"""How long to wait after `cancel`. A thread that takes longer is blocked, and ends by itself later."""
+
+T = TypeVar("T")
 
 
 class BlockingHelper:
@@ -35,9 +44,11 @@ class BlockingHelper:
         """The thread that runs."""
         return threading.current_thread()
 
-    def start(self, main: Callable[[], None]) -> None:
-        """Begin the work."""
-        thread = threading.Thread(target=background_context().run, args=(main,), name=self._name, daemon=True)
+    def start(self, main: Callable[[], None], context: Context | None = None) -> None:
+        """Begin the work. Code of the program needs a copy of the program's `context`."""
+        if context is None:
+            context = background_context()
+        thread = threading.Thread(target=context.run, args=(main,), name=self._name, daemon=True)
         self._threads[os.getpid()] = thread
         thread.start()
 
@@ -66,11 +77,30 @@ class BlockingHelper:
         _starter.waiting.pop(self, None)
         self.notify()
 
+    cancel = end
+    """A thread cannot be interrupted."""
+
     def join(self) -> None:
         """Wait for the end of `main`."""
         thread = self._threads.get(os.getpid())
         if thread is not None and thread is not threading.current_thread():
             thread.join(END_S)
+
+
+def check_handler(handler: object) -> None:
+    """Raises TypeError if the handler needs an event loop."""
+    if inspect.iscoroutinefunction(handler):
+        raise TypeError(f"the handler is an `async def` function: {WORK_HINT}")
+
+
+def call_handler(handler: Callable[[T], object], job: T, timeout_s: float | None) -> None:
+    """Run a handler of the program. Its calls of NoKV fail after the timeout."""
+    with nullcontext() if timeout_s is None else deadline(timeout_s):
+        result = handler(job)
+    if inspect.iscoroutine(result):
+        result.close()
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise WrongHandler(f"the handler has returned a {type(result).__name__} instead of doing the job: {WORK_HINT}")
 
 
 class _Starter(Forkable):

@@ -1,5 +1,6 @@
 """The errors of recipes, and how recipes treat the errors of the client."""
 
+import builtins
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
@@ -20,6 +21,19 @@ class LeaseLostError(NokvError):
     """A lock, claim or registration has expired, or somebody else has it now. What it protects may have changed."""
 
     default_code = "lease_lost"
+
+
+class DeclinedError(Exception):
+    """The `Gate` of a call has ended that call."""
+
+
+class WrongHandler(SystemExit):
+    """A handler does not fit its kind of worker. Like any exit, this ends the worker and uses no attempt of the job."""
+
+
+def overdue(timeout_s: float) -> builtins.TimeoutError:
+    """The error of an attempt that has taken too long."""
+    return builtins.TimeoutError(f"the handler has exceeded its timeout of {timeout_s:g} s")
 
 
 def is_temporary(error: NokvError) -> bool:

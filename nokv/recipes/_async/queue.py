@@ -19,10 +19,10 @@ from nokv.recipes._async.claiming import NextJobs
 from nokv.recipes._async.job import AsyncJob, AsyncJobs, add_job
 from nokv.recipes._async.lease import AsyncLease, Keeper
 from nokv.recipes._async.line import Waiter
-from nokv.recipes._async.retries import ISOLATION, Retries, log, transact
+from nokv.recipes._async.retries import ISOLATION, Gate, Retries, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.claims import Hints, LastCall, Undecodable
-from nokv.recipes.errors import decoded
+from nokv.recipes.errors import DeclinedError, decoded
 from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, new_suffix
 
@@ -32,7 +32,7 @@ KEYS_PER_JOB: Final = 8
 V = TypeVar("V")
 
 
-@observed("_db", lambda self, call: ("queue", self._prefix, call), __anext__="get")
+@observed("_db", lambda self, call: ("queue", self._prefix, call), __anext__="get", _get_through="get")
 class AsyncQueue(AsyncIterator[AsyncJob[V]]):
     """Jobs for any number of workers::
 
@@ -195,9 +195,18 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         jobs._error_fails_all = error_fails_all
         return jobs
 
-    async def _get(self, limit: int, timeout: float | None, *, raises_if_lost: bool) -> AsyncJobs[V]:
+    async def _get_through(self, gate: Gate, timeout: float | None) -> AsyncJobs[V]:
+        """Claim one job for `work`. If the gate declines, the call ends as after its timeout."""
+        try:
+            return await self._get(1, timeout, raises_if_lost=False, gate=gate)
+        except DeclinedError:
+            raise TimeoutError(NO_JOB) from None
+
+    async def _get(
+        self, limit: int, timeout: float | None, *, raises_if_lost: bool, gate: Gate | None = None
+    ) -> AsyncJobs[V]:
         db, keys = self._db, self._keys
-        retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout)
+        retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout, gate)
         wanted = NextJobs(
             db, keys, self._codec, self._ttl, self._policy, limit, self._hints, skips_leader=self._hints.met_repeated
         )

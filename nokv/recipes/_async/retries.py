@@ -5,7 +5,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from random import Random
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 from msgspec.structs import astuple
 
@@ -20,7 +20,7 @@ from nokv.client.routing.backoff import retry_backoff
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.recipes.async_helper import AsyncHelper
-from nokv.recipes.errors import is_outdated, is_temporary
+from nokv.recipes.errors import DeclinedError, is_outdated, is_temporary
 from nokv.runtime.backoff import Backoff
 
 CLEANUP_WAIT_S: Final = 0.5
@@ -71,10 +71,25 @@ async def add_to(tx: AsyncTxn, mutations: Iterable[Mutation]) -> None:
             await (tx.lock if op is MutationOp.LOCK else tx.delete)(key)
 
 
+class Gate(Protocol):
+    """Lets a call wait for a resource that its caller cannot use at all times. Both methods may raise DeclinedError,
+    which ends the call."""
+
+    @property
+    def may_take(self) -> bool:
+        """Whether the call may take the resource without `before_take`."""
+
+    def before_wait(self, ticket: bytes) -> None:
+        """The call waits, and takes nothing until `before_take`. `ticket` is empty unless it may have changed."""
+
+    def before_take(self) -> None:
+        """The resource is free, and the call takes it next."""
+
+
 class Retries:
     """The time that one call may wait, and its pauses after failures."""
 
-    def __init__(self, subject: str, timeout: float | None = None) -> None:
+    def __init__(self, subject: str, timeout: float | None = None, gate: Gate | None = None) -> None:
         """`subject` names the call in the log. With a `timeout` of None it waits as long as necessary.
 
         Raises:
@@ -83,6 +98,7 @@ class Retries:
         if timeout is not None and math.isnan(checked_seconds("timeout", timeout)):
             raise UsageError("timeout must be a number of seconds or None, not nan")
         self._subject = subject
+        self.gate = gate
         self.helper = AsyncHelper("nokv-wait")
         self._until = math.inf if timeout is None else self.helper.now() + timeout
         self._backoff: Backoff[float] | None = None
@@ -96,6 +112,16 @@ class Retries:
     def has_failed(self) -> bool:
         """Whether an attempt has failed."""
         return self._backoff is not None
+
+    def before_wait(self, ticket: bytes = b"") -> None:
+        """See Gate."""
+        if self.gate is not None:
+            self.gate.before_wait(ticket)
+
+    def before_take(self) -> None:
+        """See Gate."""
+        if self.gate is not None:
+            self.gate.before_take()
 
     async def wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait until a condition holds, at most `seconds`. `helper.notify` tells that it may have changed.
@@ -123,6 +149,7 @@ class Retries:
         pause_s = min(self._backoff.next_random(Random()), self.left_s)
         if self.helper.now() + pause_s + CLOCK_S >= block_deadline():
             raise error
+        self.before_wait()
         log.log(level, "%s continues after an error: %s", self._subject, error)
         await self.wait_for(lambda: False, pause_s)
 
@@ -143,6 +170,14 @@ async def clean_up(work: Callable[[], Awaitable[R]], *, after: BaseException, wi
         within_s: how long to try. The keys that `work` removes must expire by themselves.
     """
     if isinstance(after, GeneratorExit):  # a coroutine is being destroyed, maybe without its loop
+        return
+    if isinstance(after, DeclinedError):  # a usual event, and a new thread would need new connections
+        try:
+            await work()
+        except BaseException as error:
+            await clean_up(work, after=error, within_s=within_s)
+            if not isinstance(error, NokvError):
+                raise
         return
     helper = AsyncHelper("nokv-cleanup")
     is_error = isinstance(after, NokvError)

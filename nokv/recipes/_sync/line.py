@@ -117,13 +117,14 @@ class Waiter(Generic[T]):
             self._leave_local()
 
     def _take(self) -> tuple[T, Written] | None:
+        gate = self._retries.gate
         while True:
             is_last = not self._retries.left_s
             with deadline(math.inf if self._ticket is None else self._retries.left_s + OVERTIME_S):
                 if self._must_give_back():
                     transact(self._db, self._give_back)
                     self._resource.tried = None
-                if self._ticket is None:
+                if self._ticket is None and (gate is None or gate.may_take):
                     taken = self._resource.take_at_once(may_wait=not is_last)
                     if isinstance(taken, Joined):
                         self._enter(taken.ticket, taken.ts)
@@ -171,6 +172,7 @@ class Waiter(Generic[T]):
         self._resource.tried = None  # an earlier attempt of this transaction has written nothing
         found = self._resource.take(tx, has_turn=is_last or self._ticket is not None)
         if not isinstance(found, Blocked):
+            self._retries.before_take()
             self._resource.tried = found
         if self._ticket is not None and (is_last or not isinstance(found, Blocked)):
             tx.delete(self._ticket.key)
@@ -228,6 +230,7 @@ class Waiter(Generic[T]):
 
     def _take_in_turn(self, ticket: Place) -> tuple[T, Written] | None:
         """Wait for the other waiters of this client, and then at the leader if that is possible."""
+        self._retries.before_wait(ticket.key)
         if not self._retries.wait_for(lambda: self._local.is_first(ticket), self._retries.left_s):
             return None
         if self._now() >= self._rewrite_at:
@@ -237,6 +240,7 @@ class Waiter(Generic[T]):
 
     def _is_first(self, ticket: Place) -> bool:
         """Whether this waiter is the first one. If it is not, this waits until the line may have moved."""
+        self._retries.before_wait()
         end = ticket.key + b"\0"
         with self._db.begin(isolation=ISOLATION) as tx:
             keys = [key for key, _ in tx.scan(self._prefix, end, reverse=True, limit=FAR_PLACES + 1)]
@@ -285,6 +289,7 @@ class Waiter(Generic[T]):
         Raises:
             NokvError: the watch has failed, or the program's `deadline` has passed.
         """
+        self._retries.before_wait()
         is_own_limit = self._now() + seconds < block_deadline()
         try:
             with deadline(seconds):

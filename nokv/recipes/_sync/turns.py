@@ -58,6 +58,7 @@ class Turns:
         checks = False
         until_ms = self._next_check_ms()
         while self._now() < self._end_at:
+            self._retries.before_wait()
             wake_at = min(self._end_at, self._ts_at + seconds_until(until_ms, self._ts))
             if (wait_s := min(wake_at, block_deadline()) - self._now()) > 0:
                 turn = Turn(line.prefix, line.leaves, claims, until_ms, checks)
@@ -67,6 +68,8 @@ class Turns:
                 if reply.changed:
                     is_new = reply.free_item not in (None, self._free_item)
                     self._free_item = reply.free_item
+                    if is_new:
+                        self._retries.before_take()
                     return is_new
                 if reply.due_ms:
                     until_ms = reply.due_ms

@@ -1,0 +1,245 @@
+"""Runs a handler for the jobs of some queues, so that a program needs no loop of its own.
+
+Each runner is a thread or task that claims a job and then runs it; `slots` tells it which queue to ask. The caller only
+supervises the runners, so it can return after the grace period whatever they do.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Final, Generic, TypeVar, cast, get_args
+
+from nokv.client.deadline import deadline
+from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError
+from nokv.client.hooks import NO_JOB
+from nokv.client.limits import checked_seconds
+from nokv.proto.region import printable
+from nokv.recipes._async.job import AsyncJob, AsyncJobs
+from nokv.recipes._async.queue import AsyncQueue
+from nokv.recipes._async.retries import log
+from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
+from nokv.recipes.async_helper import CANCEL_S, AsyncHelper, call_handler, check_handler
+from nokv.recipes.errors import WrongHandler, overdue
+from nokv.recipes.sigterm import Sigterm
+from nokv.recipes.slots import QueueOrder, Runner, Slots, State
+
+TICK_S: Final = 0.1
+"""How often the caller looks for a stop and for overdue jobs, which needs no request. Runners see a stop at once."""
+LEAVE_S: Final = 1.0
+"""How long a stopping worker tries to remove its tickets. Other workers skip a remaining ticket after some seconds."""
+
+V = TypeVar("V")
+
+
+async def async_work(
+    queues: AsyncQueue[V] | Iterable[AsyncQueue[V]],
+    handler: Callable[[AsyncJob[V]], Awaitable[object]],
+    *,
+    concurrency: int = 1,
+    timeout: float | None = None,
+    order: QueueOrder = "priority",
+    grace: float = 25.0,
+    stop: Event | None = None,
+    until_idle: bool = False,
+) -> None:
+    """Call `handler(job)` for the jobs of one or more queues, until SIGTERM arrives or `stop` is set.
+
+    A job is finished when its handler returns. If the handler raises an exception, the error is logged, and the job is
+    tried again later or becomes a dead job. The worker continues, also after an outage.
+
+    Args:
+        concurrency: how many jobs may run at the same time.
+        timeout: seconds after which an attempt has failed. A task is cancelled then. A thread cannot be stopped: its
+            calls of NoKV raise TimeoutError, and it keeps its job until the handler returns.
+        order: "priority" takes each job from the first queue that has a job. "turns" serves the queues in turn.
+        grace: seconds that running jobs get after a stop. Then tasks are cancelled, and threads are left running.
+        stop: an `Event` of `threading` or `asyncio`. Setting it has the effect that SIGTERM has in the main thread.
+        until_idle: for tests. Return as soon as no job is due and no handler of this call runs.
+
+    Raises:
+        TypeError, UsageError: an argument is invalid.
+        NokvError: a retry cannot help, for example without the rights for a queue. With `until_idle`, also an outage.
+    """
+    served = _checked_queues(queues)
+    if not callable(handler):
+        raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
+    check_handler(handler)
+    if not isinstance(concurrency, int) or isinstance(concurrency, bool) or concurrency < 1:
+        raise UsageError(f"concurrency must be an int above 0, not {concurrency!r:.80}")
+    if timeout is not None and not checked_seconds("timeout", timeout) > 0:
+        raise UsageError(f"timeout must be above 0 seconds, not {timeout!r}; None means no limit")
+    if order not in get_args(QueueOrder):
+        raise UsageError(f"order must be 'priority' or 'turns', not {order!r:.80}")
+    if not checked_seconds("grace", grace) >= 0:
+        raise UsageError(f"grace must be 0 or more seconds, not {grace!r}")
+    if stop is not None and not hasattr(stop, "is_set"):
+        raise TypeError(f"stop must be an Event of threading or asyncio, not {type(stop).__name__}")
+    await Worker(served, handler, concurrency, timeout, order, stop, until_idle=until_idle).run(grace)
+
+
+def _checked_queues(queues: AsyncQueue[V] | Iterable[AsyncQueue[V]]) -> list[AsyncQueue[V]]:
+    # A queue for threads is iterable too, and iterating would claim its jobs.
+    is_single = hasattr(queues, "get_many") or not isinstance(queues, Iterable) or isinstance(queues, str | bytes)
+    given = cast("Iterable[AsyncQueue[V]]", [queues] if is_single else queues)
+    served = [checked_kind("each queue", queue, AsyncQueue, hint=WORK_HINT) for queue in given]
+    if not served:
+        raise UsageError("the list of queues is empty: give at least one queue")
+    return served
+
+
+class Worker(Generic[V]):
+    """One call of `async_work`."""
+
+    def __init__(
+        self,
+        queues: list[AsyncQueue[V]],
+        handler: Callable[[AsyncJob[V]], Awaitable[object]],
+        concurrency: int,
+        timeout: float | None,
+        order: QueueOrder,
+        stop: Event | None,
+        *,
+        until_idle: bool,
+    ) -> None:
+        # Constant
+        self._queues = queues
+        self._handler = handler
+        self._timeout = timeout
+        self._stop = stop
+        self._until_idle = until_idle
+        self._sigterm = Sigterm()
+        self._caller = AsyncHelper("nokv-work")
+        self._slots = Slots(len(queues), concurrency, order, self._is_stopping)
+        helpers = [AsyncHelper(f"nokv-work-{number}") for number in range(concurrency + len(queues) - 1)]
+        self._runners = {Runner(self._slots, helper.notify): helper for helper in helpers}
+
+        # Volatile
+        self._has_stopped = False
+        self._error: BaseException | None = None
+        """The first error that has ended a runner."""
+        self._alive: set[Runner] = set()
+        self._overdue_at: dict[str, float] = {}
+        """For the running attempts, by their names."""
+
+    def _is_stopping(self) -> bool:
+        if self._sigterm.has_arrived or (self._stop is not None and self._stop.is_set()):
+            self._has_stopped = True
+        return self._has_stopped
+
+    # ---- the caller -------------------------------------------------------------------------------------------------
+
+    async def run(self, grace_s: float) -> None:
+        """Start the runners, and end them after a stop."""
+        with self._sigterm:
+            try:
+                await self._supervise()
+            except (KeyboardInterrupt, SystemExit):
+                await self._let_jobs_finish(grace_s)
+                raise
+            else:
+                await self._let_jobs_finish(grace_s)
+            finally:
+                await self._end_runners()
+        if isinstance(self._error, WrongHandler):
+            raise TypeError(str(self._error))
+        if self._error is not None:
+            raise self._error
+
+    async def _supervise(self) -> None:
+        for runner, helper in self._runners.items():
+            self._alive.add(runner)
+            helper.start(partial(self._serve, runner, helper), copy_context())
+        self._slots.assign()
+        while not await self._caller.wait_for(self._is_stopping, TICK_S):
+            for name, overdue_at in self._overdue_at.copy().items():
+                if overdue_at + TICK_S < self._caller.now() and self._overdue_at.pop(name, None) is not None:
+                    log.warning("%s has exceeded its timeout, and keeps its claim until the handler returns", name)
+
+    async def _let_jobs_finish(self, grace_s: float) -> None:
+        until = self._caller.now() + grace_s
+        with self._slots.lock:
+            self._has_stopped = True
+            tickets = [(runner.source.index, runner.ticket) for runner in self._runners if runner.ticket]
+        log.info("the worker takes no further job, and running jobs have %g s to finish", grace_s)
+        # Nothing interrupts a thread that waits at the leader. It claims no job, but its ticket would delay others.
+        with suppress(NokvError), deadline(LEAVE_S):
+            for index, ticket in tickets:
+                await self._queues[index]._db.delete(ticket)
+        if not await self._caller.wait_for(lambda: not self._slots.used, until - self._caller.now()):
+            running = sum(runner.state is State.RUNNING for runner in self._runners)
+            log.warning("the grace period of %g s is over; unfinished jobs: %d", grace_s, running)
+
+    async def _end_runners(self) -> None:
+        with self._slots.lock:
+            self._has_stopped = True
+        for helper in self._runners.values():
+            helper.cancel()
+        await self._caller.wait_for(lambda: not self._alive, CANCEL_S)
+
+    # ---- the runners ------------------------------------------------------------------------------------------------
+
+    async def _serve(self, runner: Runner, helper: AsyncHelper) -> None:
+        try:
+            while runner.may_take or await helper.wait_for(lambda: runner.may_take, math.inf):
+                await self._take_and_run(runner)
+                with self._slots.lock:
+                    runner.rest()
+                    if self._slots.is_drained:
+                        self._has_stopped = True
+                if self._has_stopped and not runner.may_take:
+                    break
+        except BaseException as error:  # noqa: BLE001 - the caller raises it
+            if self._error is None and not helper.is_ending:
+                self._error = error
+            self._has_stopped = True
+            runner.rest()
+        finally:
+            self._alive.discard(runner)
+            self._caller.notify()
+
+    async def _take_and_run(self, runner: Runner) -> None:
+        queue = self._queues[runner.source.index]
+        jobs = await self._take(runner, queue)
+        if jobs is None:
+            return
+        runner.begin_job()
+        if self._is_stopping():
+            with suppress(NokvError):  # the claim expires
+                async with jobs:  # frees the job, and its attempt does not count
+                    pass
+            return
+        (job,) = jobs
+        name = f"attempt {job.attempt} of job {job.id} in {printable(queue._prefix)}"
+        try:
+            async with job:
+                await self._call(job, name)
+        except Exception:  # noqa: BLE001 - the handler is code of the program
+            log.exception("%s has failed", name)
+
+    async def _take(self, runner: Runner, queue: AsyncQueue[V]) -> AsyncJobs[V] | None:
+        try:
+            return await queue._get_through(runner, 0 if self._until_idle else None)
+        except CodecError as error:
+            log.warning("%s", error)
+        except TimeoutError as error:
+            if error.args != (NO_JOB,):
+                raise
+            if self._until_idle and runner.may_take:
+                runner.note_empty()
+        return None
+
+    async def _call(self, job: AsyncJob[V], name: str) -> None:
+        timeout_s = self._timeout or math.inf
+        overdue_at = self._caller.now() + timeout_s
+        self._overdue_at[name] = overdue_at
+        try:
+            await call_handler(self._handler, job, self._timeout)
+        except SystemExit:
+            self._has_stopped = True  # before the job is free for another runner
+            raise
+        finally:
+            self._overdue_at.pop(name, None)
+        if self._caller.now() > overdue_at:
+            raise overdue(timeout_s)

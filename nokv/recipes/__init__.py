@@ -17,6 +17,7 @@ arguments         the checks of clients, transactions and delays
 async_helper      a background task
 blocking_helper   the twin for threads
 claims            the claims of jobs as workers read and request them
+cron              the times of a schedule
 local_copy        a dict that only its owner changes
 local_line        the order of the waiters within a process
 queue_layout      the keys of a queue, and its rules for jobs that fail
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from nokv.recipes._sync.worker import work as work
     from nokv.recipes.errors import LeaseLostError as LeaseLostError
     from nokv.recipes.queue_layout import DeadJob as DeadJob
+    from nokv.recipes.queue_layout import Schedule as Schedule
 
 _HOME_OF: Final = {
     "AsyncCachedSpace": "nokv.recipes._async.cached_space",
@@ -64,6 +66,7 @@ _HOME_OF: Final = {
     "Registration": "nokv.recipes._sync.registration",
     "async_work": "nokv.recipes._async.worker",
     "work": "nokv.recipes._sync.worker",
+    "Schedule": "nokv.recipes.queue_layout",
 }
 
 if not TYPE_CHECKING:  # type checkers take the names from the imports above

@@ -1,9 +1,16 @@
 """Checks the arguments of recipes before anything is sent."""
 
+import math
+from datetime import UTC, datetime, timedelta
 from typing import Final, Protocol, TypeVar
 
 from nokv.client.errors import UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, checked_seconds
+from nokv.recipes.queue_layout import NOW, Due
+
+NAME_CHARACTERS_MAX: Final = 1000
+"""Of the key of a job and the name of a schedule. Workers read many names in one request."""
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 CLASS_HINT: Final = "with asyncio, use the classes that begin with Async, and otherwise none of them"
 WORK_HINT: Final = "use work() with a Queue and a plain function, or async_work() with an AsyncQueue and `async def`"
@@ -41,3 +48,30 @@ def checked_delay(name: str, seconds: float) -> float:
     if seconds * 1000 > VALUE_TTL_MS_MAX:
         raise UsageError(f"{name} must be at most {VALUE_TTL_MS_MAX // 1000} seconds (34 years), not {seconds!r}")
     return seconds
+
+
+def checked_due(delay: float, at: datetime | None) -> Due:
+    """Check the arguments that say when a job is due. Raises TypeError or UsageError."""
+    if at is None and type(delay) is float and not delay:
+        return NOW
+    if at is None:
+        return Due(checked_delay("delay", delay))
+    if delay:
+        raise UsageError(f"the job has both at and delay={delay!r}: give only one of them")
+    if not isinstance(at, datetime):
+        raise TypeError(f"at must be a datetime with a zone, not {type(at).__name__}; delay takes seconds")
+    if at.utcoffset() is None:
+        raise UsageError(f"at={at.isoformat()} has no time zone: use for example datetime.now(UTC)")
+    return Due(at_ms=max(0, math.ceil((at - _EPOCH) / timedelta(milliseconds=1))))
+
+
+def checked_text(name: str, text: str) -> str:
+    """Check a key, a name or an expression. Raises TypeError or UsageError."""
+    if not isinstance(text, str):
+        raise TypeError(f"{name} must be a str, not {type(text).__name__}")
+    if not 0 < len(text) <= NAME_CHARACTERS_MAX:
+        raise UsageError(f"{name} must have 1 to {NAME_CHARACTERS_MAX} characters, not {len(text)}")
+    try:
+        return text.encode().decode()  # a plain str, also for a subclass
+    except UnicodeEncodeError as error:
+        raise UsageError(f"{name} is not valid Unicode: {error}") from None

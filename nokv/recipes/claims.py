@@ -14,10 +14,12 @@ from nokv.proto.ids import Ts
 from nokv.proto.kv import Claim, Line, Mark, MutationOp
 from nokv.proto.updates import Add, encode_steps
 from nokv.recipes.lease_terms import Terms, new_token, seconds_until
-from nokv.recipes.queue_layout import ATTEMPT, DELAYED, QueueKeys, due_ms
+from nokv.recipes.queue_layout import ATTEMPT, DELAYED, KEYED, KIND, SCHEDULED, QueueKeys, due_ms
 
 PAGE: Final = 256
-"""Keys in one request. A worker reads up to this many keys of delayed jobs in vain."""
+"""Keys in one request."""
+SPARE_CLAIMS: Final = 16
+"""In a queue with delayed jobs, a worker reads this many keys beyond those that it needed the last time."""
 
 _COUNT: Final = encode_steps((Add(1, None, None),))
 
@@ -34,6 +36,18 @@ class Claims(NamedTuple):
     end: bytes | None
     is_last: bool
     """Whether no job from `end` on is due."""
+
+    @property
+    def next_page(self) -> int:
+        """How many keys the next read should get."""
+        if self.is_last and self.end is not None:
+            return min(len(self.taken) + len(self.attempts) + SPARE_CLAIMS, PAGE)
+        return PAGE
+
+    @property
+    def may_have_labels(self) -> bool:
+        """Whether one of the jobs has a key or a schedule, to judge by its ID."""
+        return any(job_id[KIND] in (KEYED, SCHEDULED) for job_id in (*self.taken, self.end or b""))
 
 
 class Free(NamedTuple):
@@ -61,6 +75,7 @@ class Hints(Struct):
     listed: int = 0
     """How many IDs to list beyond the limit. 0: the region of the claims has the first jobs too."""
     job_bytes: int = 0
+    claims_page: int = PAGE
 
 
 class Claimed(Struct, Generic[V], frozen=True):
@@ -95,8 +110,8 @@ class Taken(NamedTuple, Generic[V]):
         return Taken(b"%d" % new_token(), keys.new_receipt(beside), [], joins)
 
 
-def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int) -> Claims:
-    """The claims in a page of up to PAGE keys with this prefix, which was read at `ts`."""
+def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int, size: int) -> Claims:
+    """The claims in a page of up to `size` keys with this prefix, which was read at `ts`."""
     taken, attempts, retry_s = set[bytes](), dict[bytes, int](), math.inf
     for pair in pairs:
         job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
@@ -108,7 +123,7 @@ def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int) -> Claims:
         taken.add(job_id)
         if pair.expire_ms:
             retry_s = min(retry_s, seconds_until(pair.expire_ms, ts))
-    is_last = len(pairs) < PAGE
+    is_last = len(pairs) < size
     return Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
 
 

@@ -9,22 +9,39 @@
     idle-worker:...      the line of workers that wait
     intake:...           never has a value. It is the receipt of one request that adds or claims jobs
     claim:ID:...         never has a value. It is such a receipt in a queue that lies in several regions
+    intake:label:SUFFIX  the `Label` of a job with a key, or of the next job of a schedule. SUFFIX is the end of its ID
+    intake:when:ID       empty. These keys list the labels in the order of their jobs
 
 A job that is tried again gets a new ID, which moves it to the end of the queue. The part after the timestamp stays,
 and programs know it as the `id` of the job.
+
+The suffix of a job with a label begins with KEYED or SCHEDULED and a hash of the name. So one short scan finds the jobs
+of a name, and a worker can remove a label without reading it. Labels use the prefix `intake:` because nodes of all
+versions recognise it as a part of a queue, and keep it in the region of the claims.
 """
 
 import math
 import os
+from datetime import datetime
+from hashlib import sha256
 from itertools import count
 from time import time
 from typing import Final, Generic, NamedTuple, TypeVar
+
+from msgspec import Struct, msgpack
 
 from nokv.proto.ids import Ts, physical_ms, ts_of
 
 ATTEMPT: Final = b":attempt"
 DELAYED: Final = b"delayed"
 TS_DIGITS: Final = 16
+KEYED: Final = b"fe"
+SCHEDULED: Final = b"ff"
+KIND: Final = slice(TS_DIGITS, TS_DIGITS + 2)
+"""The part of an ID that may be KEYED or SCHEDULED. Such a job need not have a label."""
+HASH_DIGITS: Final = 7
+"""Names with the same hash only cost a longer scan, because each label has the whole name."""
+SUFFIX_DIGITS: Final = 24
 BACKOFF_S_MAX: Final = 600.0
 """The pause before a retry doubles up to this limit."""
 
@@ -44,6 +61,8 @@ class QueueKeys:
         self.dead_jobs = prefix + b"dead-job:"
         self.dead_reasons = prefix + b"dead-reason:"
         self.tickets = prefix + b"idle-worker:"
+        self.labels = prefix + b"intake:label:"
+        self.label_times = prefix + b"intake:when:"
         self._receipts = prefix + b"intake:"
 
     def new_receipt(self, beside: bytes = b"") -> bytes:
@@ -58,11 +77,34 @@ class QueueKeys:
         """The key that counts the attempts of a job."""
         return self.claims + job_id + ATTEMPT
 
+    def label(self, job_id: bytes) -> bytes:
+        """The key of a job's label."""
+        return self.labels + job_id[TS_DIGITS:]
+
+    def of_label(self, job_id: bytes) -> tuple[bytes, bytes]:
+        """Both keys that a label needs."""
+        return self.label(job_id), self.label_times + job_id
+
+    def of_job(self, job_id: bytes) -> tuple[bytes, ...]:
+        """The keys that end with a job, except for its claim. The label of a schedule outlives the job."""
+        keys = (self.jobs + job_id, self.claims + job_id + ATTEMPT)
+        return keys + self.of_label(job_id) if job_id[KIND] == KEYED else keys
+
 
 def new_suffix() -> bytes:
     """The end of the key of a job or ticket. Its number orders the keys of a process that have the same timestamp, and
     random bytes tell apart those of several processes."""
-    return b"%08x%s" % (next(_numbers) & 0xFFFFFFFF, os.urandom(8).hex().encode())
+    return b"%08x%s" % (next(_numbers) & 0x7FFFFFFF, os.urandom(8).hex().encode())
+
+
+def name_prefix(kind: bytes, name: str) -> bytes:
+    """How the suffixes of all jobs with this key or of this schedule begin."""
+    return kind + sha256(name.encode()).hexdigest()[:HASH_DIGITS].encode()
+
+
+def new_named_suffix(kind: bytes, name: str) -> bytes:
+    """The suffix of a new job with this key or of this schedule."""
+    return (name_prefix(kind, name) + os.urandom(8).hex().encode())[:SUFFIX_DIGITS]
 
 
 def job_id_at(ts: int, suffix: bytes, delay_s: float = 0.0) -> bytes:
@@ -73,6 +115,45 @@ def job_id_at(ts: int, suffix: bytes, delay_s: float = 0.0) -> bytes:
 def due_ms(job_id: bytes) -> int:
     """When a job is due, in the oracle's milliseconds."""
     return physical_ms(Ts(int(job_id[:TS_DIGITS], 16)))
+
+
+class Due(NamedTuple):
+    """When a new job is due: `delay_s` after its commit, or at `at_ms` by the oracle's clock."""
+
+    delay_s: float = 0.0
+    at_ms: int = 0
+
+
+NOW: Final = Due()
+
+
+class Label(Struct, frozen=True, omit_defaults=True):
+    """Connects a job with its key or its schedule. It is stored as a MessagePack map."""
+
+    name: str
+    job_id: bytes = b""
+    was_taken: bool = False
+    """The job waits for a further attempt. The count of attempts does not show this after `postpone`."""
+    cron: str = ""
+    zone: str = ""
+    value: bytes = b""
+    """The value of the next jobs of a schedule."""
+
+
+encode_label: Final = msgpack.encode
+decode_label: Final = msgpack.Decoder(Label).decode
+
+
+class Schedule(NamedTuple):
+    """A stored schedule with its `name`, `cron` expression and `zone`."""
+
+    name: str
+    cron: str
+    zone: str
+    due: datetime
+    """The time of its next job, in UTC. It lies in the past while that job waits for a worker."""
+    raw: bytes
+    """The stored bytes of the value."""
 
 
 class RetryPolicy(NamedTuple):

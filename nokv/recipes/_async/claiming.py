@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import takewhile
+from operator import attrgetter
 from random import SystemRandom
 from typing import Final, Generic, TypeVar
 
@@ -31,10 +32,12 @@ from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.formats import LINE_FORMAT
 from nokv.proto.kv import LISTED_ITEMS_MAX, Line, SequenceReply
-from nokv.recipes._async.job import add_job, fail_job, give_back_job, make_dead, remove_job
+from nokv.recipes._async.job_writes import fail_job, give_back_job, make_dead, move_job, read_label
 from nokv.recipes._async.lease import remove_lease, run_timed
 from nokv.recipes._async.line import TICKET_TTL_S
 from nokv.recipes._async.retries import add_to, transact
+from nokv.recipes._async.schedules import continue_schedule, now_ms
+from nokv.recipes._async.sweeping import Sweeper
 from nokv.recipes._async.turns import Turns
 from nokv.recipes.claims import (
     PAGE,
@@ -51,7 +54,16 @@ from nokv.recipes.claims import (
 from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import Predecessors, Terms, Written
 from nokv.recipes.local_line import Blocked, Joined
-from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at, new_suffix
+from nokv.recipes.queue_layout import (
+    ATTEMPT,
+    KEYED,
+    KIND,
+    SCHEDULED,
+    QueueKeys,
+    RetryPolicy,
+    job_id_at,
+    new_suffix,
+)
 
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""
@@ -76,6 +88,7 @@ class NextJobs(Generic[V]):
     policy: RetryPolicy
     limit: int
     hints: Hints
+    sweeper: Sweeper
     was_empty: bool = False
     """Whether the call has found no free job at some time."""
     met_repeated: bool = False
@@ -109,9 +122,12 @@ class NextJobs(Generic[V]):
         entry can add its ticket. A worker that polls an empty queue always reads first, so an outage does not leave
         the outcome of its call unknown."""
         hints = self.hints
+        since = self.db.expiry_clock().now()
+        if since >= self.sweeper.due_at:
+            await self.sweeper.sweep_in_passing()
+            since = self.db.expiry_clock().now()
         if self.skips_leader or self.was_empty or hints.last_call is LastCall.TIMED_OUT:
             return None
-        since = self.db.expiry_clock().now()
         reply = None
         may_join = may_wait and not hints.listed
         if may_join and hints.last_call is not LastCall.FOUND_JOB and self._leader_serves_line:
@@ -133,13 +149,27 @@ class NextJobs(Generic[V]):
     async def take_in_turn(self, ticket: bytes, turns: Turns) -> tuple[Taken[V], Written] | None:
         keys = self.keys
         line = Line(keys.tickets, leaves=ticket.removeprefix(keys.tickets))
-        while self._leader_serves_line and await turns.wait(keys.jobs, line, keys.claims):
+        while self._leader_serves_line and await turns.wait(keys.jobs, line, keys.claims, self._check):
             since = self.db.expiry_clock().now()
             reply = await self._claim_first(line)
             if reply is None or reply.claimed != ():
                 return await self._accept(reply, since)
             self.tried = None
         return None
+
+    async def _check(self) -> int:
+        """The periodic read of an idle worker. Returns its timestamp."""
+
+        async def read(tx: AsyncTxn) -> int:
+            await tx.lookup(Query((self.keys.tickets,)))
+            await tx.start()
+            return tx.start_ts
+
+        swept = await self.sweeper.sweep()
+        return await transact(self.db, read) if swept is None else swept.ts
+
+    async def repair(self) -> bool:
+        return await self.sweeper.sweep_when_idle()
 
     async def _claim_or_join(self) -> SequenceReply | None:
         line = Line(self.keys.tickets, joins=new_suffix(), ttl_ms=round(TICKET_TTL_S * 1000))
@@ -172,7 +202,7 @@ class NextJobs(Generic[V]):
         batch, to_move = self._batch_of(jobs), []
         for job in batch:
             with suppress(ValueError):
-                if not job.attempts:
+                if not job.attempts and job.job_id[KIND] != SCHEDULED:
                     value = decoded(self.codec.decode, job.raw)
                     taken.jobs.append(Claimed(job.job_id, value, 1, self._terms(taken, job.job_id)))
                     continue
@@ -182,6 +212,7 @@ class NextJobs(Generic[V]):
             move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
             moved, _ = await run_timed(self.db, move)
             taken.jobs.extend(moved)
+            taken.jobs.sort(key=attrgetter("job_id"))
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
 
@@ -253,10 +284,12 @@ class NextJobs(Generic[V]):
     async def _move(
         self, tx: AsyncTxn, taken: Taken[V], jobs: list[Free], surplus: list[Free]
     ) -> list[Claimed[V] | Undecodable]:
-        """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, and the `surplus`
-        does not belong to the batch."""
+        """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, or continue
+        their schedules. The `surplus` does not belong to the batch."""
         keys, moved = self.keys, list[Claimed[V] | Undecodable]()
-        await tx.get_many([prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)])
+        read = [prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)]
+        read += [keys.label(job.job_id) for job in jobs if job.job_id[KIND] in (KEYED, SCHEDULED)]
+        await tx.get_many(read)
         for job_id, _raw, attempts in surplus:
             await give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
         for job in jobs:
@@ -271,6 +304,8 @@ class NextJobs(Generic[V]):
     async def _claim(self, tx: AsyncTxn, taken: Taken[V], job: Free) -> list[Claimed[V] | Undecodable]:
         """Claim a free job. The result is empty if the job has had all its attempts."""
         keys, (job_id, raw, attempts) = self.keys, job
+        if job_id[KIND] == SCHEDULED and (schedule := await read_label(tx, keys, job_id)) is not None:
+            await continue_schedule(tx, keys, schedule, now_ms(tx))
         if self.policy.is_exhausted(attempts):
             await make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
             return []
@@ -284,8 +319,8 @@ class NextJobs(Generic[V]):
                 await fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
             return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
         if attempts:  # jobs that keep killing their workers must not stay at the front
-            await remove_job(tx, keys, job_id)
-            job_id = await add_job(tx, keys, job_id[TS_DIGITS:], raw)
+            await tx.delete(keys.claims + job_id)
+            job_id = await move_job(tx, keys, job_id, raw, attempts)
         claim = self._terms(taken, job_id)
         await add_to(tx, claim.puts())
         await tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
@@ -317,8 +352,13 @@ class NextJobs(Generic[V]):
     async def _read_claims(self, tx: AsyncTxn, start: bytes) -> Claims:
         """One page of the claims from the job `start` on."""
         prefix = self.keys.claims
-        ts, pairs, _, _ = await tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), PAGE))
-        return claims_in(pairs, prefix, ts)
+        size = self.hints.claims_page
+        ts, pairs, _, _ = await tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), size))
+        claims = claims_in(pairs, prefix, ts, size)
+        self.hints.claims_page = claims.next_page
+        if claims.may_have_labels:
+            self.sweeper.note_label()
+        return claims
 
     async def _wait_s(self, tx: AsyncTxn, job_id: bytes) -> float:
         """How long the last worker of a job may still consider its expired claim valid."""
@@ -326,6 +366,7 @@ class NextJobs(Generic[V]):
         return self._predecessors.wait_s(markers, tx.start_ts)
 
     async def is_free(self) -> bool:
+        await self.repair()
         free, _ = await transact(self.db, self._find, 1)
         return bool(free)
 

@@ -1,4 +1,4 @@
-"""A job that a worker has claimed, and the writes that move a job. `queue_layout` describes the keys."""
+"""A job that a worker has claimed, and the ways in which it ends. `queue_layout` describes the keys."""
 
 import os
 from asyncio import CancelledError
@@ -13,69 +13,19 @@ from nokv.client.hooks import observed
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
+from nokv.recipes._async.job_writes import fail_job, give_back_job, move_job
 from nokv.recipes._async.lease import AsyncLease, remove_lease
 from nokv.recipes._async.retries import Retries, clean_up, commit_if, log, transact
-from nokv.recipes.arguments import checked_kind
+from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.errors import error_text
-from nokv.recipes.lease_terms import TTL_S, Terms
-from nokv.recipes.queue_layout import DELAYED, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at
+from nokv.recipes.lease_terms import TTL_S
+from nokv.recipes.queue_layout import TS_DIGITS, Due, QueueKeys, RetryPolicy
 
-ERROR_CHARACTERS_MAX: Final = 1000
-"""Of the error that is stored with a dead job."""
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
 SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError)
 """Exceptions that stop a worker and say nothing about its job."""
 
 V = TypeVar("V")
-
-
-async def add_job(tx: AsyncTxn, keys: QueueKeys, suffix: bytes, value: bytes, delay_s: float = 0.0) -> bytes:
-    """Add a job that is due after `delay_s`, and return its ID."""
-    await tx.start()
-    job_id = job_id_at(tx.start_ts, suffix, delay_s)
-    await tx.put(keys.jobs + job_id, value)
-    if delay_s:
-        await tx.put(keys.claims + job_id, DELAYED, ttl=delay_s)
-    return job_id
-
-
-async def remove_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> None:
-    """Remove a job with its claim."""
-    await tx.delete_many((keys.jobs + job_id, keys.claims + job_id, keys.attempts(job_id)))
-
-
-async def make_dead(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, value: bytes, attempts: int, error: str) -> None:
-    """Move a job to the dead jobs."""
-    await remove_job(tx, keys, job_id)
-    await tx.put(keys.dead_jobs + job_id, value)
-    text = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
-    await tx.put(keys.dead_reasons + job_id, b"%d %s" % (attempts, text))
-
-
-async def fail_job(
-    tx: AsyncTxn, keys: QueueKeys, policy: RetryPolicy, job_id: bytes, value: bytes, attempts: int, error: str
-) -> None:
-    """Move a job to the end of the queue, or after its last attempt to the dead jobs."""
-    if policy.is_exhausted(attempts):
-        await make_dead(tx, keys, job_id, value, attempts, error)
-    else:
-        await remove_job(tx, keys, job_id)
-        job_id = await add_job(tx, keys, job_id[TS_DIGITS:], value, policy.delay_s(attempts))
-        await tx.put(keys.attempts(job_id), b"%d" % attempts)
-
-
-async def give_back_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:
-    """Undo a claim, so that the job is free at once and the attempt does not count.
-
-    This needs the claim: without it, the count may belong to the next worker, whose attempt has the same number.
-    """
-    if not await remove_lease(tx, claim) or (value := await tx.get(keys.jobs + job_id)) is None:
-        return
-    if attempt > 1:
-        await tx.put(keys.attempts(job_id), b"%d" % (attempt - 1))
-    else:
-        await tx.delete(keys.attempts(job_id))
-    await tx.put(keys.jobs + job_id, value)  # wakes an idle worker
 
 
 def _is_shutdown(error: BaseException) -> bool:
@@ -128,6 +78,8 @@ class AsyncJob(Generic[V]):
         self._may_be_finished = False
         """Whether this object has sent a commit that removes the job."""
         self._is_given_back = False
+        self._is_postponed = False
+        """Whether the program has called `postpone`. The work is then not done, even if that call has failed."""
         self._entered_pid = 0
 
     @property
@@ -149,10 +101,41 @@ class AsyncJob(Generic[V]):
             self._is_finished = True
         elif await self._is_ours(checked_kind("tx", tx, AsyncTxn), needs_claim=True):
             # Renewals write the claim, so it is removed later. A worker that takes the job conflicts on the count.
-            await tx.delete_many((self._key, self._keys.attempts(self._id)))
+            await tx.delete_many(self._keys.of_job(self._id))
             self._lease.ends_with = tx
         else:
             raise self._lease.lost()
+
+    async def postpone(self, seconds: float, *, tx: AsyncTxn | None = None) -> None:
+        """Put the job back, so that it is due again after `seconds`. This attempt does not count, and the end of the
+        job's block does not finish the job. With `tx` this happens when that transaction commits.
+
+        Raises:
+            LeaseLostError: the job has ended, or its claim has expired. Nothing is changed.
+            UsageError: the time is invalid.
+            NokvError: the request has failed. The end of the block then counts a failed attempt.
+        """
+        due = Due(checked_delay("seconds", seconds))
+
+        async def move(tx: AsyncTxn) -> None:
+            value = await tx.get(self._key, isolation="snapshot")
+            if value is None or not await self._is_ours(tx, needs_claim=True):
+                raise self._lease.lost()
+            await move_job(tx, self._keys, self._id, value, int(self._attempts) - 1, due)
+
+        async def move_and_release(tx: AsyncTxn) -> None:
+            await tx.get_many((self._key, *self._ownership(needs_claim=True)))  # one request for all reads
+            await move(tx)
+            await remove_lease(tx, self._lease.terms)
+
+        self._is_postponed = True
+        if tx is None:
+            self._lease.stop()
+            await transact(self._db, move_and_release)
+            self._is_finished = True
+        else:
+            await move(checked_kind("tx", tx, AsyncTxn))
+            self._lease.ends_with = tx
 
     async def __aenter__(self) -> Self:
         self._entered_pid = os.getpid()
@@ -170,6 +153,8 @@ class AsyncJob(Generic[V]):
             await clean_up(partial(transact, self._db, self._give_back), after=error, within_s=self._lease.terms.ttl)
         elif error is not None:
             await self._end_unfinished(error_text(error), error)
+        elif finishing is None and self._is_postponed:
+            await self._end_unfinished("postponing the job has failed", None)
         elif finishing is None:
             await self._finish_block()
         elif finishing.outcome != "open":  # else the transaction decides later, and the claim expires
@@ -242,7 +227,8 @@ class AsyncJob(Generic[V]):
 
     async def _remove(self, *, needs_claim: bool) -> bool:
         """Remove the job with its claim, if it is still ours."""
-        values, keys = self._ownership(needs_claim=needs_claim), (self._key, self._keys.attempts(self._id))
+        values = self._ownership(needs_claim=needs_claim)
+        keys = self._keys.of_job(self._id)
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
         write = Write(deletes, list(map(Condition, values, values.values())))
         try:

@@ -68,6 +68,9 @@ class Resource(Protocol[T]):
     async def give_back(self, tx: AsyncTxn, tried: T) -> None:
         """Undo `take` if it has committed, and make sure that it does not commit later."""
 
+    async def repair(self) -> bool:
+        """Complete what other programs have left undone. Returns whether `take` should be tried again."""
+
     async def is_free(self) -> bool:
         """Whether `take` would succeed."""
 
@@ -156,7 +159,7 @@ class Waiter(Generic[T]):
                 found, written = await self._try_in_order(is_last=is_last)
                 if not isinstance(found, Blocked):
                     return found, written
-                if found.retry_s <= 0:
+                if found.retry_s <= 0 or await self._resource.repair():
                     continue
                 if not is_last:
                     await self._wait(found, written)

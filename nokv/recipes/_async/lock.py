@@ -263,6 +263,10 @@ class _FreeLock:
     async def take_in_turn(self, ticket: bytes, turns: Turns) -> None:
         """Leaders do not know the rules of locks."""
 
+    async def repair(self) -> bool:
+        """All keys of a lock expire by themselves."""
+        return False
+
     async def take(self, tx: AsyncTxn, *, has_turn: bool) -> TriedLease | Blocked:
         keys = self._keys
         further = KeyRange(keys.markers, keys.tickets if has_turn else keys.end)

@@ -5,16 +5,15 @@ The client keeps all timers, because an idle leader seldom reads its clock and d
 """
 
 import math
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from nokv.client._async.client import AsyncClient
-from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import block_deadline
-from nokv.client.lookup import Query
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Line
 from nokv.proto.waiting.changes import Turn
-from nokv.recipes._async.retries import Retries, transact
+from nokv.recipes._async.retries import Retries
 from nokv.recipes.lease_terms import seconds_until
 
 CHECK_S: Final = 3.0
@@ -51,8 +50,11 @@ class Turns:
         self._end_at = self._now() + seconds
         self.has_checked = False
 
-    async def wait(self, items: bytes, line: Line, claims: bytes) -> bool:
+    async def wait(self, items: bytes, line: Line, claims: bytes, read_ts: Callable[[], Awaitable[int]]) -> bool:
         """Whether the ticket `line.leaves` has its turn. False: time is up, or the caller must read the keys.
+
+        Args:
+            read_ts: reads from the region at a new timestamp. That also finds the new leader if the old one is cut off.
 
         Raises:
             NokvError: a request has failed, or the program's `deadline` has passed.
@@ -82,17 +84,10 @@ class Turns:
             if left_s <= POLL_S:
                 if wake_at == self._end_at:
                     break
-                self.note_time(await transact(self._db, _read_ts, line.prefix + line.leaves))
+                self.note_time(await read_ts())
                 until_ms = self._next_check_ms()
                 checks = True
         return False
 
     def _next_check_ms(self) -> int:
         return physical_ms(self._ts) + math.ceil((self._now() - self._ts_at + CHECK_S) * 1000)
-
-
-async def _read_ts(tx: AsyncTxn, key: bytes) -> int:
-    """A new timestamp. The read also finds the new leader if the known one is cut off."""
-    await tx.lookup(Query((key,)))
-    await tx.start()
-    return tx.start_ts

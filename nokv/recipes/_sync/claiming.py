@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import takewhile
+from operator import attrgetter
 from random import SystemRandom
 from typing import Final, Generic, TypeVar
 
@@ -22,10 +23,12 @@ from nokv.client.spaces.codecs import Codec
 from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.formats import LINE_FORMAT
 from nokv.proto.kv import LISTED_ITEMS_MAX, Line, SequenceReply
-from nokv.recipes._sync.job import add_job, fail_job, give_back_job, make_dead, remove_job
+from nokv.recipes._sync.job_writes import fail_job, give_back_job, make_dead, move_job, read_label
 from nokv.recipes._sync.lease import remove_lease, run_timed
 from nokv.recipes._sync.line import TICKET_TTL_S
 from nokv.recipes._sync.retries import add_to, transact
+from nokv.recipes._sync.schedules import continue_schedule, now_ms
+from nokv.recipes._sync.sweeping import Sweeper
 from nokv.recipes._sync.turns import Turns
 from nokv.recipes.claims import (
     PAGE,
@@ -42,7 +45,16 @@ from nokv.recipes.claims import (
 from nokv.recipes.errors import decoded
 from nokv.recipes.lease_terms import Predecessors, Terms, Written
 from nokv.recipes.local_line import Blocked, Joined
-from nokv.recipes.queue_layout import ATTEMPT, TS_DIGITS, QueueKeys, RetryPolicy, job_id_at, new_suffix
+from nokv.recipes.queue_layout import (
+    ATTEMPT,
+    KEYED,
+    KIND,
+    SCHEDULED,
+    QueueKeys,
+    RetryPolicy,
+    job_id_at,
+    new_suffix,
+)
 
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs."""
@@ -67,6 +79,7 @@ class NextJobs(Generic[V]):
     policy: RetryPolicy
     limit: int
     hints: Hints
+    sweeper: Sweeper
     was_empty: bool = False
     """Whether the call has found no free job at some time."""
     met_repeated: bool = False
@@ -100,9 +113,12 @@ class NextJobs(Generic[V]):
         entry can add its ticket. A worker that polls an empty queue always reads first, so an outage does not leave
         the outcome of its call unknown."""
         hints = self.hints
+        since = self.db.expiry_clock().now()
+        if since >= self.sweeper.due_at:
+            self.sweeper.sweep_in_passing()
+            since = self.db.expiry_clock().now()
         if self.skips_leader or self.was_empty or hints.last_call is LastCall.TIMED_OUT:
             return None
-        since = self.db.expiry_clock().now()
         reply = None
         may_join = may_wait and not hints.listed
         if may_join and hints.last_call is not LastCall.FOUND_JOB and self._leader_serves_line:
@@ -124,13 +140,27 @@ class NextJobs(Generic[V]):
     def take_in_turn(self, ticket: bytes, turns: Turns) -> tuple[Taken[V], Written] | None:
         keys = self.keys
         line = Line(keys.tickets, leaves=ticket.removeprefix(keys.tickets))
-        while self._leader_serves_line and turns.wait(keys.jobs, line, keys.claims):
+        while self._leader_serves_line and turns.wait(keys.jobs, line, keys.claims, self._check):
             since = self.db.expiry_clock().now()
             reply = self._claim_first(line)
             if reply is None or reply.claimed != ():
                 return self._accept(reply, since)
             self.tried = None
         return None
+
+    def _check(self) -> int:
+        """The periodic read of an idle worker. Returns its timestamp."""
+
+        def read(tx: Txn) -> int:
+            tx.lookup(Query((self.keys.tickets,)))
+            tx.start()
+            return tx.start_ts
+
+        swept = self.sweeper.sweep()
+        return transact(self.db, read) if swept is None else swept.ts
+
+    def repair(self) -> bool:
+        return self.sweeper.sweep_when_idle()
 
     def _claim_or_join(self) -> SequenceReply | None:
         line = Line(self.keys.tickets, joins=new_suffix(), ttl_ms=round(TICKET_TTL_S * 1000))
@@ -163,7 +193,7 @@ class NextJobs(Generic[V]):
         batch, to_move = self._batch_of(jobs), []
         for job in batch:
             with suppress(ValueError):
-                if not job.attempts:
+                if not job.attempts and job.job_id[KIND] != SCHEDULED:
                     value = decoded(self.codec.decode, job.raw)
                     taken.jobs.append(Claimed(job.job_id, value, 1, self._terms(taken, job.job_id)))
                     continue
@@ -173,6 +203,7 @@ class NextJobs(Generic[V]):
             move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
             moved, _ = run_timed(self.db, move)
             taken.jobs.extend(moved)
+            taken.jobs.sort(key=attrgetter("job_id"))
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
 
@@ -244,10 +275,12 @@ class NextJobs(Generic[V]):
     def _move(
         self, tx: Txn, taken: Taken[V], jobs: list[Free], surplus: list[Free]
     ) -> list[Claimed[V] | Undecodable]:
-        """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, and the `surplus`
-        does not belong to the batch."""
+        """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, or continue
+        their schedules. The `surplus` does not belong to the batch."""
         keys, moved = self.keys, list[Claimed[V] | Undecodable]()
-        tx.get_many([prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)])
+        read = [prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)]
+        read += [keys.label(job.job_id) for job in jobs if job.job_id[KIND] in (KEYED, SCHEDULED)]
+        tx.get_many(read)
         for job_id, _raw, attempts in surplus:
             give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
         for job in jobs:
@@ -262,6 +295,8 @@ class NextJobs(Generic[V]):
     def _claim(self, tx: Txn, taken: Taken[V], job: Free) -> list[Claimed[V] | Undecodable]:
         """Claim a free job. The result is empty if the job has had all its attempts."""
         keys, (job_id, raw, attempts) = self.keys, job
+        if job_id[KIND] == SCHEDULED and (schedule := read_label(tx, keys, job_id)) is not None:
+            continue_schedule(tx, keys, schedule, now_ms(tx))
         if self.policy.is_exhausted(attempts):
             make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
             return []
@@ -275,8 +310,8 @@ class NextJobs(Generic[V]):
                 fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
             return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
         if attempts:  # jobs that keep killing their workers must not stay at the front
-            remove_job(tx, keys, job_id)
-            job_id = add_job(tx, keys, job_id[TS_DIGITS:], raw)
+            tx.delete(keys.claims + job_id)
+            job_id = move_job(tx, keys, job_id, raw, attempts)
         claim = self._terms(taken, job_id)
         add_to(tx, claim.puts())
         tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
@@ -308,8 +343,13 @@ class NextJobs(Generic[V]):
     def _read_claims(self, tx: Txn, start: bytes) -> Claims:
         """One page of the claims from the job `start` on."""
         prefix = self.keys.claims
-        ts, pairs, _, _ = tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), PAGE))
-        return claims_in(pairs, prefix, ts)
+        size = self.hints.claims_page
+        ts, pairs, _, _ = tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), size))
+        claims = claims_in(pairs, prefix, ts, size)
+        self.hints.claims_page = claims.next_page
+        if claims.may_have_labels:
+            self.sweeper.note_label()
+        return claims
 
     def _wait_s(self, tx: Txn, job_id: bytes) -> float:
         """How long the last worker of a job may still consider its expired claim valid."""
@@ -317,6 +357,7 @@ class NextJobs(Generic[V]):
         return self._predecessors.wait_s(markers, tx.start_ts)
 
     def is_free(self) -> bool:
+        self.repair()
         free, _ = transact(self.db, self._find, 1)
         return bool(free)
 

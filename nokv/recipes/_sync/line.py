@@ -57,6 +57,9 @@ class Resource(Protocol[T]):
     def give_back(self, tx: Txn, tried: T) -> None:
         """Undo `take` if it has committed, and make sure that it does not commit later."""
 
+    def repair(self) -> bool:
+        """Complete what other programs have left undone. Returns whether `take` should be tried again."""
+
     def is_free(self) -> bool:
         """Whether `take` would succeed."""
 
@@ -145,7 +148,7 @@ class Waiter(Generic[T]):
                 found, written = self._try_in_order(is_last=is_last)
                 if not isinstance(found, Blocked):
                     return found, written
-                if found.retry_s <= 0:
+                if found.retry_s <= 0 or self._resource.repair():
                     continue
                 if not is_last:
                     self._wait(found, written)

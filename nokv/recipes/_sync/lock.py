@@ -265,6 +265,10 @@ class _FreeLock:
     def take_in_turn(self, ticket: bytes, turns: Turns) -> None:
         """Leaders do not know the rules of locks."""
 
+    def repair(self) -> bool:
+        """All keys of a lock expire by themselves."""
+        return False
+
     def take(self, tx: Txn, *, has_turn: bool) -> TriedLease | Blocked:
         keys = self._keys
         further = KeyRange(keys.markers, keys.tickets if has_turn else keys.end)

@@ -2,31 +2,50 @@
 # fmt: off
 # ruff: noqa
 
-from collections.abc import Iterator, Iterable, Mapping
+from collections.abc import Iterator, Awaitable, Callable, Iterable, Mapping
+from datetime import datetime
+from functools import partial
 from typing import Final, Self, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UsageError
+from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UnreachableError, UsageError
 from nokv.client.hooks import NO_JOB, observed
 from nokv.client.limits import BytesLike, as_bytes, frozen
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
 from nokv.recipes._sync.claiming import NextJobs
-from nokv.recipes._sync.job import Job, Jobs, add_job
+from nokv.recipes._sync.job import Job, Jobs
+from nokv.recipes._sync.job_keys import cancel_keyed, put_keyed
+from nokv.recipes._sync.job_writes import add_job
 from nokv.recipes._sync.lease import Lease, Keeper
 from nokv.recipes._sync.line import Waiter
 from nokv.recipes._sync.retries import ISOLATION, Gate, Retries, log, transact
-from nokv.recipes.arguments import checked_delay, checked_kind
+from nokv.recipes._sync.schedules import count_future_jobs, list_schedules, remove_schedule, set_schedule
+from nokv.recipes._sync.sweeping import Sweeper
+from nokv.recipes.arguments import checked_delay, checked_due, checked_kind, checked_text
 from nokv.recipes.claims import Hints, LastCall, Undecodable
 from nokv.recipes.errors import DeclinedError, decoded
 from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
-from nokv.recipes.queue_layout import TS_DIGITS, DeadJob, QueueKeys, RetryPolicy, new_suffix
+from nokv.recipes.queue_layout import (
+    KEYED,
+    KIND,
+    NOW,
+    SCHEDULED,
+    TS_DIGITS,
+    DeadJob,
+    Label,
+    QueueKeys,
+    RetryPolicy,
+    Schedule,
+    new_suffix,
+)
 
 KEYS_PER_JOB: Final = 8
 """The most keys that the claim of a job writes."""
 
+R = TypeVar("R")
 V = TypeVar("V")
 
 
@@ -89,22 +108,52 @@ class Queue(Iterator[Job[V]]):
         # Volatile
         self._may_write_receipts = True
         self._hints = Hints()
+        self._sweeper = Sweeper(db, self._keys)
 
-    def put(self, value: V, *, tx: Txn | None = None, delay: float = 0.0) -> str:
+    def put(
+        self,
+        value: V,
+        *,
+        tx: Txn | None = None,
+        delay: float = 0.0,
+        at: datetime | None = None,
+        key: str | None = None,
+        replace: bool = False,
+    ) -> str:
         """Add a job at the end, and return the `id` that it has in all attempts. With `tx` it is added when that
         transaction commits.
 
         Args:
             delay: seconds after the commit before a worker can take the job.
+            at: the time from which a worker can take the job, with a zone. A past time means now.
+            key: a name for `cancel`. If a job with this key waits and was never taken, that job stays, and this call
+                returns its id. A worker gets that job only after `tx` has committed, or else `tx` has a conflict.
+            replace: remove that waiting job instead, and add the new one.
 
         Raises:
             CodecError, TypeError: the codec does not support the value.
-            UsageError: the delay is invalid.
+            UsageError: an argument is invalid.
             NokvError: the request has failed.
         """
-        return (self.put_many((value,), tx=tx, delay=delay))[0]
+        if key is not None:
+            put = partial(
+                put_keyed,
+                keys=self._keys,
+                key=checked_text("key", key),
+                value=frozen(self._codec.encode(value)),
+                due=checked_due(delay, at),
+                replaces=replace,
+            )
+            return (self._add_labelled(tx, put)).decode()
+        if replace:
+            raise UsageError("replace=True needs the key of the job that it replaces")
+        if at is not None:
+            return (self.put_many((value,), tx=tx, delay=delay, at=at))[0]
+        return (self.put_many((value,), tx=tx, delay=delay))[0]  # a subclass may not know `at`
 
-    def put_many(self, values: Iterable[V], *, tx: Txn | None = None, delay: float = 0.0) -> list[str]:
+    def put_many(
+        self, values: Iterable[V], *, tx: Txn | None = None, delay: float = 0.0, at: datetime | None = None
+    ) -> list[str]:
         """Add all these jobs or none, in their order, and return their ids. See `put`.
 
         Raises:
@@ -112,21 +161,23 @@ class Queue(Iterator[Job[V]]):
         """
         if isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
-        db, keys, delay_s = self._db, self._keys, checked_delay("delay", delay)
+        db = self._db
+        due = checked_due(delay, at)
+        is_delayed = due != NOW
         jobs = [
             (new_suffix(), data if type(data) is bytes else frozen(data)) for data in map(self._codec.encode, values)
         ]
 
         def add(tx: Txn) -> None:
             for suffix, encoded in jobs:
-                add_job(tx, keys, suffix, encoded, delay_s)
+                add_job(tx, self._keys, suffix, encoded, due)
 
         if tx is not None:
             add(checked_kind("tx", tx, Txn))
-        elif (written := len(jobs) * (2 if delay_s else 1)) > db.limits.txn_keys_max:
+        elif (written := len(jobs) * (2 if is_delayed else 1)) > db.limits.txn_keys_max:
             raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
         elif jobs:
-            (db.attempts(isolation=ISOLATION).run(add) if delay_s else self._enqueue(jobs))
+            (db.attempts(isolation=ISOLATION).run(add) if is_delayed else self._enqueue(jobs))
         return [suffix.decode() for suffix, _encoded in jobs]
 
     def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> None:
@@ -140,15 +191,87 @@ class Queue(Iterator[Job[V]]):
             self._enqueue(jobs)
 
     def size(self) -> int:
-        """The number of jobs that are neither finished nor dead, including delayed ones. This reads all their keys.
+        """The number of jobs that are neither finished nor dead, including delayed ones. The future times of schedules
+        do not count. This reads the keys of all jobs and schedules.
 
         Raises:
             NokvError: the request has failed.
         """
+        prefix = self._keys.jobs
         found = 0
-        for _ in self._db.scan(prefix=self._keys.jobs, keys_only=True):
+        for key, _ in self._db.scan(prefix=prefix, keys_only=True):
+            if key.startswith(SCHEDULED, len(prefix) + TS_DIGITS):
+                return self._size_beside_schedules()
             found += 1
         return found
+
+    def _size_beside_schedules(self) -> int:
+        found = 0
+        with self._db.snapshot() as snapshot:
+            for _ in snapshot.scan(prefix=self._keys.jobs, keys_only=True):
+                found += 1
+            return found - count_future_jobs(snapshot, self._keys)
+
+    # ---- keys and schedules -----------------------------------------------------------------------------------------
+
+    def cancel(self, key: str, *, tx: Txn | None = None) -> bool:
+        """Remove the waiting jobs with this key, including retries, and return whether there were any. A job that a
+        worker has continues. With `tx` the jobs are removed when that transaction commits.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        return self._remove_labelled(tx, partial(cancel_keyed, keys=self._keys, key=checked_text("key", key)))
+
+    def schedule(self, name: str, value: V, *, cron: str, zone: str = "UTC", tx: Txn | None = None) -> None:
+        """Store a schedule that gives a job with this value at each of its times, unless its previous job was not
+        taken yet. A call with the same arguments changes nothing, and other arguments replace the schedule.
+
+        Args:
+            cron: minute, hour, day, month and weekday, such as "0 7 * * MON-FRI". A sixth field in front is the second.
+            zone: the time zone of the expression, such as "Europe/Oslo".
+
+        Raises:
+            CodecError, TypeError: the codec does not support the value.
+            UsageError: an argument is invalid.
+            NokvError: the request has failed.
+        """
+        wanted = Label(
+            checked_text("name", name),
+            cron=checked_text("cron", cron),
+            zone=checked_text("zone", zone),
+            value=frozen(self._codec.encode(value)),
+        )
+        self._add_labelled(tx, partial(set_schedule, keys=self._keys, wanted=wanted))
+
+    def unschedule(self, name: str, *, tx: Txn | None = None) -> bool:
+        """Remove a schedule, and return whether it existed. The jobs of its past times stay.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        remove = partial(remove_schedule, keys=self._keys, name=checked_text("name", name))
+        return self._remove_labelled(tx, remove)
+
+    def schedules(self) -> list[Schedule]:
+        """All schedules of the queue, in the order of their names.
+
+        Raises:
+            NokvError: the request has failed.
+        """
+        return list_schedules(self._db, self._keys)
+
+    def _add_labelled(self, tx: Txn | None, add: Callable[[Txn], R]) -> R:
+        self._sweeper.note_label()
+        if tx is None:
+            return self._db.attempts(isolation=ISOLATION, lazy=True).run(add)
+        return add(checked_kind("tx", tx, Txn))
+
+    def _remove_labelled(self, tx: Txn | None, remove: Callable[[Txn], R]) -> R:
+        """Unlike an addition, this may use the reserve of a full quota or disk."""
+        if tx is None:
+            return transact(self._db, remove)
+        return remove(checked_kind("tx", tx, Txn))
 
     # ---- taking jobs ------------------------------------------------------------------------------------------------
 
@@ -206,9 +329,23 @@ class Queue(Iterator[Job[V]]):
         db, keys = self._db, self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout, gate)
         wanted = NextJobs(
-            db, keys, self._codec, self._ttl, self._policy, limit, self._hints, skips_leader=self._hints.met_repeated
+            db,
+            keys,
+            self._codec,
+            self._ttl,
+            self._policy,
+            limit,
+            self._hints,
+            self._sweeper,
+            skips_leader=self._hints.met_repeated,
         )
-        result = Waiter(db, keys.tickets, wanted, retries).take()
+        was_idle = self._hints.last_call is LastCall.WAITED
+        try:
+            result = Waiter(db, keys.tickets, wanted, retries).take()
+        except UnreachableError as outage:
+            if was_idle and wanted.tried is not None and wanted.tried.joins:
+                outage.outcome = "not_applied"  # as for a worker in the line: the cleanup undoes the request
+            raise
         self._hints.met_repeated = wanted.met_repeated
         if result is None:
             self._hints.last_call = LastCall.TIMED_OUT
@@ -218,6 +355,8 @@ class Queue(Iterator[Job[V]]):
         jobs, keeper = Jobs[V](), Keeper()
         for job in taken.jobs:
             key = keys.jobs + job.job_id
+            if job.job_id[KIND] in (KEYED, SCHEDULED):
+                self._sweeper.note_label()
             if not isinstance(job, Undecodable):
                 lease = Lease(db, job.claim, written, keeper)
                 jobs.append(

@@ -3,16 +3,15 @@
 # ruff: noqa
 
 import math
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.transactions.txn import Txn
 from nokv.client.deadline import block_deadline
-from nokv.client.lookup import Query
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Line
 from nokv.proto.waiting.changes import Turn
-from nokv.recipes._sync.retries import Retries, transact
+from nokv.recipes._sync.retries import Retries
 from nokv.recipes.lease_terms import seconds_until
 
 CHECK_S: Final = 3.0
@@ -49,8 +48,11 @@ class Turns:
         self._end_at = self._now() + seconds
         self.has_checked = False
 
-    def wait(self, items: bytes, line: Line, claims: bytes) -> bool:
+    def wait(self, items: bytes, line: Line, claims: bytes, read_ts: Callable[[], int]) -> bool:
         """Whether the ticket `line.leaves` has its turn. False: time is up, or the caller must read the keys.
+
+        Args:
+            read_ts: reads from the region at a new timestamp. That also finds the new leader if the old one is cut off.
 
         Raises:
             NokvError: a request has failed, or the program's `deadline` has passed.
@@ -80,17 +82,10 @@ class Turns:
             if left_s <= POLL_S:
                 if wake_at == self._end_at:
                     break
-                self.note_time(transact(self._db, _read_ts, line.prefix + line.leaves))
+                self.note_time(read_ts())
                 until_ms = self._next_check_ms()
                 checks = True
         return False
 
     def _next_check_ms(self) -> int:
         return physical_ms(self._ts) + math.ceil((self._now() - self._ts_at + CHECK_S) * 1000)
-
-
-def _read_ts(tx: Txn, key: bytes) -> int:
-    """A new timestamp. The read also finds the new leader if the known one is cut off."""
-    tx.lookup(Query((key,)))
-    tx.start()
-    return tx.start_ts

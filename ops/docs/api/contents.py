@@ -48,7 +48,7 @@ PAGES: Final = {
         "Recipes",
         "queues of jobs, locks, elections, registries and local copies",
         "[Recipes](../../recipes.md)",
-        "Queue Job nokv.recipes._sync.job.Jobs DeadJob work async_work Lock Election Registration CachedSpace",
+        "Queue Job nokv.recipes._sync.job.Jobs DeadJob Schedule work async_work Lock Election Registration CachedSpace",
     ),
     "testing": Page(
         "Testing",

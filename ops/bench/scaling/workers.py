@@ -14,6 +14,8 @@ equal size for each worker. The program prints a JSON line for each load, and ex
     owned-update   transactions that read a record and change an indexed field
     global         inserts into one table with a growing id and two global indexes
     global-find    reads by its unique index
+    jobs           jobs that are added, taken and finished, in eight queues by a hash of the shop
+    owned-job      transactions with an insert of `owned` and its job. Each worker has a part of the table and a queue
 
 Two asyncio clients make the calls, so concurrent calls may share requests. With --own-clients, each concurrent call has
 its own client, as each blocking process has.
@@ -39,10 +41,12 @@ from multiprocessing.synchronize import Event
 from random import Random
 from statistics import mean, median
 from typing import Any, Final, NamedTuple
+from zlib import crc32
 
 import nokv
 from nokv.config import ScheduleSection
 from nokv.node import cgroups
+from nokv.recipes import AsyncQueue
 from nokv.testing.cluster import LocalCluster
 from ops.bench.comparison.cpu_time import cpu_seconds
 
@@ -56,6 +60,8 @@ FACTORS_MIN: Final = {
     "owned-update": 5.0,
     "global": 1.2,
     "global-find": 2.5,
+    "jobs": 5.0,
+    "owned-job": 3.0,
 }
 """The loads, and the lowest accepted ratio of the rate of eight workers to that of one."""
 OF_MANUAL_MIN: Final = 0.7
@@ -67,6 +73,7 @@ KEYS: Final = 5000
 SHOPS: Final = 200
 ORDERS: Final = 20_000
 TABLES: Final = 8
+QUEUES: Final = 8
 PROCESSES: Final = 2
 CALLS_PER_WORKER: Final = 64
 """Concurrent calls, which saturate a worker."""
@@ -110,9 +117,22 @@ def tables_of(db: nokv.AsyncClient, load: str) -> list[nokv.AsyncTable[Any, Orde
     return [nokv.AsyncTable(db, name, nokv.Json(Order), key=("shop", "id"), indexes=indexes) for name in names]
 
 
+def queue_prefix(number: int) -> bytes:
+    """The prefix of one of the queues."""
+    return b"queue:%d:" % number
+
+
 def call_of(db: nokv.AsyncClient, load: str, random: Random, new_ids: Iterator[int]) -> Callable[[], Awaitable[None]]:
     """The call of a load, which checks its result."""
     pick, tables = random.randrange, tables_of(db, load)
+    queues = [AsyncQueue(db, queue_prefix(number), nokv.Int()) for number in range(QUEUES)]
+
+    def queue_of(shop: int) -> AsyncQueue[int]:
+        return queues[crc32(b"%d" % shop) % QUEUES]
+
+    async def insert_with_job(tx: nokv.AsyncTxn, order: Order) -> None:
+        await tables[0].on(tx).insert(order)
+        await queue_of(order.shop).put(order.id, tx=tx)
 
     async def change_state(key: tuple[int, int], tx: nokv.AsyncTxn) -> None:
         order = await tables[0].on(tx).get(key)
@@ -134,6 +154,13 @@ def call_of(db: nokv.AsyncClient, load: str, random: Random, new_ids: Iterator[i
         elif load == "owned-update":
             known = order_of(pick(ORDERS))
             await db.run(partial(change_state, (known.shop, known.id)))
+        elif load == "jobs":
+            queue = queue_of(shop := pick(SHOPS))
+            await queue.put(shop)
+            async with await queue.get() as job:
+                assert queue_of(job.value) is queue
+        elif load == "owned-job":
+            await db.run(insert_with_job, order_of(next(new_ids) * SHOPS + pick(SHOPS)))
         else:
             new = order_of(next(new_ids) * SHOPS + pick(SHOPS))
             await tables[new.id % len(tables)].insert(new)
@@ -145,8 +172,8 @@ async def prepare(url: str, load: str, regions: int) -> None:
     """Write the data of a load, and give each of the first `regions` workers an equal part."""
     async with nokv.AsyncClient(url, timeout=60) as db:
         await db.cluster.raise_data_format()
-        tables = [] if load in ("put", "get") else tables_of(db, load)
-        if not tables:
+        tables = [] if load in ("put", "get", "jobs") else tables_of(db, load)
+        if load in ("put", "get"):
             await db.put_many({b"k%05d" % number: b"v" * 128 for number in range(KEYS)})
         for number, table in enumerate(tables):
             await table.create()
@@ -155,13 +182,18 @@ async def prepare(url: str, load: str, regions: int) -> None:
                 await table.put_many(map(order_of, ids[first : first + 1000]))
         if regions == 1:
             return
-        if load == "separate":
+        queues = [queue_prefix(QUEUES * part // regions) for part in range(regions)]
+        if load == "jobs":
+            borders = queues[1:]
+        elif load == "separate":
             borders = [b"_table/t%d/" % (TABLES * part // regions) for part in range(1, regions)]
         else:
             borders = equal_parts({key: len(key) + len(value) async for key, value in db.scan()}, regions)
+        if load == "owned-job":
+            borders += queues
         await db.cluster.split(*borders)
-        for worker, route in enumerate(await db.cluster.regions()):
-            await db.cluster.move_worker(route.region.id, 1, worker)
+        for number, route in enumerate(await db.cluster.regions()):
+            await db.cluster.move_worker(route.region.id, 1, number % regions)
 
 
 def equal_parts(sizes: dict[bytes, int], parts: int) -> list[bytes]:

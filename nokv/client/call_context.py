@@ -36,6 +36,8 @@ REDIRECTS_MAX: Final = 16
 """Redirects to follow without a pause. One call normally meets fewer replicas and splits than this."""
 CLOCK_S: Final = 0.001
 """Resolution of the clocks of event loops."""
+EARLY_S: Final = 1e-8
+"""asyncio runs a timer up to a nanosecond early. With a virtual clock, a pause for the rest would never pass."""
 
 TRANSACTION_WEIGHT: Final = 4
 """Places that a transaction takes in the window of its client. It has about that many round trips."""
@@ -321,7 +323,7 @@ class CallContext:
         """
         self._last_now = now
         left_s = self.deadline - now
-        if left_s < CLOCK_S and (left_s <= 0 or self.deadline - self._began < CLOCK_S):
+        if left_s < CLOCK_S and (left_s <= EARLY_S or self.deadline - self._began < CLOCK_S):
             raise self.expired()
         return left_s
 
@@ -333,7 +335,7 @@ class CallContext:
         """
         self._last_now = now
         left_s = self.deadline - now
-        if left_s <= 0:
+        if left_s <= EARLY_S:
             raise self.expired()
         return min(delay_s, left_s)
 

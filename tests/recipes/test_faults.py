@@ -1,11 +1,13 @@
 """Recipes keep their promises while the processes of a real cluster die."""
 
+import math
 import threading
 from random import Random
 
 import pytest
 
 import nokv
+from nokv.client.call_context import CallContext
 from nokv.recipes import CachedSpace, LeaseLostError, Lock, Queue
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.harness import Harness
@@ -87,3 +89,10 @@ def test_a_copy_equals_the_store_and_each_job_is_done_once_after_many_faults() -
             assert cache == dict(numbers.items())
             assert cache.age < 10
         assert dict(db.scan(prefix=b"done:")) == {b"done:%d" % number: b"1" for number in range(JOBS)}
+
+
+def test_a_call_ends_if_only_a_rounding_error_is_left_of_its_time() -> None:
+    """A pause of this length does not advance a virtual clock, so the call would be repeated for ever."""
+    call = CallContext("commit", 20.5, 25.5, Random(0))
+    with pytest.raises(nokv.TimeoutError):
+        call.pause(1.0, math.nextafter(25.5, 0))

@@ -108,7 +108,7 @@ def strict(rng: Random) -> Iterator[Command]:
 
 def layers(rng: Random) -> Iterator[Command]:
     """Simulate tables, queues and locks under random faults, in short runs and in long ones."""
-    command = "./run", "sim", "--workload", "table,queue,lock", "--jobs", "1", "--quiet"
+    command = "./run", "sim", "--workload", "table,queue,lock,timers", "--jobs", "1", "--quiet"
     while True:
         first = rng.randrange(SEED_MAX)
         yield *command, "--short", "--seeds", f"{first}:{first + 30}"
@@ -181,6 +181,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("zone-loss", "--regions", "6", "--losses", "4", "--late-labels", rng.choice("01")),
             ("lost-majority", "--nodes", rng.choice(("3", "5")), *seed),
             ("lagging-store", "--megabytes", "16", "--before-s", "1", "--writers", "4", "--set", *SHORT_LOGS),
+            ("schedules", "--seconds", "60", "--schedules", "100", "--period-s", "5"),
             ("large-region", "--mebibytes", "32", "--set", "raft.snapshot_bytes_per_s=2M"),
             ("damage", "--damages", "8", *seed),
             ("split-pauses", "--splits", "5", *seed),

@@ -422,7 +422,7 @@ def drop_table(name: str, index: str | None, yes: bool, url: str | None, timeout
 
 @data.group()
 def queue() -> None:
-    """Show the queues of programs, and requeue dead jobs."""
+    """Show the queues of programs, cancel jobs and schedules, and requeue dead jobs."""
 
 
 @queue.command("show")
@@ -463,6 +463,46 @@ def requeue(
         raise click.UsageError("give either the ids of dead jobs or --all")
     with _client(url, timeout) as db:
         is_complete = queue_reports.print_requeue(db, key_from_argument(prefix, as_hex=False), ids, as_json=as_json)
+    return EXIT_FINE if is_complete else EXIT_DEGRADED
+
+
+@queue.command("keys")
+@click.argument("prefix")
+@click.option("--limit", type=click.IntRange(min=1), help="Largest number of jobs.")
+@_reaching
+def queue_keys(prefix: str, limit: int | None, url: str | None, timeout: float | None, as_json: bool) -> None:
+    """Print the jobs that have a key, in the order in which they are due."""
+    from nokv.cli import queue_reports
+
+    with _client(url, timeout) as db:
+        queue_reports.print_keys(db, key_from_argument(prefix, as_hex=False), limit, as_json=as_json)
+
+
+@queue.command()
+@click.argument("prefix")
+@_reaching
+def schedules(prefix: str, url: str | None, timeout: float | None, as_json: bool) -> None:
+    """Print the schedules with the times of their next jobs."""
+    from nokv.cli import queue_reports
+
+    with _client(url, timeout) as db:
+        queue_reports.print_schedules(db, key_from_argument(prefix, as_hex=False), as_json=as_json)
+
+
+@queue.command()
+@click.argument("prefix")
+@click.argument("names", nargs=-1, required=True, metavar="KEY...")
+@click.option("--schedule", "of_schedules", is_flag=True, help="Remove the schedules with these names instead.")
+@_reaching
+def cancel(
+    prefix: str, names: tuple[str, ...], of_schedules: bool, url: str | None, timeout: float | None, as_json: bool
+) -> int:
+    """Remove the waiting jobs with these keys; exit code 3 if a key has none."""
+    from nokv.cli import queue_reports
+
+    start = key_from_argument(prefix, as_hex=False)
+    with _client(url, timeout) as db:
+        is_complete = queue_reports.print_cancel(db, start, names, of_schedules=of_schedules, as_json=as_json)
     return EXIT_FINE if is_complete else EXIT_DEGRADED
 
 

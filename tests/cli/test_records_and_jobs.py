@@ -186,3 +186,22 @@ def test_stored_text_cannot_control_the_terminal(db, command, monkeypatch, line)
 def test_a_command_returns_its_exit_code_to_a_program():
     for group, words in (data.data, ["put", "a", "b"]), (node, ["completion", "fish"]):
         assert CliRunner().invoke(group, words, standalone_mode=False).return_value == 0
+
+
+def test_keys_and_schedules_are_shown_as_text_and_can_be_cancelled(db, command):
+    queue = Queue(db, b"q:", nokv.Utf8())
+    queue.put("late", key=CONTROLS, delay=60)
+    first = queue.put("soon", key="sla:17")
+    queue.schedule(CONTROLS, "digest", cron="0 7 * * *", zone="Europe/Oslo")
+
+    shown = json.loads(command("queue", "show", "q:", "--json")[1])
+    assert [shown[name] for name in ("ready", "delayed", "keys", "schedules")] == [1, 1, 2, 1]
+    assert ids(command("queue", "keys", "q:", "--json", "--limit", "1")) == [first]
+    listed = command("queue", "keys", "q:")[1] + command("queue", "schedules", "q:")[1]
+    assert all(word in listed for word in ("sla:17", "delayed", "0 7 * * *", "Europe/Oslo"))
+    assert not set(listed) & set("\x1b\x9b\r")
+
+    assert command("queue", "cancel", "q:", "sla:17", CONTROLS) == (0, "2 cancelled\n")
+    assert command("queue", "cancel", "q:", CONTROLS)[0] == 3
+    assert command("queue", "cancel", "q:", CONTROLS, "--schedule") == (0, "1 cancelled\n")
+    assert list(db.scan(prefix=b"q:")) == []

@@ -44,6 +44,7 @@ from tests.sim.contention import Contention
 from tests.sim.layers.lock import Locking
 from tests.sim.layers.queue import Queueing
 from tests.sim.layers.table import Records
+from tests.sim.layers.timers import Timers
 from tests.sim.order import Order
 from tests.sim.races import Races
 
@@ -57,7 +58,7 @@ SERIALIZABLE: Final = (SerialLists.name, SerialRanges.name)
 """The workloads from which the other seeds choose. They are drawn separately: a longer USUAL would change all options
 of a seed, and the seeds of planted bugs would no longer find them."""
 STRICT: Final = (StrictLists.name, StrictRanges.name)
-LAYERS: Final = (Records.name, Queueing.name, Locking.name)
+LAYERS: Final = (Records.name, Queueing.name, Locking.name, Timers.name)
 """The workloads that run only on request: those that record snapshots and commits, and those of the layers."""
 SERIALIZABLE_SHARE: Final = 0.25
 SCHEDULED_SHARE: Final = 0.25
@@ -307,6 +308,7 @@ def make_workload(options: Options) -> Workload:
         "table": Records,
         "queue": Queueing,
         "lock": Locking,
+        "timers": Timers,
         "snapshot-lists": lambda: SerialLists(groups=4, isolation="snapshot"),
         "snapshot-ranges": lambda: SerialRanges(slots=6, isolation="snapshot"),
     }

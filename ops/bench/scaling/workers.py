@@ -125,7 +125,8 @@ def queue_prefix(number: int) -> bytes:
 def call_of(db: nokv.AsyncClient, load: str, random: Random, new_ids: Iterator[int]) -> Callable[[], Awaitable[None]]:
     """The call of a load, which checks its result."""
     pick, tables = random.randrange, tables_of(db, load)
-    queues = [AsyncQueue(db, queue_prefix(number), nokv.Int()) for number in range(QUEUES)]
+    # With --automatic, the requests of a job wait longer at the first worker than a claim lasts by default.
+    queues = [AsyncQueue(db, queue_prefix(number), nokv.Int(), ttl=120) for number in range(QUEUES)]
 
     def queue_of(shop: int) -> AsyncQueue[int]:
         return queues[crc32(b"%d" % shop) % QUEUES]

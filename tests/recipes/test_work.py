@@ -97,6 +97,39 @@ def test_queues_are_served_by_priority_or_in_turn(db, order, expected):
     assert seen == expected
 
 
+def test_a_scheduled_job_that_is_postponed_returns_without_using_an_attempt(db, clock):
+    queue = Queue(db, b"q:", nokv.Int(), max_attempts=1)
+    queue.schedule("hourly", 1, cron="0 * * * *")
+    attempts = []
+
+    def handle(job):
+        attempts.append(job.attempt)
+        queue.unschedule("hourly")
+        if len(attempts) == 1:
+            job.postpone(30)
+
+    for seconds, expected in ((0, []), (3600, [1]), (29, [1]), (2, [1, 1]), (3600, [1, 1])):
+        clock.advance(seconds)
+        work(queue, handle, concurrency=2, until_idle=True)
+        assert attempts == expected
+
+
+def test_a_waiting_worker_fires_schedules(db, clock):
+    queues = [Queue(db, b"q%d:" % number, nokv.Int()) for number in range(2)]
+    queues[1].schedule("often", 1, cron="* * * * *")
+    stop = threading.Event()
+
+    with ThreadPoolExecutor() as pool:
+        worker = pool.submit(work, queues, lambda job: stop.set(), stop=stop)
+        try:
+            wait_until(lambda: list(db.scan(prefix=b"q1:idle-worker:")), "the worker to wait")
+            clock.advance(60)
+            assert stop.wait(10)
+        finally:
+            stop.set()
+        worker.result()
+
+
 def test_threads_run_jobs_at_the_same_time(db):
     queue = Queue(db, b"q:", nokv.Int())
     queue.put_many(range(8))

@@ -19,7 +19,7 @@ from django.utils.deprecation import MiddlewareMixin
 
 import nokv
 from nokv.recipes import Queue
-from ops.examples.shop.store import Confirmation, Order, OrderKey
+from ops.examples.shop.store import Mail, Order, OrderKey
 
 CHUNK_LINES: Final = 20
 
@@ -31,7 +31,7 @@ orders = nokv.Table[OrderKey, Order](
     key=("customer", "id"),
     indexes={"state": nokv.Index("customer", "state", local=True)},
 )
-confirmations = Queue(db, b"queue:confirmations:", value=nokv.Json(Confirmation))
+mails = Queue(db, b"queue:mails:", value=nokv.Json(Mail))
 
 
 def place_order(request: HttpRequest, customer: str) -> HttpResponse:
@@ -40,7 +40,7 @@ def place_order(request: HttpRequest, customer: str) -> HttpResponse:
 
     def place(tx: nokv.Txn) -> None:
         orders.on(tx).insert(order)
-        confirmations.put(Confirmation(customer, order.id), tx=tx)
+        mails.put(Mail(customer, f"order {order.id} is confirmed", confirms=order.id), tx=tx)
 
     db.run(place)
     return JsonResponse(msgspec.to_builtins(order), status=201)

@@ -236,7 +236,7 @@ async def faults_of_data(load: Load) -> list[str]:
     counts = {
         "acknowledged orders are lost": sum(stored.get(order.id) != order for order in load.acknowledged),
         "refused orders exist": sum(order.id in stored for order in load.refused),
-        "more jobs than orders": await store.confirmations.size() - len(stored),
+        "more jobs than orders": await store.mails.size() - len(stored),
         "differences between table and index": len((await store.orders.check()).differences),
     }
     return [f"{number} {text}" for text, number in counts.items() if number]

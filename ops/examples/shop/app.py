@@ -11,7 +11,7 @@ from fastapi.responses import JSONResponse, StreamingResponse
 
 import nokv
 
-from .store import Confirmation, Order, State, confirmations, db, orders, stock
+from .store import Mail, Order, State, db, mails, orders, stock
 
 
 @dataclass
@@ -54,7 +54,7 @@ async def place_order(customer: str, new: NewOrder) -> Order:
     async def place(tx: nokv.AsyncTxn) -> None:  # the order, the stock and the job: all or none
         await orders.on(tx).insert(order)
         await take_from_stock(tx, order.product)
-        await confirmations.put(Confirmation(customer, order.id), tx=tx)
+        await mails.put(Mail(customer, f"order {order.id} is confirmed", confirms=order.id), tx=tx)
 
     await db.run(place)
     return order

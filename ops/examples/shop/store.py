@@ -1,4 +1,4 @@
-"""The data of the shop: one client, the table of orders, the stock, and the queue of confirmations.
+"""The data of the shop: one client, the table of orders, the stock, and the queue of mails.
 
 Importing this module makes no call. So a server may fork after the import, and a test may redirect the client.
 """
@@ -23,11 +23,10 @@ class Order:
 
 
 @dataclass
-class Confirmation:
-    """A job: the customer has to learn that the order is accepted."""
-
-    customer: str
-    id: int
+class Mail:
+    to: str
+    text: str
+    confirms: int | None = None  # the id of an order
 
 
 db = nokv.AsyncClient()  # $NOKV_URL, or else the node on this machine
@@ -44,4 +43,4 @@ orders = nokv.AsyncTable[OrderKey, Order](
 stock = db.space(b"stock:", key=nokv.Utf8(), value=nokv.Counter())
 """The items that are left of each product. A product without an entry never runs out."""
 
-confirmations = AsyncQueue(db, b"queue:confirmations:", value=nokv.Json(Confirmation), max_attempts=10)
+mails = AsyncQueue(db, b"queue:mails:", value=nokv.Json(Mail), max_attempts=10)

@@ -8,12 +8,13 @@ import pytest
 from fastapi.testclient import TestClient
 
 import nokv
+from nokv.recipes import async_work
 from nokv.testing import Harness, ManualClock, MemoryStore, redirected
 
 from . import second_release, worker
 from .app import app
 from .second_release import Price
-from .store import confirmations, db, stock
+from .store import Mail, db, mails, stock
 
 T = TypeVar("T")
 ORDERS = "/customers/acme/orders"
@@ -40,8 +41,8 @@ def ids(page: dict[str, Any]) -> list[int]:
     return [order["id"] for order in page["orders"]]
 
 
-async def confirm_next() -> None:
-    await worker.confirm(await confirmations.get(timeout=10))
+async def run_jobs() -> None:
+    await async_work(mails, worker.handle, until_idle=True)
 
 
 def test_only_its_customer_finds_an_order(http: TestClient) -> None:
@@ -53,7 +54,7 @@ def test_only_its_customer_finds_an_order(http: TestClient) -> None:
 
 def test_a_repeated_order_is_refused_and_adds_no_job(http: TestClient) -> None:
     assert [place(http, 1), place(http, 1)] == [201, 409]
-    assert call(http, confirmations.size) == 1
+    assert call(http, mails.size) == 1
 
 
 def test_an_order_of_a_sold_out_product_leaves_nothing(http: TestClient) -> None:
@@ -62,32 +63,44 @@ def test_an_order_of_a_sold_out_product_leaves_nothing(http: TestClient) -> None
     assert [place(http, 1), place(http, 2), place(http, 1)] == [201, 410, 409]
 
     assert ids(http.get(ORDERS).json()) == [1]
-    assert call(http, confirmations.size) == 1
+    assert call(http, mails.size) == 1
 
 
 def test_the_worker_confirms_an_order(http: TestClient) -> None:
     place(http, 1)
+    call(http, run_jobs)
     place(http, 2)
-
-    call(http, confirm_next)
 
     assert ids(http.get(ORDERS, params={"state": "confirmed"}).json()) == [1]
     assert ids(http.get(ORDERS, params={"state": "open"}).json()) == [2]
 
 
+def test_only_the_last_order_leads_to_a_review(
+    http: TestClient, nokv_clock: ManualClock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for id, days in enumerate((6, 6, 8)):
+        place(http, id)
+        call(http, run_jobs)
+        nokv_clock.advance(days * 86400)
+    call(http, run_jobs)
+
+    assert capsys.readouterr().out.splitlines()[3:] == ["mail to acme: how was it?"]
+
+
 def test_a_failed_mail_is_sent_again_later(
     http: TestClient, nokv_clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def fail(customer: str, id: int) -> None:
+    async def fail(mail: Mail) -> None:
         raise OSError("the mail server is down")
 
     place(http, 1)
-    with monkeypatch.context() as patch, pytest.raises(OSError, match="mail server"):
+    with monkeypatch.context() as patch:
         patch.setattr(worker, "send_mail", fail)
-        call(http, confirm_next)
+        call(http, run_jobs)
+    assert http.get(f"{ORDERS}/1").json()["state"] == "open"
 
     nokv_clock.advance(60)
-    call(http, confirm_next)
+    call(http, run_jobs)
 
     assert http.get(f"{ORDERS}/1").json()["state"] == "confirmed"
 
@@ -154,6 +167,6 @@ def test_an_order_is_confirmed_on_a_real_node(nokv_cluster: Harness) -> None:
     with redirected(db, nokv_cluster.url), TestClient(app) as http:
         assert place(http, 1) == 201
 
-        call(http, confirm_next)
+        call(http, run_jobs)
 
         assert http.get(f"{ORDERS}/1").json()["state"] == "confirmed"

@@ -1,51 +1,40 @@
-"""Confirms the orders that the service has accepted: python -m shop.worker
-
-Any number of workers may run. If a worker dies, another worker takes its job.
-"""
+"""Sends the mails of the shop: python -m shop.worker. Any number of workers may run."""
 
 import asyncio
-import logging
-from contextlib import suppress
 from dataclasses import replace
 
 import nokv
-from nokv.recipes import AsyncJob
+from nokv.recipes import AsyncJob, async_work
 
-from .store import Confirmation, confirmations, db, orders
-
-log = logging.getLogger(__name__)
+from .store import Mail, db, mails, orders
 
 
-async def send_mail(customer: str, id: int) -> None:
-    """Stands for a call of another system. It happens at least once for each order, and sometimes twice."""
-    log.info("mail to %s: order %d is confirmed", customer, id)
+async def send_mail(mail: Mail) -> None:
+    """Stands for a call of another system. It happens at least once for each job, and sometimes twice."""
+    print(f"mail to {mail.to}: {mail.text}")
 
 
-async def confirm(job: AsyncJob[Confirmation]) -> None:
-    customer, id = job.value.customer, job.value.id
+async def confirm(tx: nokv.AsyncTxn, job: AsyncJob[Mail], customer: str, id: int) -> None:
+    await job.finish(tx)  # so this transaction commits exactly once
+    await orders.on(tx).update((customer, id), lambda order: replace(order, state="confirmed"))
+    await mails.put(Mail(customer, "how was it?"), key=f"review:{customer}", delay=7 * 86400, replace=True, tx=tx)
 
-    async def record(tx: nokv.AsyncTxn) -> None:  # exactly once, because the job ends in the same transaction
-        await job.finish(tx)
-        await orders.on(tx).update((customer, id), lambda order: replace(order, state="confirmed"))
 
-    async with job:  # after an error, the job is due again later
-        await send_mail(customer, id)
-        await db.run(record)
+async def handle(job: AsyncJob[Mail]) -> None:
+    await send_mail(job.value)
+    if job.value.confirms is not None:
+        try:
+            await db.run(confirm, job, job.value.to, job.value.confirms)
+        except nokv.TableError as error:  # this release is too old for the table, so every job would fail
+            raise SystemExit(error) from error
 
 
 async def main() -> None:
     async with db:
         await orders.create()
-        async for job in confirmations:
-            try:
-                await confirm(job)
-            except nokv.TableError:  # this release is too old for the table, so every job would fail
-                raise
-            except Exception:
-                log.exception("attempt %d to confirm %s has failed", job.attempt, job.value)
+        await mails.schedule("stock", Mail("staff", "count the stock"), cron="0 7 * * *", zone="Europe/Oslo")
+        await async_work(mails, handle, concurrency=8, timeout=60)
 
 
 if __name__ == "__main__":
-    logging.basicConfig(level=logging.INFO)
-    with suppress(KeyboardInterrupt):
-        asyncio.run(main())
+    asyncio.run(main())

@@ -92,6 +92,7 @@ if TYPE_CHECKING:
     from nokv.tables._async.table import AsyncTable as AsyncTable
     from nokv.tables._sync.selection import Selection as Selection
     from nokv.tables._sync.table import Table as Table
+    from nokv.tables.any_of import AnyOf as AnyOf
     from nokv.tables.errors import IndexNotReadyError as IndexNotReadyError
     from nokv.tables.errors import PageTokenError as PageTokenError
     from nokv.tables.errors import RecordError as RecordError
@@ -100,12 +101,14 @@ if TYPE_CHECKING:
     from nokv.tables.indexes import Index as Index
     from nokv.tables.records.versions import Migration as Migration
     from nokv.tables.records.versions import Rename as Rename
+    from nokv.tables.results import UNCHANGED as UNCHANGED
     from nokv.tables.results import BuildProgress as BuildProgress
     from nokv.tables.results import CheckReport as CheckReport
     from nokv.tables.results import Difference as Difference
     from nokv.tables.results import Page as Page
     from nokv.tables.results import TableJob as TableJob
     from nokv.tables.results import TablePlan as TablePlan
+    from nokv.tables.results import Unchanged as Unchanged
 
 __version__ = "0.7.0.dev0"
 
@@ -200,8 +203,18 @@ _HOMES: Final = {
     "nokv.tables._async.table": ("AsyncTable",),
     "nokv.tables._sync.selection": ("Selection",),
     "nokv.tables._sync.table": ("Table",),
+    "nokv.tables.any_of": ("AnyOf",),
     "nokv.tables.errors": ("IndexNotReadyError", "PageTokenError", "RecordError", "TableError", "UniqueError"),
-    "nokv.tables.results": ("BuildProgress", "CheckReport", "Difference", "Page", "TableJob", "TablePlan"),
+    "nokv.tables.results": (
+        "BuildProgress",
+        "CheckReport",
+        "Difference",
+        "Page",
+        "TableJob",
+        "TablePlan",
+        "UNCHANGED",
+        "Unchanged",
+    ),
     "nokv.tables.indexes": ("Index",),
     "nokv.tables.records.versions": ("Migration", "Rename"),
 }

@@ -37,6 +37,7 @@ WORDS: Final = (
     (r"async for", "for"),
     (r"await ", ""),
     (r"`async for`", "`for`"),
+    (r" | Awaitable[R | Unchanged | None]", ""),
     (r"Awaitable[R]", "R"),
     (r"Awaitable[T]", "T"),
     (r"Awaitable[bytes | None]", "bytes | None"),

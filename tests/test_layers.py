@@ -322,6 +322,7 @@ PURE = [
     "client.transactions.txn_function",
     "client.transactions.write_buffer",
     "gateway.clients",
+    "tables.any_of",
     "tables.cache",
     "tables.changes",
     "tables.comparison",

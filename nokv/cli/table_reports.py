@@ -214,7 +214,8 @@ def print_records(
             _print_record(raw, definition.codec, as_json=as_json)
             count += 1
     if not count:
-        hint = f": the fields are {list(order.fields)}" if texts and len(order.fields) not in (0, len(texts)) else ""
+        has_other_fields = texts and not order.has_function and len(order.fields) != len(texts)
+        hint = f": the fields are {list(order.fields)}" if has_other_fields else ""
         raise CommandError(f"not found{hint}", EXIT_DEGRADED)
 
 

@@ -35,7 +35,7 @@ The stored format:
     placement    where the records and the entries of global and local indexes lie
     definition   the keys of a table, its definition and its annex
     history      the releases that a table remembers
-    records/     the stored form of records: codec, versions, and fields that a program does not know
+    records/     the stored form of records: codec, versions, kinds, and fields that a program does not know
 The program:
     schema       what a program declares, and how that relates to a stored definition
     indexes      a declared index, the order of its keys, and the entries of a record
@@ -46,7 +46,8 @@ The program:
 The rules of calls, without I/O:
     changes      the plan of a write: the records and entries that it adds and removes
     bounds       the ranges of keys that a lookup selects, and the check of the types of its arguments
-    lookups      page tokens, and the entries of a searched index
+    any_of       the branches of a lookup with several values, and their common order
+    lookups      page tokens, filters, and the entries of a searched index
     visits       loops and updates that write the records which they visit
     jobs         the position of an `update` or `delete` of a selection
     comparison   the comparison of indexes with records, and the search for duplicates
@@ -55,6 +56,7 @@ The calls, in `_async`, from which `ops/unasync.py` generates `_sync`:
     table, selection     the public methods
     definitions          when a call reads the definition
     writes, entries      writes and lookups. They read ranges through `walks`, and check `samples`
+    merges               lookups with `AnyOf`
     batches              the one loop for long work: `builder`, `migration`, `selection_jobs`, and the drops
     catalog, trials      `create`, `plan` and the drops
     check                `check`

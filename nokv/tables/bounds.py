@@ -64,12 +64,15 @@ class Selected(Struct, frozen=True):
         """Whether both lookups read the same keys."""
         return (self.base, self.ranges, self.searched) == (other.base, other.ranges, other.searched)
 
-    def after(self, key: bytes | None, *, reverse: bool) -> list[KeyRange]:
-        """The ranges that follow a key, or with None all ranges, in the order of a lookup."""
+    def after(self, key: bytes | None, *, reverse: bool, inclusive: bool = False) -> list[KeyRange]:
+        """The ranges after a key, or with None all ranges, in the order of a lookup. `inclusive`: with the key."""
         ranges = self.ranges[::-1] if reverse else self.ranges
         if key is None:
             return ranges
-        rest = (b"", key) if reverse else (successor(key), b"")
+        if reverse:
+            rest = (b"", successor(key) if inclusive else key)
+        else:
+            rest = (key if inclusive else successor(key), b"")
         return [part for one in ranges if not (part := one.within(*rest)).is_empty]
 
 
@@ -174,7 +177,8 @@ def type_probes(order: Order, rows: Iterable[Row]) -> Iterator[TypeProbe]:
                 continue
             types = order.checked_types(position, column)
             # Fields of dicts often mix types, and a value that no record has yet is a valid question.
-            may_be_absent = order.name is not None and order.index.fields and not row.is_bound
+            is_computed = order.index.has_function and position >= len(order.index.fields)
+            may_be_absent = order.name is not None and not is_computed and not row.is_bound
             if given in _TIMES or not (types.is_declared or may_be_absent):
                 asked.add(use)
                 yield TypeProbe(order, row.columns[:position], column)

@@ -233,8 +233,10 @@ class Findings(Generic[R]):
     def _is_comparable(self, name: str) -> bool:
         """Whether an index that the annex does not describe can be compared with the stored fields."""
         index = self._definition.indexes[name]
-        is_old = index.fields and self._annex.fields.keys().isdisjoint(set(index.fields) - {*self._definition.key})
-        return bool(is_old) and index.has_one_entry and self._definition.codec in FORMATS
+        is_old = not index.has_function and self._annex.fields.keys().isdisjoint(
+            set(index.fields) - {*self._definition.key}
+        )
+        return is_old and index.has_one_entry and self._definition.codec in FORMATS
 
     def _are_described(self, fields: Mapping[str, object] | tuple[str, ...]) -> bool:
         return all(field in self._annex.fields and self._annex.fields[field].read_as for field in fields)

@@ -46,11 +46,13 @@ FORMATS: Final[Mapping[str, Format]] = {
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _LOCAL: Final = "/local"
+_FUNCTION: Final = "/function"
 
 IndexState = Literal["building", "ready", "dropping"]
 """Writers maintain an index that is building or ready. Lookups need an index that is ready."""
 CodecName = Literal["json", "msgpack", "other"]
 Constant = str | int | float | bool | None
+Tag = str | int
 
 
 class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -68,11 +70,18 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     """The values of the records that have entries. True: a function decides."""
     local: bool = False
     """Whether the entries lie beside the records of their partition; see placement.py."""
+    then_function: bool = False
+    """Whether the result of a function follows the `fields`."""
+
+    @property
+    def has_function(self) -> bool:
+        """Whether a function computes the last columns, so that their number is not known."""
+        return not self.fields or self.then_function
 
     @property
     def needs_function(self) -> bool:
         """Whether only a program that declares the index can compute its entries."""
-        return not self.fields or self.where is True
+        return not self.fields or self.then_function or self.where is True
 
     @property
     def has_one_entry(self) -> bool:
@@ -82,7 +91,7 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     @property
     def is_flat(self) -> bool:
         """Whether a tuple in the only field is stored as several columns, as clients of 0.3 do it."""
-        return len(self.fields) == 1 and self.has_one_entry and not self.descending
+        return len(self.fields) == 1 and self.has_one_entry and not self.descending and not self.then_function
 
     @property
     def constants(self) -> Mapping[str, Constant]:
@@ -108,11 +117,13 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         """Everything but the state, for people. "global" is said only in comparison with a local index."""
         place = "local " if self.local else "global " if compared_with and compared_with.local else ""
         fields = [f"{field} descending" if at in self.descending else field for at, field in enumerate(self.fields)]
+        sources = [*fields, "a function"] if self.has_function else fields
+        in_result = [at - len(fields) for at in self.descending if at >= len(fields)]
         where = " and ".join(f"{field} = {value!r}" for field, value in self.constants.items())
         parts = {
-            f"{place}{'unique ' * self.unique}on {', '.join(fields) or 'a function'}": True,
-            f"descending at {list(self.descending)}": self.descending and not fields,
-            f"for each element{f' of {self.each}' if fields else ''}": self.each,
+            f"{place}{'unique ' * self.unique}on {', '.join(sources)}": True,
+            f"descending at {in_result}": in_result,
+            f"for each element{'' if self.has_function else f' of {self.each}'}": self.each,
             f"where {where or 'a function is true'}": self.where,
             f"version {self.version}": self.version,
         }
@@ -160,6 +171,17 @@ class StoredField(Struct, frozen=True, omit_defaults=True):
     path: str = ""
     path_read_as: str = ""
     """The stored name of a field with an alias, and its `read_as`, which clients that ignore `path` must not see."""
+    tag_field: str = ""
+    kinds: tuple[Tag, ...] = ()
+    """For tagged Structs: the name of their tag, and the tags of those that have the field. See records/kinds.py."""
+
+    def is_absent_from(self, document: Mapping[str, object]) -> bool:
+        """Whether a stored record has the tag of a kind without this field."""
+        return bool(self.kinds) and self.tag_field in document and document[self.tag_field] not in self.kinds
+
+    def without_kinds(self) -> Self:
+        """The field for a comparison of releases. A further kind changes no value."""
+        return structs.replace(self, tag_field="", kinds=())
 
     def readable(self) -> Self:
         """The field for a reader that follows `path`."""
@@ -188,11 +210,12 @@ class Annex(Struct, frozen=True, omit_defaults=True):
         return structs.replace(self, fields={name: field for name, field in self.fields.items() if name in used})
 
     def encode(self) -> bytes:
-        """The stored bytes. A dropped index is marked as local in its name, so that clients of 0.5 can read them."""
+        """The stored bytes. The name of a dropped index has its newer options, so that older clients can read them."""
         dropped: dict[str, list[IndexDefinition]] = {}
         for name, indexes in self.dropped.items():
             for index in indexes:
-                dropped.setdefault(name + _LOCAL * index.local, []).append(structs.replace(index, local=False))
+                marked = name + _FUNCTION * index.then_function + _LOCAL * index.local
+                dropped.setdefault(marked, []).append(structs.replace(index, local=False, then_function=False))
         return msgspec.json.encode(structs.replace(self, dropped=dropped))
 
     @classmethod
@@ -200,9 +223,11 @@ class Annex(Struct, frozen=True, omit_defaults=True):
         """The annex in stored bytes. Raises msgspec.DecodeError."""
         stored = msgspec.json.decode(raw, type=cls)
         dropped = dict[str, list[IndexDefinition]]()
-        for name, indexes in stored.dropped.items():
-            marked = [structs.replace(index, local=name.endswith(_LOCAL)) for index in indexes]
-            dropped.setdefault(name.removesuffix(_LOCAL), []).extend(marked)
+        for marked, indexes in stored.dropped.items():
+            name = marked.partition("/")[0]
+            for index in indexes:
+                whole = structs.replace(index, local=_LOCAL in marked, then_function=_FUNCTION in marked)
+                dropped.setdefault(name, []).append(whole)
         return structs.replace(stored, dropped=dropped)
 
 

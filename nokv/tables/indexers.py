@@ -10,13 +10,14 @@ from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from nokv.tables.cache import Prepared
-from nokv.tables.definition import DECODE_ERRORS, Annex, Definition, IndexDefinition, StoredField
+from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, IndexDefinition, StoredField
 from nokv.tables.errors import TableError
 from nokv.tables.history import History
 from nokv.tables.indexes import BAD_RECORD, Indexer, Order, SearchedOrder
 from nokv.tables.records.codec import Record
 from nokv.tables.records.field_types import AS_STORED, field_types, lacks
-from nokv.tables.records.fields import Rows, rows_reader, stored_steps, where_reader
+from nokv.tables.records.fields import MissingFieldError, Rows, rows_reader, stored_steps, where_reader
+from nokv.tables.records.kinds import AbsentFields, only_new_kinds_lack
 from nokv.tables.schema import Schema
 
 R = TypeVar("R")
@@ -50,8 +51,12 @@ class Indexers(Generic[R]):
         if name in schema.replaced(self._definition) and (older := self._older(name)):
             return older
         described = self._document_fields(name, index)
-        document = schema.records.document if described else None
-        return Indexer(schema.order(name, index), _rows(schema, name, index, described), document)
+        stored_fields = map(self._annex.field, self._definition.indexes[name].used_fields)
+        fields = dict(zip(index.used_fields, stored_fields, strict=True))
+        order = schema.order(name, index)
+        if described:
+            return Indexer(order, _document_rows(index, described), schema.records.document)
+        return _typed_indexer(schema, name, order, fields)
 
     def maintained(self) -> list[Indexer[R]]:
         """The indexers of all indexes that a writer must maintain. Raises TableError."""
@@ -110,10 +115,10 @@ class Indexers(Generic[R]):
         for name, index in self._definition.maintained.items():
             own_fields = schema.index(self._definition, name, may_differ=True).used_fields
             for stored_name, (field, each) in zip(index.used_fields, own_fields.items(), strict=False):
-                stored = self._annex.field(stored_name).readable()
+                stored = self._annex.field(stored_name).readable().without_kinds()
                 own = schema.stored_field(field, each)
                 is_untyped = lacks(schema.record_type, field, each) or (own.read_as and not own.types)
-                own = stored if is_untyped else own.readable()
+                own = stored if is_untyped else own.readable().without_kinds()
                 yield _IndexedField(name, stored_steps(field, each, own), own, stored)
 
     def _older(self, name: str) -> Indexer[R] | None:
@@ -135,7 +140,7 @@ class Indexers(Generic[R]):
                 raw = versions.stored(versions.upgraded(raw), version)
             return versions.format.decode(versions.of(raw)[1])
 
-        return Indexer(Order(schema.layout, name, index, ()), _rows(schema, name, index, fields), document)
+        return Indexer(Order(schema.layout, name, index, ()), _document_rows(index, fields), document)
 
     def _document_fields(self, name: str, index: IndexDefinition) -> dict[str, StoredField]:
         """The fields to read from the stored document. Empty: the record type gives all values of the index."""
@@ -157,7 +162,7 @@ class Indexers(Generic[R]):
             has_default = any(default is not None for default in one.defaults.values())
             needs_conversion = one.path or one.read_as != AS_STORED or has_default
             types = field_types(schema.record_type, schema.codec_name, field, index.used_fields[field])
-            if needs_conversion and not types.is_declared:
+            if needs_conversion and not types.is_declared and not only_new_kinds_lack(schema.record_type, field, one):
                 return fields
         return {}
 
@@ -168,7 +173,7 @@ def replacement_order(schema: Schema[Any, R], definition: Definition, name: str)
         index = schema.indexes[new].definition
         if name == old or (name == new and definition.indexes.get(new) != index):
             order = schema.order(name, index)
-            searched = SearchedOrder(order, Indexer(order, _rows(schema, new, index, {}), None), schema.key.fields)
+            searched = SearchedOrder(order, _typed_indexer(schema, new, order, {}), schema.key.fields)
             searched.is_compared = True  # the stored keys have the types of the older version
             return searched
     return None
@@ -187,12 +192,41 @@ def probable_entries(schema: Schema[Any, R], indexer: Indexer[R], primary: bytes
     return found
 
 
-def _rows(
-    schema: Schema[Any, R], name: str, index: IndexDefinition, described: Mapping[str, StoredField]
-) -> Callable[[Any], Rows]:
-    """The function that reads the values of an index from a record, or from a document with the `described` fields."""
-    read: Callable[[Any], Rows] = rows_reader(index, described) if index.fields else schema.indexes[name].rows
-    if not index.where:
+def _document_rows(index: IndexDefinition, described: Mapping[str, StoredField]) -> Callable[[Any], Rows]:
+    """The function that reads the values of an index on fields from a document."""
+    matches = where_reader(index.constants, described) if index.where else None
+    return _only_if(matches, rows_reader(index, described))
+
+
+def _typed_indexer(schema: Schema[Any, R], name: str, order: Order, stored: Mapping[str, StoredField]) -> Indexer[R]:
+    """The indexer that reads the program's objects. `stored` has what the annex knows about the fields."""
+    index = order.index
+    absent = AbsentFields(schema.record_type, index, stored)
+    read: Callable[[Any], Rows] = absent.as_none(rows_reader(index, {})) if index.fields else schema.indexes[name].rows
+    if index.then_function:
+        read = _joined(read, schema.indexes[name].rows)
+    matches: Callable[[Any], bool] | None = None
+    if index.where is True:
+        matches = schema.indexes[name].matches
+    elif index.where:
+        matches = absent.as_none(where_reader(index.constants, {}))
+
+    def check_absent(record: Record[R]) -> None:
+        kind = type(record.typed)
+        if kind in absent.by_kind:
+            for field in absent.stored_in(schema.records.document(record.raw), kind):
+                if matches is None or field in index.constants or matches(record.typed):
+                    raise MissingFieldError(field)
+
+    needs_check = absent.by_kind and schema.codec_name in FORMATS
+    return Indexer(order, _only_if(matches, read), None, check_absent if needs_check else None)
+
+
+def _joined(fields: Callable[[Any], Rows], function: Callable[[Any], Rows]) -> Callable[[Any], Rows]:
+    return lambda record: [first + rest for first in fields(record) for rest in function(record)]
+
+
+def _only_if(matches: Callable[[Any], bool] | None, read: Callable[[Any], Rows]) -> Callable[[Any], Rows]:
+    if matches is None:
         return read
-    matches = schema.indexes[name].matches if index.where is True else where_reader(index.constants, described)
     return lambda source: read(source) if matches(source) else []

@@ -26,20 +26,21 @@ UNSEEN: Final = IndexDefinition((), False, 0, "ready")
 
 
 class Index(Generic[R_contra]):
-    """An index on fields, or on the result of a function of the record.
+    """An index on fields, on the result of a function of the record, or on fields and then a function.
 
         Index("email", unique=True)
         Index("address.city", "age", descending="age")
         Index("tags", each="tags", where={"state": "open"})
         Index(lambda user: user.email.lower(), unique=True)
         Index("shop", "state", local=True)
+        Index("shop", lambda user: user.email.lower(), local=True)
 
     A function must return the same result for the same record in all programs. A tuple counts as several fields.
 
     Args:
         unique: no two records may have the same value, unless the value is or contains None.
         version: raise it whenever a function changes, so that programs with the old function cannot write.
-        descending: the fields that are in descending order; for a function, their positions from 0.
+        descending: the fields that are in descending order; for a function, positions in its result from 0.
         each: a list field. A record has an entry for each element, and the fields in the list are those of the element.
             For a function: True, and it returns a list.
         where: only records with these values of fields, or for which this function is true, have entries.
@@ -48,7 +49,7 @@ class Index(Generic[R_contra]):
             results are the same as without this option. `Table` raises UsageError if the index cannot be local.
 
     Raises:
-        TypeError: the arguments are neither names of fields nor one function, or an option has the wrong type.
+        TypeError: an argument is neither the name of a field nor a final function, or an option has the wrong type.
         UsageError: an option names a field that the index does not have.
     """
 
@@ -77,6 +78,19 @@ class Index(Generic[R_contra]):
         each: bool = False,
         where: Mapping[str, object] | Callable[[R_contra], object] | None = None,
     ) -> None: ...
+    @overload
+    def __init__(
+        self,
+        field: str,
+        /,
+        *sources: str | Callable[[R_contra], object],
+        unique: bool = False,
+        version: int = 0,
+        descending: str | Sequence[str | int] = (),
+        each: bool = False,
+        where: Mapping[str, object] | Callable[[R_contra], object] | None = None,
+        local: bool = False,
+    ) -> None: ...
     def __init__(
         self,
         *sources: str | Callable[[Any], object],
@@ -88,16 +102,27 @@ class Index(Generic[R_contra]):
         local: bool = False,
     ) -> None:
         self.function: Final[Callable[[R_contra], object] | None] = (
-            sources[0] if len(sources) == 1 and callable(sources[0]) else None
+            sources[-1] if sources and callable(sources[-1]) else None
         )
         self.condition: Final[Callable[[R_contra], object] | None] = where if callable(where) else None
-        fields = checked_fields("an index", sources) if self.function is None else ()
+        has_function = self.function is not None
+        names = sources[:-1] if has_function else sources
+        fields = checked_fields("an index", names) if names or not has_function else ()
         if type(version) is not int:
             raise TypeError(f"the version of an index must be an int, not {type(version).__name__}")
         if type(local) is not bool:
             raise UsageError(f"local is {local!r}: pass True or False")
-        options = _positions(descending, fields), _checked_each(each, fields), callable(where) or _constants(where)
-        self.definition: Final = IndexDefinition(fields, bool(unique), version, "ready", *options, local)
+        self.definition: Final = IndexDefinition(
+            fields,
+            bool(unique),
+            version,
+            "ready",
+            descending=_positions(descending, fields, has_function=has_function),
+            each=_checked_each(each, () if has_function else fields),
+            where=callable(where) or _constants(where),
+            local=local,
+            then_function=has_function and bool(fields),
+        )
 
     def __repr__(self) -> str:
         return f"<Index {self.definition.describe()}>"
@@ -192,8 +217,15 @@ class Order:
 class Indexer(Generic[R]):
     """Computes the entries of one stored index."""
 
-    def __init__(self, order: Order, rows: Callable[[Any], Rows], document: Callable[[bytes], object] | None) -> None:
-        """`rows` reads the result of `document` for the stored bytes, or with None the record itself."""
+    def __init__(
+        self,
+        order: Order,
+        rows: Callable[[Any], Rows],
+        document: Callable[[bytes], object] | None,
+        check: Callable[[Record[R]], None] | None = None,
+    ) -> None:
+        """`rows` reads the result of `document` for the stored bytes, or with None the record itself. `check` raises
+        MissingFieldError for a record whose rows would be wrong."""
         assert order.name is not None
         self.name: Final[str] = order.name
         self.index: Final = order.index
@@ -202,6 +234,7 @@ class Indexer(Generic[R]):
         self._layout = order.layout
         self._rows = rows
         self._document = document
+        self._check = check
         self._reads_fields = document is None and not order.index.needs_function
         self._flat_types = order.types_of(0) if order.is_flat else UNKNOWN
 
@@ -268,6 +301,8 @@ class Indexer(Generic[R]):
         place = self.place
         keys = []
         try:
+            if self._check is not None:
+                self._check(record)
             rows = self._rows(record.typed if self._document is None else self._document(record.raw))
             for row in rows:
                 value = values.encode(row, index.descending) + values.END
@@ -288,7 +323,10 @@ class Indexer(Generic[R]):
 
     def _check_distinct(self, record: Record[R]) -> None:
         """Raises RecordError for a tuple of one element whose entry in a flat index is that of another value."""
-        (value,) = Fields(self.index.fields).read(record.typed)
+        try:
+            (value,) = Fields(self.index.fields).read(record.typed)
+        except MissingFieldError:  # only other kinds have the field
+            return
         if isinstance(value, tuple) and len(value) == 1 and (value[0] is None or not self._flat_types.is_always_tuple):
             text = f"{value!r:.80} would have the entry of {value[0]!r:.80}: add a second field to the index"
             raise self._fault(record, text)
@@ -317,7 +355,7 @@ def checked_fields(owner: str, fields: Sequence[object]) -> tuple[str, ...]:
 def why_not_local(index: IndexDefinition, key: Sequence[str]) -> str | None:
     """Why an index cannot be local in a table with these fields of the primary key, and the correction."""
     if not index.fields:
-        return "it is on a function: store the result in a field and index that field"
+        return f"it is only on a function: declare Index({key[0]!r}, function, ...), store the result in a field"
     first = index.fields[0]
     if len(key) < 2:
         remedy = "add a second field to the key" if first == key[0] else f"declare the table with key={(first, *key)!r}"
@@ -332,17 +370,29 @@ def why_not_local(index: IndexDefinition, key: Sequence[str]) -> str | None:
     return f"its only field is {first!r}: add a second field or a where, use scan()" if index.is_flat else None
 
 
-def _positions(descending: bool | str | Sequence[str | int], fields: tuple[str, ...]) -> tuple[int, ...]:
-    if descending is False or (descending is True and fields):
+def _positions(
+    descending: bool | str | Sequence[str | int], fields: tuple[str, ...], *, has_function: bool
+) -> tuple[int, ...]:
+    """The descending columns. The result of a function follows the fields."""
+    if descending is False or (descending is True and not has_function):
         return tuple(range(len(fields) * descending))
+    wanted: dict[type, str] = {}
+    if fields:
+        wanted[str] = "names of fields"
+    if has_function:
+        wanted[int] = "a list of positions in the result of the function, such as [0]"
     given = [descending] if isinstance(descending, str) else descending
-    if not isinstance(given, list | tuple) or not all(type(one) is (str if fields else int) for one in given):
-        wanted = "names of fields" if fields else "a list of positions in the result of the function, such as [0]"
-        raise TypeError(f"descending takes {wanted}, not {descending!r:.80}")
+    if not isinstance(given, list | tuple) or not all(type(one) in wanted for one in given):
+        raise TypeError(f"descending takes {' or '.join(wanted.values())}, not {descending!r:.80}")
+    positions = set()
     for one in given:
-        if one not in (fields or range(KEY_BYTES_MAX)):
+        if one in fields:
+            positions.add(fields.index(one))
+        elif one in range(KEY_BYTES_MAX):
+            positions.add(len(fields) + one)
+        else:
             raise UsageError(f"descending has {one!r:.80}, which is not a field of the index")
-    return tuple(sorted({fields.index(one) if fields else one for one in given}))
+    return tuple(sorted(positions))
 
 
 def _checked_each(each: str | bool | None, fields: tuple[str, ...]) -> str | bool:

@@ -20,6 +20,7 @@ from sortedcontainers import SortedList
 from nokv.client.errors import UsageError
 from nokv.client.routing.key_range import KeyRange
 from nokv.tables import values
+from nokv.tables.any_of import AnyOf
 from nokv.tables.bounds import Bounds
 from nokv.tables.definition import BuildPosition, JobSelection
 from nokv.tables.results import TableJob
@@ -34,9 +35,12 @@ KEY_OVERHEAD_BYTES: Final = 56
 class JobCall:
     """The arguments of one call of a job. `label` names the job in messages."""
 
-    def __init__(self, label: str, index: str | None, bounds: Bounds, *, deletes: bool) -> None:
+    def __init__(self, label: str, index: str | None, bounds: Bounds, *, deletes: bool, has_filter: bool) -> None:
         self.label: Final = label
-        call = values.encode((deletes, index, bounds.prefix, *bounds.equal))
+        conditions = [("AnyOf", *value.values) if isinstance(value, AnyOf) else value for value in bounds.equal]
+        if has_filter:
+            conditions.append(("filter",))
+        call = values.encode((deletes, index, bounds.prefix, *conditions))
         self.selection: Final = JobSelection(call, _encoded(bounds.start), _encoded(bounds.end))
         self._bounds = bounds
         self._deletes = deletes
@@ -106,7 +110,7 @@ class Window:
         if primary > self._begin.last and primary not in self._keys:
             self.total += 1
             self._keep(primary)
-        return self.last == END
+        return primary < self.last
 
     def add_skipped(self, primary: bytes) -> bool:
         """Like `add`, for any key in the range of the job. REQUIRES: all selected keys were added."""

@@ -1,11 +1,13 @@
-"""Page tokens, and the entries of a searched index. `_async/entries.py` sends the requests of a lookup."""
+"""Page tokens, filters, and the entries of a searched index. `_async/entries.py` sends the requests of a lookup."""
 
 import base64
 import hashlib
-from collections.abc import Sequence
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from nokv.client.errors import UsageError
 from nokv.client.routing.key_range import KeyRange
 from nokv.tables.bounds import Selected
 from nokv.tables.errors import PageTokenError, RecordError
@@ -17,6 +19,8 @@ R = TypeVar("R")
 
 Hit = tuple[bytes, bytes, bytes | None]
 """The key of an entry, its encoded primary key, and its stored record. The record may be missing during a restore."""
+
+Filter = Callable[[R], bool]
 
 _DIGEST_BYTES: Final = 6
 
@@ -40,6 +44,26 @@ def key_in_token(selected: Selected, token: str, *, reverse: bool) -> bytes:
             return key
     text = "it belongs to another table, index, value or direction, or it is damaged"
     raise PageTokenError(f"{token!r:.80} is not a token of this lookup: {text}")
+
+
+def narrowed(earlier: Filter[R] | None, function: Callable[[R], object]) -> Filter[R]:
+    """The filter for the records that pass an `earlier` filter and a function. Both raise UsageError for async code."""
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise UsageError(f"filter takes a plain function of the record, not {function!r:.80}")
+
+    def matches(record: R) -> bool:
+        if earlier is not None and not earlier(record):
+            return False
+        result = function(record)
+        if isinstance(result, bool):
+            return result
+        if isinstance(result, Awaitable | Generator | AsyncGenerator):  # `delete` would remove every record
+            if inspect.iscoroutine(result):
+                result.close()
+            raise UsageError(f"the function of filter has returned {result!r:.80}, which is always true: return a bool")
+        return bool(result)
+
+    return matches
 
 
 def computed_entries(

@@ -1,11 +1,26 @@
 """The results of the calls of tables, which are the same for threads and asyncio."""
 
 from collections.abc import Callable
-from typing import Generic, Literal, NamedTuple, TypeVar
+from enum import Enum
+from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 from msgspec import Struct
 
 R = TypeVar("R")
+
+
+class Unchanged(Enum):
+    """The type of `nokv.UNCHANGED`, for the annotation of a function that returns it."""
+
+    UNCHANGED = object()  # no codec can store it by mistake
+    """The only value."""
+
+    def __repr__(self) -> str:
+        return "nokv.UNCHANGED"
+
+
+UNCHANGED: Final = Unchanged.UNCHANGED
+"""The function of an `update` returns this to leave its record as it is stored."""
 
 
 class Page(NamedTuple, Generic[R]):

@@ -18,12 +18,13 @@ from nokv.tables.errors import log, subject
 from nokv.tables.indexers import Indexers
 from nokv.tables.indexes import SearchedOrder
 from nokv.tables.records.codec import NewRecord, Record
+from nokv.tables.results import UNCHANGED, Unchanged
 from nokv.tables.schema import Schema
 from nokv.tables.values import shown
 
 R = TypeVar("R")
 
-Update = Callable[[R], R | None]
+Update = Callable[[R], R | Unchanged | None]
 """The function of an `update`."""
 
 
@@ -116,16 +117,18 @@ def is_selected(schema: Schema[Any, Any], selected: Selected, record: Record[Any
     return any(one.has(key) for key in keys for one in selected.ranges)
 
 
-def checked_function(function: Update[R]) -> Update[R]:
+def check_function(function: object, *, may_be_async: bool = False) -> None:
     """Check the function of an `update`. Raises UsageError."""
-    if not callable(function) or inspect.iscoroutinefunction(function):
+    if not callable(function) or (inspect.iscoroutinefunction(function) and not may_be_async):
         raise UsageError(f"update takes a plain function of the record, not {function!r:.80}")
-    return function
 
 
-def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record: R) -> NewRecord[R]:
-    """A record after the function of an `update`. Raises UsageError if it has another primary key."""
-    result = function(record)
+def changed(
+    schema: Schema[Any, R], primary: bytes, record: R, result: R | Unchanged | None
+) -> NewRecord[R] | Unchanged:
+    """A record for which the function of an `update` has returned `result`. Raises UsageError if it has another key."""
+    if result is UNCHANGED:
+        return UNCHANGED
     new = schema.records.encoded(record if result is None else result)
     if new.primary != primary:
         text = f"has changed the primary key {shown(primary)!r:.80}: delete the record and insert a new one"
@@ -133,19 +136,22 @@ def changed(schema: Schema[Any, R], function: Update[R], primary: bytes, record:
     return new
 
 
-def changed_in(tx: TxnContent, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes) -> NewRecord[R]:
-    """Like `changed`, for a function that may itself write the stored record `raw` in the same transaction."""
+def changed_in(
+    tx: TxnContent, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes
+) -> NewRecord[R] | Unchanged:
+    """Like `changed`, but calls the function. It may itself write the stored record `raw` in the same transaction."""
     key = schema.layout.records + primary
     if (outer := nested_writes.get()) is not None:
         outer.updated.add(key)
     nested = NestedWrites()
     token = nested_writes.set(nested)
     try:
-        new = changed(schema, function, primary, schema.records.decoded(primary, raw).typed)
+        record = schema.records.decoded(primary, raw).typed
+        new = changed(schema, primary, record, function(record))
     finally:
         nested_writes.reset(token)
     own = tx.writes.written(key)
-    if own is not None and value_of(own) != raw:
+    if own is not None and value_of(own) != raw and new is not UNCHANGED:
         continues_write = value_of(own) is not None and nested.objects.get(key) is new.given
         if not continues_write:
             _check_own_write(schema, raw, value_of(own), new, is_update=key in nested.updated)

@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 import nokv
 from nokv.tables import bounds
-from nokv.tables._sync import batches, catalog, samples, writes
+from nokv.tables._sync import batches, catalog, merges, samples, selection, writes
 from nokv.tables._sync.check import check
 from nokv.tables.definition import Annex, Layout
 from nokv.tables.indexers import Indexers
@@ -194,23 +194,39 @@ class TableAsSqlite(RuleBasedStateMachine):
         spec, reverse = self.indexes[name], data.draw(st.booleans())
         table = self.programs[data.draw(st.sampled_from(self.versions))]
         used = spec.fields[: data.draw(st.integers(0, len(spec.fields)))]
-        equal = [data.draw(st.sampled_from(self.values[field])) for field in used]
-        conditions, arguments, options = [f"entry.{field} IS ?" for field in used], list(map(in_sql, equal)), {}
+        equal, conditions, arguments, options = [], [], [], {}
+        for field in used:
+            value = st.sampled_from(self.values[field])
+            given = data.draw(value | st.lists(value, max_size=4))
+            choices = given if isinstance(given, list) else [given]
+            equal.append(nokv.AnyOf(*given) if isinstance(given, list) else given)
+            conditions.append(f"({' OR '.join([f'entry.{field} IS ?'] * len(choices)) or 0})")
+            arguments += map(in_sql, choices)
+        rejected = data.draw(st.sampled_from([None, None, *self.values["c"]]))
+        conditions.append("records.c IS NOT ?")
+        arguments.append(in_sql(rejected))
         for field in spec.fields[len(used) : len(used) + 1]:
             for option, operator in (("start", ">="), ("end", "<")):
                 if (bound := data.draw(st.sampled_from([None, None, *self.values[field]]))) is not None:
                     options[option] = bound
                     conditions.append(f"entry.{field} {operator} ?")
                     arguments.append(in_sql(bound))
-        order = [f"entry.{one} {'DESC' if (one in spec.descending) != reverse else ''}" for one in (*spec.fields, "id")]
-        if spec.declared({}).definition.is_flat:  # its stored format has the empty tuple before None
+        remaining = (*spec.fields[len(used) :], "id")
+        order = [f"entry.{one} {'DESC' if (one in spec.descending) != reverse else ''}" for one in remaining]
+        if spec.declared({}).definition.is_flat and not used:  # its stored format has the empty tuple before None
             order.insert(0, f"entry.{spec.fields[0]} IS x'' {'' if reverse else 'DESC'}")
         expected = self.sql.execute(
             f"SELECT records.* FROM ({spec.entries}) AS entry JOIN records USING (id) "
-            f"WHERE {' AND '.join(conditions) or 1} ORDER BY {', '.join(order)}",
+            f"WHERE {' AND '.join(conditions)} GROUP BY {', '.join(f'entry.{one}' for one in remaining)} "
+            f"ORDER BY {', '.join(order)}",
             arguments,
         ).fetchall()
-        return lambda target: table.on(target).find(name, *equal, **options, reverse=reverse), expected
+
+        def find(target: Any) -> Any:
+            found = table.on(target).find(name, *equal, **options, reverse=reverse)
+            return found if rejected is None else found.filter(lambda record: record.c != rejected)
+
+        return find, expected
 
     @precondition(lambda self: self.indexes)
     @rule(data=st.data(), call=st.sampled_from(["update", "update", "loop", "delete"]), in_transaction=st.booleans())
@@ -246,16 +262,18 @@ class TableAsSqlite(RuleBasedStateMachine):
             assert not is_refused and count == len(keys)
 
     @precondition(lambda self: self.indexes)
-    @rule(data=st.data())
-    def look_up(self, data: st.DataObject) -> None:
+    @rule(data=st.data(), size=st.integers(1, 2))
+    def look_up(self, data: st.DataObject, size: int) -> None:
         find, expected = self.selection(data)
         found = find(self.db)
-        pages = [found.page(2)]
+        pages = [found.page(size)]
         while pages[-1].next_token:
-            pages.append(found.page(2, after=pages[-1].next_token))
+            assert len(pages) <= len(SHOPS) * len(TAGS)
+            pages.append(found.page(size, after=pages[-1].next_token))
         rows = list(map(self.row_of, found))
         assert rows == [self.row_of(record) for page in pages for record in page.records]
         assert len(rows) == found.count() == len(expected)
+        assert found.first() == next(iter(found), None)
         assert rows == [wanted[: len(row)] for row, wanted in zip(rows, expected, strict=True)]
 
     # ---- releases
@@ -339,6 +357,9 @@ def run(examples: int, *, has_fault: bool = False) -> None:
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "BATCH_RECORDS", 2)
     monkeypatch.setattr(writes, "PART_RECORDS", 2)
+    monkeypatch.setattr(merges, "PAGE_MIN", 1)
+    monkeypatch.setattr(selection, "REJECTED_MIN", 1)
+    monkeypatch.setattr(selection, "REJECTED_PER_RECORD", 1)
 
 
 @pytest.mark.parametrize("examples", [25, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
@@ -356,6 +377,8 @@ PLANTED = {
     "a dropped index returns": [(Annex, "after_drop", lambda annex, *_arguments: annex)],
     "the type of the key may change": [(Indexers, "check_types", nothing), (samples, "check_key_types", nothing)],
     "a tuple is taken for several fields": [(bounds, "_columns", lambda *given: bounds.values.columns_of(given[-1]))],
+    "a page of AnyOf repeats a record": [(merges.MergedCursor, "_is_ahead", lambda *_arguments: True)],
+    "a page ignores its filter": [(selection.Selection, "_is_rejected", nothing)],
     "unknown fields are erased": [(RecordCodec, "_merged", lambda _schema, body, *_old: body)],
 }
 

@@ -384,8 +384,8 @@ class Json(_Typed[T]):
     differently, such as a tuple in a plain dict.
     """
 
-    def __init__(self, kind: type[T], *, strict: bool = False) -> None:
-        super().__init__(kind, msgspec.json, strict=strict)
+    def __init__(self, kind: type[T] | UnionType, *, strict: bool = False) -> None:
+        super().__init__(cast("type[T]", kind), msgspec.json, strict=strict)
         self._unreported = {_NOT_FINITE, _MERGED_KEYS}
         if not strict and self._rules is not None and self._rules.has_untyped_parts:
             self._round_trip = partial(self._with_warnings, self._round_trip)
@@ -413,8 +413,8 @@ class Msgpack(_Typed[T]):
     `strict`: as for `Json`.
     """
 
-    def __init__(self, kind: type[T], *, strict: bool = False) -> None:
-        super().__init__(kind, msgspec.msgpack, strict=strict)
+    def __init__(self, kind: type[T] | UnionType, *, strict: bool = False) -> None:
+        super().__init__(cast("type[T]", kind), msgspec.msgpack, strict=strict)
 
 
 def round_trip_of(codec: Codec[T]) -> Callable[[T], tuple[bytes, T]]:

@@ -1,8 +1,10 @@
 """The result of `find` and `scan`. entries.py reads its records, and selection_jobs.py changes them."""
 
-from collections.abc import AsyncIterator, Iterator
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import nullcontext
-from typing import Any, Final, Generic, NoReturn, TypeVar, cast
+from copy import copy
+from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast, overload
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
@@ -13,25 +15,32 @@ from nokv.client.hooks import observed
 from nokv.client.priority import draining
 from nokv.client.spaces.codecs import OnCodecError, codec_error_handler
 from nokv.tables._async import definitions
-from nokv.tables._async.entries import EntryReader
-from nokv.tables._async.selection_jobs import change_selection
+from nokv.tables._async.entries import EntryCursor, EntryReader
+from nokv.tables._async.merges import MergedCursor, reader_of
+from nokv.tables._async.selection_jobs import Change, change_selection
 from nokv.tables._async.walks import Target, one_snapshot
 from nokv.tables.bounds import Bounds
 from nokv.tables.errors import RecordError, subject
 from nokv.tables.indexes import UNSEEN
-from nokv.tables.lookups import Hit, key_in_token, page_token
-from nokv.tables.results import OnProgress, Page
+from nokv.tables.lookups import Filter, Hit, key_in_token, narrowed, page_token
+from nokv.tables.results import OnProgress, Page, Unchanged
 from nokv.tables.schema import Schema
-from nokv.tables.visits import Iteration, PageSeries, Update, checked_function
+from nokv.tables.visits import Iteration, PageSeries, check_function
 
 R = TypeVar("R")
 
 FIRST_CHUNK: Final = 32
 CHUNK_MAX: Final = 512
 """Records that an iteration fetches at once. It begins with few, because many loops end early."""
+REJECTED_MIN: Final = 1000
+REJECTED_PER_RECORD: Final = 10
+"""A page ends when its filter has rejected this many records for each record of its size, but at least REJECTED_MIN.
+So the time for a page does not grow with the table."""
 
 
-@observed("_target", lambda self, call: ("table", self._schema.layout.name, call, self._index), _read="iterate")
+@observed(
+    "_target", lambda self, call: ("table", self._schema.layout.name, call, self._index), _read="iterate", filter=None
+)
 class AsyncSelection(Generic[R]):
     """The result of `find` and `scan`. It reads when it is iterated with `async for`, or when a method is called.
 
@@ -58,7 +67,8 @@ class AsyncSelection(Generic[R]):
         self._schema = schema
         self._index = index
         self._reverse = reverse
-        self._entries = EntryReader(schema, index, bounds, codec_error_handler(errors))
+        self._entries = reader_of(schema, index, bounds, codec_error_handler(errors))
+        self._filter: Filter[R] | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {subject(self._schema.layout.name, self._index)}>"
@@ -69,27 +79,40 @@ class AsyncSelection(Generic[R]):
     @across_loops
     async def __aiter__(self) -> AsyncIterator[R]:
         """The records, from one snapshot, however long the iteration takes. A transaction's writes add none to them."""
-        after = None
+        entries = self._entries
         size = FIRST_CHUNK
         loop: Iteration | None = None
-        if isinstance(self._target, AsyncClient):  # a short selection needs no snapshot that lasts
-            hits = await self._read(self._target, after, size)
-            if len(hits) < size:
-                for record in self._records(hits):
+        if isinstance(self._target, AsyncClient) and isinstance(entries, EntryReader):
+            hits = await self._read(entries.cursor(self._target, None, reverse=self._reverse), size)
+            if len(hits) < size:  # a short selection needs no snapshot that lasts
+                for record in self._records(hits, self._filter):
                     yield record
                 return
         async with one_snapshot(self._target) as view:
+            cursor = entries.cursor(view, None, reverse=self._reverse)
             while True:
                 with loop.tx.reading_with(loop.earlier) if loop else nullcontext():
-                    hits = await self._read(view, after, size)
+                    hits = await self._read(cursor, size)
                 if loop is None and hits and isinstance(view, AsyncTxn):
-                    loop = Iteration(view, self._schema, self._entries.selected)
-                for record in self._records(hits, loop):
+                    loop = Iteration(view, self._schema, entries.selected)
+                for record in self._records(hits, self._filter, loop):
                     yield record
                 if len(hits) < size:
                     return
-                after = hits[-1][0]
                 size = min(2 * size, CHUNK_MAX)
+
+    def filter(self, function: Callable[[R], object]) -> "AsyncSelection[R]":
+        """A new selection of those records for which `function` is true.
+
+        The function runs in this program, so the other records are read too. It may be called several times for a
+        record, and must not change it.
+
+        Raises:
+            UsageError: the function is async.
+        """
+        selection = copy(self)
+        selection._filter = narrowed(self._filter, function)
+        return selection
 
     async def all(self) -> list[R]:
         """The records as a list."""
@@ -97,6 +120,8 @@ class AsyncSelection(Generic[R]):
 
     async def first(self) -> R | None:
         """The first record, or None."""
+        if self._filter is not None:
+            return await self._first_match()
         after = None
         while True:
             hits = await self._entries.read(self._target, after, 1, reverse=self._reverse)
@@ -104,14 +129,25 @@ class AsyncSelection(Generic[R]):
                 return record
             if not hits:
                 return None
-            after = hits[0][0]
+            after = self._entries.key_of(hits[0])
 
     async def count(self) -> int:
-        """The number of records. This reads all their keys, because a stored counter could not follow their expiry."""
-        return await self._entries.visit(self._target, None)
+        """The number of records. This reads all their keys, because a stored counter could not follow their expiry.
+
+        With a filter, it reads the records too.
+        """
+        if self._filter is None:
+            return await self._entries.visit(self._target, None)
+        count = 0
+        async for _record in self:
+            count += 1
+        return count
 
     async def page(self, size: int, *, after: str | None = None) -> Page[R]:
         """The first `size` records, or those after the page whose `next_token` is `after`.
+
+        A page ends early if its filter has rejected 1,000 records, or ten times `size` if that is more. So a short or
+        empty page is the last only if it has no `next_token`.
 
         Raises:
             UsageError: `size` is below 1.
@@ -126,41 +162,125 @@ class AsyncSelection(Generic[R]):
             if entries.selected.order.index is UNSEEN:  # a token depends on the form of the index
                 await entries.follow(target, await definitions.read(target, self._schema))
             key = key_in_token(entries.selected, after, reverse=self._reverse)
-        hits = await entries.read(target, key, size + 1, reverse=self._reverse)
-        last = hits[size - 1][0] if len(hits) > size else None
+        if self._filter is None:
+            hits = await entries.read(target, key, size + 1, reverse=self._reverse)
+            last = entries.key_of(hits[size - 1]) if len(hits) > size else None
+        else:
+            hits, last = await self._filtered_page(self._filter, key, size)
         series = None
         if isinstance(target, AsyncTxn):
             series = PageSeries.of_page(target, entries.selected, key, last, reverse=self._reverse)
         token = None if last is None else page_token(entries.selected, last, reverse=self._reverse)
-        return Page(list(self._records(hits[:size], series)), token)
+        return Page(list(self._records(hits[:size], None, series)), token)
 
-    async def update(self, function: Update[R], *, job: str | None = None, on_progress: OnProgress = None) -> int:
+    @overload
+    async def update(
+        self,
+        function: Callable[[R], R | Unchanged | Awaitable[R | Unchanged | None] | None],
+        *,
+        with_tx: Literal[False] = False,
+        job: str | None = None,
+        on_progress: OnProgress = None,
+    ) -> int: ...
+    @overload
+    async def update(
+        self,
+        function: Callable[[R, AsyncTxn], R | Unchanged | Awaitable[R | Unchanged | None] | None],
+        *,
+        with_tx: Literal[True],
+        job: str | None = None,
+        on_progress: OnProgress = None,
+    ) -> int: ...
+    async def update(
+        self,
+        function: Callable[..., object],
+        *,
+        with_tx: bool = False,
+        job: str | None = None,
+        on_progress: OnProgress = None,
+    ) -> int:
         """Change each record once, in the order of the primary key, and return their number. See the table's `update`.
 
         A transaction changes all records or none. A client commits batches, which stay after an error, and skips a
         record that is no longer selected when its batch runs.
 
+        If the function returns `nokv.UNCHANGED`, its record is neither written nor counted. With asyncio, the function
+        may be async.
+
         Args:
+            with_tx: call `function(record, tx)`. Its writes in this transaction commit together with the record.
             job: a name under which a client stores its position. A call with the same name continues there, and
                 returns the number of all records that the job has changed.
             on_progress: called after each batch. A transaction is one batch.
 
         Raises:
-            UsageError: as for the table's `update`; this is a snapshot, or a transaction with a `job`; or the job was
-                begun by the other method, or with another index, value or `prefix`, or with a separate range.
+            UsageError: the function has changed the primary key, or has itself written a record that the call would
+                overwrite; this is a snapshot, or a transaction with a `job`; or the job was begun by the other
+                method, or with another selection.
         """
-        return await change_selection(self._target, self._entries, checked_function(function), job, on_progress)
+        uses_asyncio = inspect.iscoroutinefunction(change_selection)
+        check_function(function, may_be_async=uses_asyncio)
+        change = Change(self._entries, self._filter, function, with_tx=with_tx)
+        return await change_selection(self._target, change, job, on_progress)
 
     async def delete(self, *, job: str | None = None, on_progress: OnProgress = None) -> int:
         """Remove the records, and return their number. See `update`. A `job` with a wider range begins again."""
         with draining():  # a full disk would refuse the position
-            return await change_selection(self._target, self._entries, None, job, on_progress)
+            return await change_selection(self._target, Change(self._entries, self._filter, None), job, on_progress)
 
-    async def _read(self, view: Target, after: bytes | None, limit: int) -> list[Hit]:
+    async def _read(self, cursor: EntryCursor | MergedCursor, limit: int) -> list[Hit]:
         """Observers see each chunk of an iteration as a call of this method."""
-        return await self._entries.read(view, after, limit, reverse=self._reverse)
+        return await cursor.take(limit)
 
-    def _records(self, hits: list[Hit], loop: Iteration | PageSeries | None = None) -> Iterator[R]:
+    async def _first_match(self) -> R | None:
+        size = FIRST_CHUNK
+        async with one_snapshot(self._target) as view:
+            cursor = self._entries.cursor(view, None, reverse=self._reverse)
+            while True:
+                hits = await cursor.take(size)
+                for record in self._records(hits, self._filter):
+                    return record
+                if len(hits) < size:
+                    return None
+                size = min(2 * size, CHUNK_MAX)
+
+    async def _filtered_page(
+        self, matches: Filter[R], after: bytes | None, size: int
+    ) -> tuple[list[Hit], bytes | None]:
+        """The entries of a page, and the key after which the next page begins. None: this page is the last."""
+        entries = self._entries
+        kept: list[Hit] = []
+        rejections_left = max(REJECTED_MIN, REJECTED_PER_RECORD * size)
+        chunk = max(FIRST_CHUNK, min(2 * size, CHUNK_MAX))
+        async with one_snapshot(self._target) as view:
+            cursor = entries.cursor(view, after, reverse=self._reverse)
+            while True:
+                hits = await cursor.take(chunk)
+                for hit in hits:
+                    if self._is_rejected(hit, matches):
+                        rejections_left -= 1
+                    else:
+                        kept.append(hit)
+                    if len(kept) > size or not rejections_left:
+                        last = kept[size - 1] if len(kept) >= size else hit
+                        return kept[:size], entries.key_of(last)
+                if len(hits) < chunk:
+                    return kept, None
+                chunk = min(2 * chunk, CHUNK_MAX)
+
+    def _is_rejected(self, hit: Hit, matches: Filter[R]) -> bool:
+        _entry, primary, raw = hit
+        if raw is None:
+            return True
+        try:
+            record = self._schema.records.typed(primary, raw)
+        except RecordError:
+            return False  # it takes a place in one page, and only that page reports it
+        return not matches(record)
+
+    def _records(
+        self, hits: list[Hit], matches: Filter[R] | None = None, loop: Iteration | PageSeries | None = None
+    ) -> Iterator[R]:
         if loop is not None:  # all at once, because the caller's writes must not change records that were fetched
             hits = [(entry, primary, loop.current(entry, primary, raw)) for entry, primary, raw in hits]
         for _entry, primary, raw in hits:
@@ -170,4 +290,5 @@ class AsyncSelection(Generic[R]):
                 except RecordError as error:
                     self._entries.on_error(error)
                 else:
-                    yield record
+                    if matches is None or matches(record):
+                        yield record

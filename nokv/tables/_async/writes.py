@@ -9,7 +9,8 @@ A write depends on the definition, the old records and their entries.
   keys are conditions of the commit. If one fails, the next attempt reads all keys, and reports the reason.
 """
 
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -179,17 +180,20 @@ async def write_in_parts(
     schema: Schema[Any, R],
     primaries: Sequence[bytes],
     write_part: Callable[[Sequence[bytes], Entries[R] | None], Awaitable[int]],
+    *,
+    has_other_writes: bool = False,
 ) -> int:
     """Write any number of distinct records, all or none, and return the sum of the results of `write_part`.
 
     A later part may release a unique value. So a part *postpones* the entries that other records still hold.
+    `has_other_writes`: a part may write before it fails, so even a single part must be taken back.
     """
-    if len(primaries) <= PART_RECORDS:
+    if len(primaries) <= PART_RECORDS and not has_other_writes:
         return await write_part(primaries, None)
     await tx.confirm()  # an error must not take a repair back
     postponed: Entries[R] = {}
     count = 0
-    with tx.writes.all_or_none():
+    with _all_or_none(tx):
         for at in range(0, len(primaries), PART_RECORDS):
             count += await write_part(primaries[at : at + PART_RECORDS], postponed)
             await tx._net.sleep(0)
@@ -200,6 +204,17 @@ async def write_in_parts(
             expiries = {} if expiry == NEVER else {primary: expiry}
             await _write_with(tx, {entry: (EXPIRING if expiries else PERMANENT) + primary}, {}, expiries)
     return count
+
+
+@contextmanager
+def _all_or_none(tx: AsyncTxn) -> Iterator[None]:
+    """Take back the writes of a block that raises an error. REQUIRES: the transaction has no assumptions."""
+    try:
+        with tx.writes.all_or_none():
+            yield
+    except BaseException:
+        tx.assumptions = []  # their repair would bring the writes back
+        raise
 
 
 async def _repair(

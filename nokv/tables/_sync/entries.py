@@ -4,6 +4,7 @@
 
 from bisect import insort
 from collections.abc import Iterator, Callable
+from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from nokv.client._sync.client import Client
@@ -51,23 +52,25 @@ class EntryReader(Generic[R]):
         order = accepted.orders.get(self.index) or definitions.order_of(view, self.schema, accepted, self.index)
         fields = order.index.fields
         used = len(self.bounds.equal) + self.selected.rows[0].is_bound
-        if fields and used > len(fields):
+        if used > len(fields) and not order.index.has_function:
             text = f"is ordered by ({', '.join(fields)}), but the lookup has conditions on {used} fields"
             raise UsageError(f"{subject(self.schema.layout.name, self.index)} {text}")
         if order is not self.selected.order:
             self.selected = selected(order, self.bounds)
 
-    def read(self, view: Target, after: bytes | None, limit: int, *, reverse: bool) -> list[Hit]:
-        """The entries that follow the key `after`, with their records."""
+    def read(
+        self, view: Target, after: bytes | None, limit: int, *, reverse: bool, inclusive: bool = False
+    ) -> list[Hit]:
+        """The entries that follow the key `after`, with their records. `inclusive`: also the entry with this key."""
         schema = self.schema
         used = self.selected
         if self.index is not None and isinstance(view, Txn) and view.assumptions:
             view.confirm(schema.layout.prefix)
-        ranges = used.after(after, reverse=reverse)
+        ranges = used.after(after, reverse=reverse, inclusive=inclusive)
         skips_gaps = used.has_gaps and (used.order.index.local or schema.cache.has_local_entries)
         if (skips_gaps or used.searched or len(ranges) > 1) and isinstance(view, Client):
             with view.snapshot() as snapshot:
-                return self.read(snapshot, after, limit, reverse=reverse)
+                return self.read(snapshot, after, limit, reverse=reverse, inclusive=inclusive)
         fetch = self._fetch_around_gaps if skips_gaps else self._fetch
         pairs, records, accepted = fetch(view, ranges, limit, reverse=reverse)
 
@@ -75,9 +78,9 @@ class EntryReader(Generic[R]):
         self.follow(view, accepted)
         if used.has_gaps and not skips_gaps and any(used.order.place.gap(pair.key) for pair in pairs):
             schema.cache.has_local_entries = True
-            return self.read(view, after, limit, reverse=reverse)
+            return self.read(view, after, limit, reverse=reverse, inclusive=inclusive)
         if self.selected is not used and not self.selected.has_keys_of(used):
-            return self.read(view, after, limit, reverse=reverse)
+            return self.read(view, after, limit, reverse=reverse, inclusive=inclusive)
 
         prefix = schema.layout.records
         if self.selected.searched:
@@ -90,6 +93,14 @@ class EntryReader(Generic[R]):
         if not hits and after is None:
             definitions.check_empty_lookup(view, schema, accepted, self.index)
         return hits
+
+    def cursor(self, view: Target, after: bytes | None, *, reverse: bool) -> "EntryCursor":
+        """Like `read`, for several chunks."""
+        return EntryCursor(self, view, after, reverse)
+
+    def key_of(self, hit: Hit) -> bytes:
+        """The `after` of a read that continues after an entry."""
+        return hit[0]
 
     def visit(self, target: Target, visitor: Callable[[bytes], bool] | None, above: bytes = b"") -> int:
         """Count the entries in one snapshot, and pass their encoded primary keys to a `visitor`.
@@ -179,3 +190,20 @@ class EntryReader(Generic[R]):
                 continue
             for entry in entries:
                 yield entry, primary, raw
+
+
+@dataclass
+class EntryCursor:
+    """Reads the entries of a lookup chunk by chunk."""
+
+    reader: EntryReader[Any]
+    view: Target
+    after: bytes | None
+    reverse: bool
+
+    def take(self, limit: int) -> list[Hit]:
+        """The next entries. If they are fewer than `limit`, they are the last."""
+        hits = self.reader.read(self.view, self.after, limit, reverse=self.reverse)
+        if hits:
+            self.after = hits[-1][0]
+        return hits

@@ -7,24 +7,27 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 from uuid import uuid4
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError, UsageError
 from nokv.client.routing.key_range import prefix_end, successor
+from nokv.client.transactions.read_set import Isolation
 from nokv.tables._sync import definitions
 from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, BatchJob
-from nokv.tables._sync.entries import EntryReader
+from nokv.tables._sync.merges import Reader, reader_of
 from nokv.tables._sync.walks import Target, one_snapshot
 from nokv.tables._sync.writes import write, write_in_parts
 from nokv.tables.changes import Entries
 from nokv.tables.definition import BuildPosition, Layout
 from nokv.tables.errors import RecordError, log, subject
 from nokv.tables.jobs import END, JobCall, Window, job_state, skipped_key
-from nokv.tables.results import BuildProgress, OnProgress, TableJob
-from nokv.tables.visits import Update, changed, is_selected
+from nokv.tables.lookups import Filter
+from nokv.tables.records.codec import NewRecord
+from nokv.tables.results import UNCHANGED, BuildProgress, OnProgress, TableJob
+from nokv.tables.visits import changed, is_selected
 
 R = TypeVar("R")
 
@@ -32,19 +35,17 @@ FUNCTION_S_MAX: Final = 0.5
 """A slow function gets smaller batches, because other writers of their records wait for a repeated batch."""
 
 
-def change_selection(
-    target: Target, entries: EntryReader[R], function: Update[R] | None, name: str | None, on_progress: OnProgress
-) -> int:
-    """Update the selected records, or without a function delete them. `name`: that of the job."""
+def change_selection(target: Target, change: "Change[R]", name: str | None, on_progress: OnProgress) -> int:
+    """Apply a change to the selected records, and return their number. `name`: that of the job."""
     report = _checked_callback(on_progress)
-    change = _Change(entries, function)
     if isinstance(target, Txn) and name is None:
         count = change.apply_to_all(target)
-        report(BuildProgress(entries.index or "", count, count))
+        report(BuildProgress(change.entries.index or "", count, count))
         return count
     if not isinstance(target, Client):
         raise UsageError("a snapshot is read-only, and a transaction has no job: use the table of a client")
-    job = _SelectionJob(change, uuid4().hex if name is None else name, report)
+    isolation = target.config.isolation if change.with_tx else "snapshot"  # for the reads of the function
+    job = _SelectionJob(change, uuid4().hex if name is None else name, report, isolation)
     try:
         return (job.run(target, _Cursor())).records
     except BaseException as error:
@@ -95,15 +96,31 @@ class Forget(BatchJob[bool]):
         return cursor or existed, not keys
 
 
-class _Change(Generic[R]):
-    """Changes records in a transaction, and measures what they cost."""
+class _Applied(NamedTuple):
+    """The primary keys of the records that were selected, and the number of those that were written."""
 
-    def __init__(self, entries: EntryReader[R], function: Update[R] | None) -> None:
-        self.entries: Final = entries
+    handled: set[bytes]
+    written: int
+
+
+class Change(Generic[R]):
+    """Updates records in a transaction, or without a function deletes them. It measures what they cost."""
+
+    def __init__(
+        self,
+        entries: Reader[R],
+        matches: Filter[R] | None,
+        function: Callable[..., Any] | None,
+        *,
+        with_tx: bool = False,
+    ) -> None:
+        self.entries: Final[Reader[R]] = entries
+        self.matches: Final = matches
         self.function: Final = function
+        self.with_tx: Final = with_tx
         self._record_bytes = 16 << 10
         self._record_s = 0.0
-        """The mean size of the records in the last batch, and the mean duration of the function."""
+        """The mean size of the records in the last batch, and the mean duration of the filter and the function."""
 
     def fitting(self, size: int) -> int:
         """The number of records for the next batch, at most `size`."""
@@ -120,10 +137,12 @@ class _Change(Generic[R]):
             return True
 
         def write_part(part: Sequence[bytes], postponed: Entries[R] | None) -> int:
-            return len(self.apply(tx, part, postponed))
+            return (self.apply(tx, part, postponed)).written
 
         self.entries.visit(tx, collect)
-        return write_in_parts(tx, self.entries.schema, sorted(primaries), write_part)
+        return write_in_parts(
+            tx, self.entries.schema, sorted(primaries), write_part, has_other_writes=self.with_tx
+        )
 
     def apply(
         self,
@@ -132,8 +151,8 @@ class _Change(Generic[R]):
         postponed: Entries[R] | None = None,
         *,
         ignores_errors: bool = False,
-    ) -> set[bytes]:
-        """Change those of the records that are selected now, and return their primary keys."""
+    ) -> _Applied:
+        """Change those of the records that are selected now."""
         schema = self.entries.schema
         keys = [schema.layout.records + primary for primary in primaries]
         found, accepted = definitions.lookup(tx, schema, keys, "snapshot")  # `write` protects its records
@@ -143,18 +162,40 @@ class _Change(Generic[R]):
         if stored:
             self._record_bytes = 1 + sum(map(len, stored.values())) // len(stored)
         records = self._selected(stored, ignores_errors=ignores_errors)
-        if self.function is None:
-            write(tx, schema, {}, list(records), None, "keep_ttl", postponed=postponed)
-            return set(records)
-        own_writes = list(map(tx.writes.written, stored))
+
         began_s = time.monotonic()
-        puts = {primary: changed(schema, self.function, primary, record) for primary, record in records.items()}
-        if list(map(tx.writes.written, stored)) != own_writes:  # the puts would undo that write
-            raise UsageError("the function of update has written a selected record: write it after the update")
-        if puts:
-            self._record_s = (time.monotonic() - began_s) / len(puts)
-        write(tx, schema, puts, [], None, "keep_ttl", postponed=postponed)
-        return set(records)
+        own_writes = {key: tx.writes.written(key) for key in stored}
+        matching = records
+        if self.matches is not None:
+            matching = {primary: record for primary, record in records.items() if self.matches(record)}
+        puts = self._updated(tx, matching)
+        deletes = list(matching) if self.function is None else []
+        if records:
+            self._record_s = (time.monotonic() - began_s) / len(records)
+
+        unwritten = {schema.layout.records + primary for primary in records.keys() - puts.keys() - set(deletes)}
+        for key, own in own_writes.items():
+            if key not in unwritten and tx.writes.written(key) != own:  # the puts would undo that write
+                raise UsageError("the function of update has written a selected record: write it after the update")
+        if unwritten and tx.isolation == "serializable":  # the result depends on these records too
+            tx.get_many(sorted(unwritten))
+        write(tx, schema, puts, deletes, None, "keep_ttl", postponed=postponed)
+        return _Applied(set(matching), len(puts) + len(deletes))
+
+    def _updated(self, tx: Txn, records: dict[bytes, R]) -> dict[bytes, NewRecord[R]]:
+        """Call the function for each record, and return the records to put."""
+        if self.function is None:
+            return {}
+        puts = {}
+        for primary, record in records.items():
+            result = self.function(record, tx) if self.with_tx else self.function(record)
+            is_usual = result is None or type(result) is type(record)  # cheaper than `isawaitable`
+            if not is_usual and inspect.isawaitable(result):
+                result = result
+            new = changed(self.entries.schema, primary, record, result)
+            if new is not UNCHANGED:
+                puts[primary] = new
+        return puts
 
     def _selected(self, stored: dict[bytes, bytes], *, ignores_errors: bool) -> dict[bytes, R]:
         schema = self.entries.schema
@@ -186,17 +227,22 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
 
     timeouts_max = FAILED_READS_MAX
 
-    def __init__(self, change: _Change[R], name: str, report: Callable[[BuildProgress], object]) -> None:
+    def __init__(
+        self, change: Change[R], name: str, report: Callable[[BuildProgress], object], isolation: Isolation
+    ) -> None:
         entries = change.entries
         layout = entries.schema.layout
         label = f"the job {name!r} of {subject(layout.name, entries.index)}"
 
         # Constant
         self.key: Final = layout.job_position(name)
+        self._isolation = isolation
         self._skipped = layout.skipped_by(name)
         self._change = change
-        self._entries = entries
-        self._call = JobCall(label, entries.index, entries.bounds, deletes=change.function is None)
+        self._entries: Reader[R] = entries
+        self._call = JobCall(
+            label, entries.index, entries.bounds, deletes=change.function is None, has_filter=change.matches is not None
+        )
         self._report = report
 
         # Volatile
@@ -222,6 +268,8 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         return cursor._replace(window=window)
 
     def batch(self, tx: Txn, cursor: _Cursor, size: int) -> tuple[_Cursor, bool]:
+        if self._isolation == "serializable":
+            tx.make_serializable()
         raw = tx.get(self.key)
         if raw is None and self._was_stored:  # a new beginning would change records twice
             definitions.read(tx, self._entries.schema)  # raises a better error if the table was dropped
@@ -235,10 +283,10 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         if window is None or not window.has(position):
             return _Cursor(position.records), False
         primaries, last = window.batch_after(position.last, size)
-        done = self._change.apply(tx, [primary for primary in primaries if primary not in window.skipped])
+        applied = self._change.apply(tx, [primary for primary in primaries if primary not in window.skipped])
         # A record that has left the selection meanwhile may still lie in the range of the job.
-        skipped = set() if self._call.covers(position) else set(primaries) - done
-        records = position.records + len(done)
+        skipped = set() if self._call.covers(position) else set(primaries) - applied.handled
+        records = position.records + applied.written
         is_last = last == END and not self._has_skipped(tx)
         tx.write_many({skipped_key(self._skipped, primary): primary for primary in skipped})
         tx.put(self.key, BuildPosition(last, records, position.selection).encode())
@@ -260,7 +308,7 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
         with db.snapshot() as snapshot:
             entries.visit(snapshot, lambda primary: window.add(primary) or counts_all, position.last)
             if not self._call.covers(position):
-                whole = EntryReader(entries.schema, entries.index, self._call.whole_bounds(position), skip_unreadable)
+                whole = reader_of(entries.schema, entries.index, self._call.whole_bounds(position), skip_unreadable)
                 whole.visit(snapshot, window.add_skipped, position.last)
 
     def _try_skipped(
@@ -276,9 +324,9 @@ class _SelectionJob(BatchJob[_Cursor], Generic[R]):
             skipped.popitem()
         covers = self._call.covers(position)
         # An unreadable record must not stop a narrower call, which may not select it.
-        done = self._change.apply(tx, sorted(skipped.values()), ignores_errors=not covers)
-        records = position.records + len(done)
-        tx.delete_many([key for key, primary in skipped.items() if covers or primary in done])
+        applied = self._change.apply(tx, sorted(skipped.values()), ignores_errors=not covers)
+        records = position.records + applied.written
+        tx.delete_many([key for key, primary in skipped.items() if covers or primary in applied.handled])
         tx.put(self.key, BuildPosition(END, records, position.selection).encode())
         return _Cursor(records, cursor.window, max(skipped), self._progress(records, is_last=is_last)), is_last
 

@@ -39,9 +39,9 @@ from nokv.tables.placement import RecordPlace
 from nokv.tables.records.codec import Captured, NewRecord
 from nokv.tables.records.versions import Migrations
 from nokv.tables.releases.declaration import check_enforced
-from nokv.tables.results import BuildProgress, CheckReport, TableJob, TablePlan
+from nokv.tables.results import UNCHANGED, BuildProgress, CheckReport, TableJob, TablePlan, Unchanged
 from nokv.tables.schema import Schema, UnknownFields
-from nokv.tables.visits import changed_in, checked_function
+from nokv.tables.visits import changed_in, check_function
 
 K = TypeVar("K")
 R = TypeVar("R")
@@ -50,7 +50,15 @@ CONTAINERS: Final[tuple[type, ...]] = (list, tuple, frozenset, MutableSequence, 
 """Sources that hold their records."""
 
 
-@observed("_target", lambda self, call: ("table", self.name, call), on=None, find=None, scan=None, watch=None)
+@observed(
+    "_target",
+    lambda self, call: ("table", self.name, call),
+    on=None,
+    find=None,
+    scan=None,
+    watch=None,
+    partition_key=None,
+)
 class Table(View, Generic[K, R]):
     """Records of the type R with primary keys of the type K, and their indexes::
 
@@ -220,6 +228,17 @@ class Table(View, Generic[K, R]):
         with self._client("check").snapshot() as snapshot:
             return check(snapshot, self._schema.layout, self._schema)
 
+    def partition_key(self, value: object) -> bytes:
+        """The stored key at which a partition begins, for example to split a region there. This sends nothing.
+
+        It is the prefix of the records whose primary keys begin with `value`, and of their entries in local indexes.
+
+        Raises:
+            TypeError, CodecError: the first field of the primary key cannot have this value.
+        """
+        self._schema.key_order.checked_types(0, value)
+        return self._schema.layout.records + values.encode((value,))
+
     # ---- reads ------------------------------------------------------------------------------------------------------
 
     def get(self, key: K, *, for_update: bool = False, isolation: Isolation | None = None) -> R | None:
@@ -293,7 +312,7 @@ class Table(View, Generic[K, R]):
     ) -> Selection[R]:
         """The records whose first fields in an index have the values `equal`, in the order of the index.
 
-        Records with the same value are in the order of their primary keys.
+        Records with the same value are in the order of their primary keys. `nokv.AnyOf` gives a field several values.
 
         Args:
             prefix: the next field begins with this text or these bytes.
@@ -409,28 +428,32 @@ class Table(View, Generic[K, R]):
         """
         self._write(records, (), ttl, pauses=pauses)
 
-    def update(self, key: K, function: Callable[[R], R | None]) -> R | None:
+    def update(self, key: K, function: Callable[[R], R | Unchanged | None]) -> R | None:
         """Change a record, and return the new record. If there is no record, this returns None and writes nothing.
 
         `function` gets the record, and changes it or returns a new one. The record keeps its expiry. On a client, the
-        function is called again after a conflict, so it must have no other effects.
+        function is called again after a conflict, so it must have no other effects. If it returns `nokv.UNCHANGED`,
+        the call writes nothing and returns the stored record.
 
         Raises:
             UsageError: the function is async, has changed the primary key, or has written this record in the same
                 transaction and returns a record that would undo that write.
             NokvError: as for `get` and `put`. Any error of the function.
         """
-        checked_function(function)
+        check_function(function)
         schema = self._schema
         primary = self._schema.key.encode(key)
         stored = schema.layout.records + primary
-        results: dict[bytes, NewRecord[R]] = {}
+        results: dict[bytes, NewRecord[R] | Unchanged] = {}
 
         def change(tx: Txn) -> R | None:
             if (raw := (self.on(tx)._read({stored: key})).get(stored)) is None:
                 return None
             if (new := results.get(raw)) is None:  # a failed condition must not repeat the function
                 new = results[raw] = changed_in(tx, schema, function, primary, raw)
+            if new is UNCHANGED:
+                is_written = tx.writes.written(stored) is not None  # perhaps by the function
+                return self.on(tx).get(key) if is_written else schema.records.typed(primary, raw)
             guess: Guess = "assume" if tx is self._target else "expect" if tx.attempt == 1 else "never"
             write(tx, schema, {primary: new}, (), None, "keep_ttl", guess=guess)
             return new.given

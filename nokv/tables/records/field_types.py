@@ -20,6 +20,7 @@ from msgspec import NODEFAULT, UNSET, Struct, UnsetType
 from nokv.tables import values
 from nokv.tables.definition import FORMATS, CodecName, StoredField
 from nokv.tables.inference import may_change
+from nokv.tables.records.kinds import has_field, kinds_of, tag_field_of
 from nokv.tables.records.stored_types import EMPTY_FACTORIES
 
 ELEMENT: Final = ""
@@ -102,6 +103,15 @@ def unsupported_type(record_type: object, field: str, each: str | bool) -> str |
 
 def stored_field(record_type: object, codec: CodecName, field: str, each: str | bool = False) -> StoredField:
     """What other programs need to know about a field."""
+    stored = _stored_values(record_type, codec, field, each)
+    owners = {tag: kind for tag, kind in kinds_of(record_type).items() if has_field(kind, field)}
+    if not owners:
+        return stored
+    tag_field = tag_field_of(next(iter(owners.values())))
+    return msgspec.structs.replace(stored, tag_field=tag_field, kinds=tuple(sorted(owners, key=str)))
+
+
+def _stored_values(record_type: object, codec: CodecName, field: str, each: str | bool) -> StoredField:
     declared = field_types(record_type, codec, field, each)
     leaves = _leaves(record_type, field, each)
     names = tuple(sorted(declared.names)) if declared.is_declared else ()
@@ -158,6 +168,11 @@ def _follow_attribute(
     kind: type, steps: list[str], level: int, defaults: Mapping[int, object] | None
 ) -> Iterator[_Leaf]:
     name, known = steps[level], {name for base in kind.__mro__ for name in getattr(base, "__annotations__", ())}
+    if issubclass(kind, Struct) and name == tag_field_of(kind) and not hasattr(kind, name):
+        config = kind.__struct_config__
+        for leaf in _follow(type(config.tag), steps, level + 1, None if config.array_like else defaults):
+            yield leaf._replace(path=(name, *leaf.path))
+        return
     if name not in known:
         is_closed = known or kind in (list, set, frozenset, tuple) or _types(kind, UNKNOWN).is_declared
         yield _Leaf(_Gap.LACKING if is_closed and not hasattr(kind, name) else _Gap.UNKNOWN, None)

@@ -14,6 +14,7 @@ from msgspec import UNSET
 from nokv.tables import values
 from nokv.tables.definition import IndexDefinition, StoredField
 from nokv.tables.records.field_types import ELEMENT, READ_AS, steps_of
+from nokv.tables.records.kinds import tag_field_of
 
 Rows = list[tuple[object, ...]]
 """The columns of each entry of a record."""
@@ -24,7 +25,7 @@ class MissingFieldError(Exception):
 
 
 class Fields:
-    """Reads fields of a record. A missing key of a dict, and a field of None, are None."""
+    """Reads fields of a record. A missing key of a dict, and a field of None, are None. A tag is a field."""
 
     def __init__(
         self, names: Iterable[str], stored: Mapping[str, StoredField] | None = None, each: str | bool = False
@@ -40,7 +41,7 @@ class Fields:
         """The values in a record and in one element of its list. Raises MissingFieldError or ValueError."""
         row = []
         for name, is_of_element, steps, stored in self._paths:
-            found = element if is_of_element else record
+            found: Any = element if is_of_element else record
             for level, step in steps:
                 if found is None or found is UNSET:
                     break
@@ -49,10 +50,14 @@ class Fields:
                         found = getattr(found, step)
                     elif stored is None or step in found:
                         found = found.get(step)
+                    elif level == 0 and stored.is_absent_from(found):
+                        found = None
                     elif (found := stored.defaults.get(level, UNSET)) is UNSET:
                         raise MissingFieldError(name)
                 except AttributeError as error:
-                    raise MissingFieldError(name) from error
+                    if step != tag_field_of(type(found)):
+                        raise MissingFieldError(name) from error
+                    found = found.__struct_config__.tag
             if stored is not None and found is not None and stored.read_as in READ_AS:
                 found = msgspec.convert(found, READ_AS[stored.read_as])
             row.append(None if found is UNSET else found)
@@ -93,7 +98,7 @@ def rows_reader(index: IndexDefinition, stored: Mapping[str, StoredField]) -> Ca
     inner = next(name for name in index.fields if ELEMENT in steps_of(name, each))
     outer = {}
     if (field := stored.get(inner)) is not None:
-        outer[each] = StoredField(defaults=field.defaults, path=field.path)
+        outer[each] = msgspec.structs.replace(field, read_as="")
     read_list = Fields([each], outer).read
     return lambda record: [read(record, one) for one in elements_of(read_list(record)[0])]
 

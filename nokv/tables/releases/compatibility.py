@@ -73,6 +73,7 @@ class IndexChange(NamedTuple):
     name: str
     has_changed_field: bool = False
     is_first_local: bool = False
+    is_first_with_fields_and_function: bool = False
     needs_function: bool = False
     opaque_fields: tuple[str, ...] = ()
     """The stored paths of the fields that only the record type can read."""
@@ -192,6 +193,13 @@ RULES: Final = (
         "A table gets its first local index",
         "First upgrade all programs to NoKV 0.6",
         "programs with NoKV 0.5 or older cannot use a table with the local index {0.name!r}",
+    ),
+    Rule(
+        IndexChange,
+        lambda one: one.is_first_with_fields_and_function,
+        "A table gets its first index on both fields and a function",
+        "First upgrade all programs to NoKV 0.7",
+        "programs with NoKV 0.6 or older cannot use a table with the index {0.name!r} on fields and a function",
     ),
     Rule(IndexChange, bool, "Any other index is added"),
 )

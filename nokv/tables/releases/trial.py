@@ -215,8 +215,11 @@ class Trial(Generic[R]):
             for name in sorted(schema.searched(definition, History()) - schema.replaced(definition).keys()):
                 yield IndexChange(name, has_changed_field=True)
         has_local = any(index.local for index in definition.indexes.values())
+        has_fields_and_function = any(index.then_function for index in definition.indexes.values())
         for name in self.release.added:
             index = schema.indexes[name].definition
+            if index.then_function and not has_fields_and_function:
+                yield IndexChange(name, is_first_with_fields_and_function=True)
             fields = {field: schema.stored_field(field, each) for field, each in index.used_fields.items()}
             opaque = [one.path or field for field, one in fields.items() if not one.readable().read_as]
             yield IndexChange(

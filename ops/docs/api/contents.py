@@ -42,7 +42,8 @@ PAGES: Final = {
         "Tables",
         "records, indexes, queries and migrations",
         "[Tables](../../tables.md)",
-        "Table Index Selection Page Migration Rename TablePlan TableJob BuildProgress CheckReport Difference",
+        """Table Index Selection AnyOf Page UNCHANGED Unchanged Migration Rename TablePlan TableJob BuildProgress
+        CheckReport Difference""",
     ),
     "recipes": Page(
         "Recipes",

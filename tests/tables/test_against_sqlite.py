@@ -234,12 +234,16 @@ class TableAsSqlite(RuleBasedStateMachine):
         """Each value of `c` becomes the next one, so a second change of a record would show."""
         find, rows = self.selection(data)
         following = dict(zip(self.values["c"], self.values["c"][1:] + self.values["c"][:1], strict=True))
-        in_rows, keys = {in_sql(old): in_sql(new) for old, new in following.items()}, {row[0]: row[2] for row in rows}
+        in_rows = {in_sql(old): in_sql(new) for old, new in following.items()}
+        keys = [row[0] for row in rows]
+        if call != "loop":  # a loop fetches these few entries at once, so it meets a record for each of its tags
+            keys = list(dict.fromkeys(keys))
         has_unique = any(spec.unique and "c" in spec.fields for spec in self.indexes.values())
         if call == "loop" and has_unique:  # each of its writes checks the unique values
             return
         self.sql.execute("BEGIN")
-        for key, c in keys.items():
+        for key in keys:
+            (c,) = self.sql.execute("SELECT c FROM records WHERE id = ?", (key,)).fetchone()
             query = "DELETE FROM records" if call == "delete" else "UPDATE records SET c = :c"
             self.sql.execute(f"{query} WHERE id = :id", {"id": key, "c": in_rows[c]})
         is_refused = any(map(self.duplicates, self.indexes.values()))
@@ -343,14 +347,23 @@ class TableAsSqlite(RuleBasedStateMachine):
             assert self.programs[2].check().ok and check(snapshot, Layout("t")).ok
 
 
-def run(examples: int, *, has_fault: bool = False) -> None:
+class TuplesAsSqlite(TableAsSqlite):
+    """Begins with an index on two tuples, which few of the other examples have."""
+
+    @initialize(data=st.data())
+    def begin(self, data: st.DataObject) -> None:
+        first = Spec(("c", "b"), unique=False, descending=(), only_state=None)
+        super().begin([tuple[int, ...]] * 2, nokv.Json, msgspec.defstruct, (), ("id",), first, data)
+
+
+def run(examples: int, machine: type[TableAsSqlite] = TableAsSqlite, *, has_fault: bool = False) -> None:
     """The search for a planted fault uses fixed examples, because others could miss the fault."""
     phases = [Phase.generate] if has_fault else [Phase.generate, Phase.shrink]
     options = {"derandomize": has_fault, "suppress_health_check": list(HealthCheck)}
     chosen = settings(
         max_examples=examples, stateful_step_count=30, phases=phases, report_multiple_bugs=False, **options
     )
-    run_state_machine_as_test(TableAsSqlite, settings=chosen)
+    run_state_machine_as_test(machine, settings=chosen)
 
 
 @pytest.fixture(autouse=True)
@@ -365,6 +378,10 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("examples", [25, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
 def test_a_table_behaves_like_sqlite(examples: int) -> None:
     run(examples)
+
+
+def test_an_index_on_tuples_behaves_like_sqlite() -> None:
+    run(5, TuplesAsSqlite)
 
 
 def nothing(*_arguments: object) -> None:
@@ -390,7 +407,7 @@ def test_the_comparison_finds_a_planted_fault(fault: str, monkeypatch: pytest.Mo
     for owner, name, replacement in PLANTED[fault]:
         monkeypatch.setattr(owner, name, replacement)
     with pytest.raises((AssertionError, nokv.NokvError, TypeError)):
-        run(300, has_fault=True)
+        run(300, TuplesAsSqlite if "tuple" in fault else TableAsSqlite, has_fault=True)
 
 
 # ---- changes of indexed values, and rollbacks ------------------------------------------------------------------------

@@ -110,14 +110,24 @@ def check_handler(handler: object) -> None:
 
 
 async def call_handler(handler: Callable[[T], Awaitable[object]], job: T, timeout_s: float | None) -> None:
-    """Run a handler of the program, and cancel it after the timeout."""
-    result: object = handler(job)
-    if not inspect.isawaitable(result):
-        raise WrongHandler(f"the handler has returned {type(result).__name__}, which cannot be awaited: {WORK_HINT}")
+    """Run a handler of the program, and cancel it after the timeout. It gets its own task, so that its context
+    variables and cancellations do not reach the next job."""
+
+    async def run() -> BaseException | None:
+        try:
+            result: object = handler(job)
+            if not inspect.isawaitable(result):
+                kind = type(result).__name__
+                raise WrongHandler(f"the handler has returned {kind}, which cannot be awaited: {WORK_HINT}")
+            await result
+        except (KeyboardInterrupt, SystemExit) as stop:  # a task that raises these ends the event loop
+            return stop
+        return None
+
     limit = asyncio.timeout(timeout_s)
     try:
         async with limit:
-            await result
+            stop = await asyncio.create_task(run(), name="nokv-job")
     except builtins.TimeoutError as error:
         if timeout_s is not None and limit.expired():
             raise overdue(timeout_s) from error.__cause__
@@ -127,3 +137,5 @@ async def call_handler(handler: Callable[[T], Awaitable[object]], job: T, timeou
         if task is not None and not task.cancelling():
             raise RuntimeError("the handler has awaited something that was cancelled") from error
         raise
+    if stop is not None:
+        raise stop

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 from typing import Final, TypeVar
 
 from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
@@ -96,7 +96,7 @@ def check_handler(handler: object) -> None:
 def call_handler(handler: Callable[[T], object], job: T, timeout_s: float | None) -> None:
     """Run a handler of the program. Its calls of NoKV fail after the timeout."""
     with nullcontext() if timeout_s is None else deadline(timeout_s):
-        result = handler(job)
+        result = copy_context().run(handler, job)  # its context variables must not reach the next job
     if inspect.iscoroutine(result):
         result.close()
     if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):

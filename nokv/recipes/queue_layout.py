@@ -9,7 +9,8 @@
     idle-worker:...      the line of workers that wait
     intake:...           never has a value. It is the receipt of one request that adds or claims jobs
     claim:ID:...         never has a value. It is such a receipt in a queue that lies in several regions
-    intake:label:SUFFIX  the `Label` of a job with a key, or of the next job of a schedule. SUFFIX is the end of its ID
+    intake:label:SUFFIX  the `Label` of a job with a key. SUFFIX is the end of its ID
+    intake:label:ffHASH  the `Label` of a schedule, which names its next job
     intake:when:ID       empty. These keys list the labels in the order of their jobs
 
 A job that is tried again gets a new ID, which moves it to the end of the queue. The part after the timestamp stays,
@@ -27,6 +28,7 @@ from hashlib import sha256
 from itertools import count
 from time import time
 from typing import Final, Generic, NamedTuple, TypeVar
+from zlib import crc32
 
 from msgspec import Struct, msgpack
 
@@ -40,7 +42,9 @@ SCHEDULED: Final = b"ff"
 KIND: Final = slice(TS_DIGITS, TS_DIGITS + 2)
 """The part of an ID that may be KEYED or SCHEDULED. Such a job need not have a label."""
 HASH_DIGITS: Final = 7
-"""Names with the same hash only cost a longer scan, because each label has the whole name."""
+"""Keys with the same hash only cost a longer scan, because each label has the whole key."""
+SCHEDULE_DIGITS: Final = 16
+"""The part of a suffix that all jobs of a schedule share."""
 SUFFIX_DIGITS: Final = 24
 BACKOFF_S_MAX: Final = 600.0
 """The pause before a retry doubles up to this limit."""
@@ -79,7 +83,16 @@ class QueueKeys:
 
     def label(self, job_id: bytes) -> bytes:
         """The key of a job's label."""
-        return self.labels + job_id[TS_DIGITS:]
+        suffix = job_id[TS_DIGITS:]
+        return self.labels + (suffix[:SCHEDULE_DIGITS] if job_id[KIND] == SCHEDULED else suffix)
+
+    def schedule(self, name: str) -> bytes:
+        """The key of a schedule's label. It never changes, so a restore cannot add a second copy."""
+        return self.labels + _schedule_prefix(name)
+
+    def scheduled_suffix(self, name: str, time_ms: int) -> bytes:
+        """The suffix of the job for one time of a schedule. It differs between queues that use the same name."""
+        return b"%s%08x" % (_schedule_prefix(name), (time_ms // 1000 + crc32(self.jobs)) & 0xFFFFFFFF)
 
     def of_label(self, job_id: bytes) -> tuple[bytes, bytes]:
         """Both keys that a label needs."""
@@ -97,14 +110,22 @@ def new_suffix() -> bytes:
     return b"%08x%s" % (next(_numbers) & 0x7FFFFFFF, os.urandom(8).hex().encode())
 
 
-def name_prefix(kind: bytes, name: str) -> bytes:
-    """How the suffixes of all jobs with this key or of this schedule begin."""
-    return kind + sha256(name.encode()).hexdigest()[:HASH_DIGITS].encode()
+def key_prefix(key: str) -> bytes:
+    """How the suffixes of all jobs with this key begin."""
+    return KEYED + _hash(key)[:HASH_DIGITS]
 
 
-def new_named_suffix(kind: bytes, name: str) -> bytes:
-    """The suffix of a new job with this key or of this schedule."""
-    return (name_prefix(kind, name) + os.urandom(8).hex().encode())[:SUFFIX_DIGITS]
+def new_keyed_suffix(key: str) -> bytes:
+    """The suffix of a new job with this key."""
+    return (key_prefix(key) + os.urandom(8).hex().encode())[:SUFFIX_DIGITS]
+
+
+def _schedule_prefix(name: str) -> bytes:
+    return (SCHEDULED + _hash(name))[:SCHEDULE_DIGITS]
+
+
+def _hash(name: str) -> bytes:
+    return sha256(name.encode()).hexdigest().encode()
 
 
 def job_id_at(ts: int, suffix: bytes, delay_s: float = 0.0) -> bytes:

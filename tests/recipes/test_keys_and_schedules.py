@@ -4,6 +4,7 @@ import asyncio
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from unittest.mock import MagicMock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -168,6 +169,60 @@ def test_a_schedule_outlives_a_worker_that_knows_neither_its_value_nor_its_zone(
     assert drain(texts) == ["x"]
 
 
+def test_a_restore_that_keeps_newer_keys_does_not_double_a_schedule(db, queue, clock):
+    queue.schedule("s", 1, cron="* * * * *")
+    clock.advance(60)
+    backup = dict(db.scan(prefix=b"queue:"))
+    for _ in range(3):
+        clock.advance(60)
+        drain(queue)
+    db.put_many(backup)
+    for _ in range(3):
+        assert drain(queue) == [1]
+        clock.advance(60)
+    assert queue.unschedule("s")
+    assert drain(queue) == [1]
+    assert list(db.scan(prefix=b"queue:")) == []
+
+
+def test_the_same_arguments_repair_a_schedule_that_has_lost_its_next_job(db, queue, clock):
+    queue.schedule("s", 1, cron="* * * * *")
+    db.delete_many([key for key, _ in db.scan(prefix=b"queue:") if b"label" not in key])
+    queue.schedule("s", 1, cron="* * * * *")
+    clock.advance(60)
+    assert drain(queue) == [1]
+
+
+def test_a_postponement_that_is_rolled_back_has_no_effect(db, queue):
+    queue.put(1)
+    with queue.get(0) as job, db.begin() as tx:
+        job.postpone(5, tx=tx)
+        tx.rollback()
+    assert queue.size() == 0
+
+
+def test_a_job_can_be_put_into_a_mock_of_a_transaction(queue):
+    tx = MagicMock()
+    queue.put(1, tx=tx)
+    tx.put.assert_called_once()
+
+
+def test_an_idle_worker_of_a_cut_queue_continues_a_schedule_after_an_older_worker():
+    async def main():
+        store = MemoryStore(clock=lambda: 1e9 + now())
+        store.split(b"queue:job:")
+        async with ClusterLikeClient(store) as db:
+            queue = AsyncQueue(db, b"queue:", nokv.Int())
+            await queue.schedule("s", 1, cron="*/5 * * * * *")
+            await asyncio.sleep(5.1)
+            with MemoryClient(store) as older:
+                assert claim_as_older_version(older)
+            await (await queue.get()).finish()
+            return now()
+
+    assert 10 <= in_virtual_time(main()) < 13.1
+
+
 def test_a_waiting_worker_gets_each_time_of_a_new_schedule_at_once():
     async def main():
         async with ClusterLikeClient(MemoryStore(clock=lambda: 1e9 + now())) as db:
@@ -207,7 +262,7 @@ def test_a_fixed_time_fires_once_when_daylight_saving_time_changes(day, expressi
     with MemoryClient(clock=clock) as db:
         queue = Queue(db, b"queue:", nokv.Int())
         for step in range(24):
-            queue.schedule("s", step, cron=expression, zone="Europe/Oslo")  # a replacement repeats no time
+            queue.schedule("s", step, cron=expression, zone=oslo)  # a replacement repeats no time
             clock.advance(600)
             fired += [f"{datetime.fromtimestamp(clock(), oslo):%H:%M%z}" for _ in drain(queue)]
     assert fired == expected

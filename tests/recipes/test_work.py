@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from random import Random
 
 import pytest
@@ -177,8 +178,8 @@ def test_the_timeout_ends_the_calls_of_a_thread(db):
     assert queue.dead()[0].error.startswith("TimeoutError")
 
 
-def test_an_exit_in_the_handler_ends_the_worker_and_uses_no_attempt(db):
-    queue = Queue(db, b"q:", nokv.Int())
+def test_a_handler_that_exits_stops_the_worker_and_uses_an_attempt(db):
+    queue = Queue(db, b"q:", nokv.Int(), max_attempts=1)
     queue.put(1)
 
     def leave(job):
@@ -186,8 +187,29 @@ def test_an_exit_in_the_handler_ends_the_worker_and_uses_no_attempt(db):
 
     with pytest.raises(SystemExit, match="3"):
         work(queue, leave, concurrency=3)
-    with queue.get(timeout=10) as job:
-        assert job.attempt == 1
+    assert [dead.value for dead in queue.dead()] == [1]
+
+
+async def test_the_context_and_the_cancellation_of_a_job_do_not_reach_the_next_job(db):
+    tenant = ContextVar("tenant", default=None)
+    seen = []
+
+    def handle(job):
+        seen.append(tenant.get())
+        tenant.set(job.value)
+
+    async def handle_and_cancel(job):
+        handle(job)
+        asyncio.current_task().cancel()
+        await asyncio.sleep(1)
+
+    queue = Queue(db, b"q:", nokv.Int())
+    queue.put_many([1, 2])
+    work(queue, handle, until_idle=True)
+    queue.put_many([3, 4])
+    async with AsyncMemoryClient(db.store) as async_db:
+        await async_work(AsyncQueue(async_db, b"q:", nokv.Int()), handle_and_cancel, until_idle=True)
+    assert seen == [None] * 4
 
 
 def test_an_error_that_no_retry_can_help_ends_the_worker(db):

@@ -275,6 +275,16 @@ def test_a_counter_stays_right_through_a_conflict_and_a_crash(db: MemoryClient, 
     assert users.get(4) == older(User(4, "new"))
 
 
+def test_the_function_sees_the_earlier_records_of_its_batch(users: Users) -> None:
+    users.put_many(map(User, range(20)))
+
+    def admit(user: User, tx: nokv.Txn) -> User | nokv.Unchanged:
+        admitted = users.on(tx).scan().filter(lambda other: other != User(other.id)).count()
+        return older(user) if admitted < 5 else UNCHANGED
+
+    assert users.scan().update(admit, with_tx=True) == 5
+
+
 def test_an_error_takes_back_the_writes_of_the_function(db: MemoryClient, users: Users) -> None:
     records = [User(1), User(2), User(3, city="Bern")]
     users.put_many(records)

@@ -33,7 +33,7 @@ async def add_job(
 ) -> bytes:
     """Add a job, and return its ID."""
     await tx.start()
-    has_time = due.at_ms > physical_ms(Ts(tx.start_ts))
+    has_time = due.at_ms and due.at_ms > physical_ms(Ts(tx.start_ts))
     if has_time:
         checked_delay("the time until the job is due", seconds_until(due.at_ms, tx.start_ts))
         job_id = job_id_at(ts_of(due.at_ms), suffix)
@@ -54,7 +54,10 @@ async def add_job(
 async def read_label(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> Label | None:
     """The label of a job. It names an earlier ID if a worker of an older version has moved the job."""
     encoded = await tx.get(keys.label(job_id), isolation="snapshot")
-    return None if encoded is None else decode_label(encoded)
+    if encoded is None:
+        return None
+    label = decode_label(encoded)
+    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None  # else its schedule has continued
 
 
 async def remove_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> None:

@@ -5,7 +5,7 @@ claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a nam
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import partial
 from typing import Final, Self, TypeVar
 
@@ -225,13 +225,15 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """
         return await self._remove_labelled(tx, partial(cancel_keyed, keys=self._keys, key=checked_text("key", key)))
 
-    async def schedule(self, name: str, value: V, *, cron: str, zone: str = "UTC", tx: AsyncTxn | None = None) -> None:
+    async def schedule(
+        self, name: str, value: V, *, cron: str, zone: str | tzinfo = "UTC", tx: AsyncTxn | None = None
+    ) -> None:
         """Store a schedule that gives a job with this value at each of its times, unless its previous job was not
         taken yet. A call with the same arguments changes nothing, and other arguments replace the schedule.
 
         Args:
             cron: minute, hour, day, month and weekday, such as "0 7 * * MON-FRI". A sixth field in front is the second.
-            zone: the time zone of the expression, such as "Europe/Oslo".
+            zone: the time zone of the expression, such as "Europe/Oslo" or a `ZoneInfo`.
 
         Raises:
             CodecError, TypeError: the codec does not support the value.
@@ -241,7 +243,7 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         wanted = Label(
             checked_text("name", name),
             cron=checked_text("cron", cron),
-            zone=checked_text("zone", zone),
+            zone=checked_text("zone", str(zone) if isinstance(zone, tzinfo) else zone),
             value=frozen(self._codec.encode(value)),
         )
         await self._add_labelled(tx, partial(set_schedule, keys=self._keys, wanted=wanted))

@@ -1,8 +1,8 @@
 """Schedules of a queue. A schedule is the label of its next job, and that job waits like any other delayed job. So
 workers need no timers or requests for schedules that are not due.
 
-- A worker that takes the job *continues* the schedule before its program gets the job: one transaction removes the
-  label, and adds the next job with a new label. So each time gives at most one job.
+- A worker that takes the job *continues* the schedule before its program gets the job: one transaction adds the next
+  job, and moves the label to it. So each time gives at most one job.
 - The next time is the first one after the job was taken. So the times that pass while a job waits give no further job.
 - The label stays if the worker dies first or has an older version. `sweeping` then continues the schedule.
 """
@@ -16,7 +16,6 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
 from nokv.proto.ids import Ts, physical_ms
-from nokv.recipes._async.job_keys import find_labels, lock_name
 from nokv.recipes._async.job_writes import add_job, remove_job
 from nokv.recipes._async.retries import log
 from nokv.recipes.cron import next_time_ms
@@ -31,7 +30,6 @@ from nokv.recipes.queue_layout import (
     due_ms,
     encode_label,
     job_id_at,
-    new_named_suffix,
 )
 
 
@@ -41,26 +39,34 @@ async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
     Raises:
         UsageError: the expression or the zone is invalid.
     """
-    stored = await _find_schedule(tx, keys, wanted.name)
-    if stored is not None and stored == replace(wanted, job_id=stored.job_id):
-        return
+    stored = await _read_schedule(tx, keys, wanted.name)
+    if stored is not None and stored.name != wanted.name:
+        raise UsageError(f"the schedules {wanted.name!r} and {stored.name!r} have the same hash: choose another name")
     first_ms = next_time_ms(wanted.cron, wanted.zone, now_ms(tx))
-    if stored is not None and due_ms(stored.job_id) <= now_ms(tx):
-        await tx.put(keys.label(stored.job_id), encode_label(replace(wanted, job_id=stored.job_id)))
-    else:
+    # A restore beside running workers may remove the next job and keep the label.
+    if stored is None or not await tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):
         await _add_next_job(tx, keys, wanted, first_ms)
-        if stored is not None:
-            await _remove(tx, keys, stored)
-    await lock_name(tx, keys, SCHEDULED, wanted.name)
+        return
+    wanted = replace(wanted, job_id=stored.job_id)
+    if wanted == stored:
+        return
+    if due_ms(stored.job_id) <= now_ms(tx):
+        await tx.put(keys.schedule(wanted.name), encode_label(wanted))
+    elif await _add_next_job(tx, keys, wanted, first_ms) != stored.job_id:
+        await _remove_next_job(tx, keys, stored.job_id)
+    else:
+        await tx.lock(keys.attempts(stored.job_id))  # no worker may take the job with its old value
 
 
 async def remove_schedule(tx: AsyncTxn, keys: QueueKeys, name: str) -> bool:
     """Remove a schedule, and return whether it existed. A job that is due stays."""
-    stored = await _find_schedule(tx, keys, name)
-    await lock_name(tx, keys, SCHEDULED, name)
-    if stored is not None:
-        await _remove(tx, keys, stored)
-    return stored is not None
+    stored = await _read_schedule(tx, keys, name)
+    if stored is None or stored.name != name:
+        await tx.lock(keys.schedule(name))
+        return False
+    await tx.delete(keys.schedule(name))
+    await _remove_next_job(tx, keys, stored.job_id)
+    return True
 
 
 def following_ms(schedule: Label, taken_ms: int) -> int | None:
@@ -78,7 +84,7 @@ async def continue_schedule(tx: AsyncTxn, keys: QueueKeys, schedule: Label, take
     time_ms = following_ms(schedule, taken_ms)
     if time_ms is None:
         return False
-    await tx.delete_many(keys.of_label(schedule.job_id))
+    await tx.delete(keys.label_times + schedule.job_id)
     await _add_next_job(tx, keys, schedule, time_ms)
     return True
 
@@ -109,16 +115,19 @@ def now_ms(tx: AsyncTxn) -> int:
     return physical_ms(Ts(tx.start_ts))
 
 
-async def _find_schedule(tx: AsyncTxn, keys: QueueKeys, name: str) -> Label | None:
-    labels = await find_labels(tx, keys, SCHEDULED, name)
-    return labels[0] if labels else None
+async def _read_schedule(tx: AsyncTxn, keys: QueueKeys, name: str) -> Label | None:
+    encoded = await tx.get(keys.schedule(name), isolation="snapshot")
+    await tx.start()
+    return None if encoded is None else decode_label(encoded)
 
 
-async def _add_next_job(tx: AsyncTxn, keys: QueueKeys, schedule: Label, time_ms: int) -> None:
-    await add_job(tx, keys, new_named_suffix(SCHEDULED, schedule.name), schedule.value, Due(at_ms=time_ms), schedule)
+async def _add_next_job(tx: AsyncTxn, keys: QueueKeys, schedule: Label, time_ms: int) -> bytes:
+    suffix = keys.scheduled_suffix(schedule.name, time_ms)
+    return await add_job(tx, keys, suffix, schedule.value, Due(at_ms=time_ms), schedule)
 
 
-async def _remove(tx: AsyncTxn, keys: QueueKeys, schedule: Label) -> None:
-    await tx.delete_many(keys.of_label(schedule.job_id))
-    if due_ms(schedule.job_id) > now_ms(tx):
-        await remove_job(tx, keys, schedule.job_id)
+async def _remove_next_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> None:
+    """A job that is due stays as an ordinary job."""
+    await tx.delete(keys.label_times + job_id)
+    if due_ms(job_id) > now_ms(tx):
+        await remove_job(tx, keys, job_id)

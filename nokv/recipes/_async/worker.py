@@ -236,9 +236,13 @@ class Worker(Generic[V]):
         self._overdue_at[name] = overdue_at
         try:
             await call_handler(self._handler, job, self._timeout)
-        except SystemExit:
+        except WrongHandler:
             self._has_stopped = True  # before the job is free for another runner
             raise
+        except SystemExit as stop:  # the attempt counts, or the job would stop one worker after the other
+            self._has_stopped = True
+            self._error = self._error or stop
+            raise RuntimeError(f"the handler has raised {stop!r}") from stop
         finally:
             self._overdue_at.pop(name, None)
         if self._caller.now() > overdue_at:

@@ -252,7 +252,7 @@ class NextJobs(Generic[V]):
         free, blocked = self._find(tx, self.limit + (0 if tx.attempt == 1 else CHOICE - 1))
         if not free:
             self.was_empty = True
-            return blocked
+            return blocked._replace(retry_s=min(blocked.retry_s, self.sweeper.pause_s_max))
         taken = Taken[V].new(self.keys)
         for job in self._batch_of(sorted(SystemRandom().sample(free, min(len(free), self.limit)))):
             taken.jobs.extend(self._claim(tx, taken, job))

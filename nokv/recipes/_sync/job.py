@@ -81,7 +81,8 @@ class Job(Generic[V]):
         """Whether this object has sent a commit that removes the job."""
         self._is_given_back = False
         self._is_postponed = False
-        """Whether the program has called `postpone`. The work is then not done, even if that call has failed."""
+        """Whether the program has called `postpone`. If that call fails, the work is not done. If only its
+        transaction is rolled back, the next attempt of the transaction may have done the work."""
         self._entered_pid = 0
 
     @property
@@ -105,6 +106,7 @@ class Job(Generic[V]):
             # Renewals write the claim, so it is removed later. A worker that takes the job conflicts on the count.
             tx.delete_many(self._keys.of_job(self._id))
             self._lease.ends_with = tx
+            self._is_postponed = False
         else:
             raise self._lease.lost()
 
@@ -132,6 +134,8 @@ class Job(Generic[V]):
 
         self._is_postponed = True
         if tx is None:
+            if not self._has_committed:
+                self._lease.ends_with = None
             self._lease.stop()
             transact(self._db, move_and_release)
             self._is_finished = True
@@ -157,7 +161,7 @@ class Job(Generic[V]):
             self._end_unfinished(error_text(error), error)
         elif finishing is None and self._is_postponed:
             self._end_unfinished("postponing the job has failed", None)
-        elif finishing is None:
+        elif finishing is None or (self._is_postponed and finishing.outcome == "rolled_back"):
             self._finish_block()
         elif finishing.outcome != "open":  # else the transaction decides later, and the claim expires
             self._end_unfinished("the transaction that finishes the job has not committed", None)

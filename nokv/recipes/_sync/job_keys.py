@@ -10,14 +10,13 @@ from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.recipes._sync.job_writes import add_job, remove_job
 from nokv.recipes.queue_layout import (
     DELAYED,
-    KEYED,
     TS_DIGITS,
     Due,
     Label,
     QueueKeys,
     decode_label,
-    name_prefix,
-    new_named_suffix,
+    key_prefix,
+    new_keyed_suffix,
 )
 
 LABELS_PER_PAGE: Final = 256
@@ -30,27 +29,9 @@ class Waiting(NamedTuple):
     was_taken: bool
 
 
-def find_labels(tx: Txn, keys: QueueKeys, kind: bytes, name: str) -> list[Label]:
-    """The labels of a key or of a schedule."""
-    start = keys.labels + name_prefix(kind, name)
-    end = prefix_end(start)
-    labels: list[Label] = []
-    while True:  # unlike a scan, a lookup also takes the snapshot of a lazy transaction
-        page = tx.lookup(Query((), KeyRange(start, end), LABELS_PER_PAGE), isolation="snapshot")
-        labels += [decode_label(pair.value) for pair in page.pairs]
-        if len(page.pairs) < LABELS_PER_PAGE:
-            return [label for label in labels if label.name == name]
-        start = page.pairs[-1].key + b"\0"
-
-
-def lock_name(tx: Txn, keys: QueueKeys, kind: bytes, name: str) -> None:
-    """Conflict with other transactions that change this key or schedule."""
-    tx.lock(keys.labels + name_prefix(kind, name))
-
-
 def put_keyed(tx: Txn, keys: QueueKeys, key: str, value: bytes, due: Due, *, replaces: bool) -> bytes:
     """Add a job unless the key has a job that was never taken, or replace that job. Returns the suffix that stays."""
-    labels = [label for label in find_labels(tx, keys, KEYED, key) if not label.was_taken]
+    labels = [label for label in _find_labels(tx, keys, key) if not label.was_taken]
     untaken = [job.job_id for job in _waiting_jobs(tx, keys, labels) if not job.was_taken]
     if untaken and not replaces:
         kept = max(untaken)
@@ -58,9 +39,9 @@ def put_keyed(tx: Txn, keys: QueueKeys, key: str, value: bytes, due: Due, *, rep
         tx.expect_unchanged((keys.attempts(kept), keys.label(kept)))
         tx.lock(keys.new_receipt())  # a transaction without writes would skip the check
         return kept[TS_DIGITS:]
-    suffix = new_named_suffix(KEYED, key)
+    suffix = new_keyed_suffix(key)
     add_job(tx, keys, suffix, value, due, Label(key))
-    lock_name(tx, keys, KEYED, key)
+    _lock_key(tx, keys, key)
     for job_id in untaken:
         remove_job(tx, keys, job_id)
     return suffix
@@ -68,8 +49,8 @@ def put_keyed(tx: Txn, keys: QueueKeys, key: str, value: bytes, due: Due, *, rep
 
 def cancel_keyed(tx: Txn, keys: QueueKeys, key: str) -> bool:
     """Remove the waiting jobs of a key, and return whether there were any."""
-    jobs = _waiting_jobs(tx, keys, find_labels(tx, keys, KEYED, key))
-    lock_name(tx, keys, KEYED, key)
+    jobs = _waiting_jobs(tx, keys, _find_labels(tx, keys, key))
+    _lock_key(tx, keys, key)
     for job in jobs:
         remove_job(tx, keys, job.job_id)
     return bool(jobs)
@@ -91,3 +72,20 @@ def _waiting_jobs(tx: Txn, keys: QueueKeys, labels: list[Label]) -> list[Waiting
         elif found.get(keys.claims + job_id, DELAYED) == DELAYED:
             waiting.append(Waiting(job_id, label.was_taken or keys.attempts(job_id) in found))
     return waiting
+
+
+def _find_labels(tx: Txn, keys: QueueKeys, key: str) -> list[Label]:
+    start = keys.labels + key_prefix(key)
+    end = prefix_end(start)
+    labels: list[Label] = []
+    while True:  # unlike a scan, a lookup also takes the snapshot of a lazy transaction
+        page = tx.lookup(Query((), KeyRange(start, end), LABELS_PER_PAGE), isolation="snapshot")
+        labels += [decode_label(pair.value) for pair in page.pairs]
+        if len(page.pairs) < LABELS_PER_PAGE:
+            return [label for label in labels if label.name == key]
+        start = page.pairs[-1].key + b"\0"
+
+
+def _lock_key(tx: Txn, keys: QueueKeys, key: str) -> None:
+    """Conflict with other transactions that change this key."""
+    tx.lock(keys.labels + key_prefix(key))

@@ -3,7 +3,7 @@
 # ruff: noqa
 
 from collections.abc import Iterator, Awaitable, Callable, Iterable, Mapping
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import partial
 from typing import Final, Self, TypeVar
 
@@ -223,13 +223,15 @@ class Queue(Iterator[Job[V]]):
         """
         return self._remove_labelled(tx, partial(cancel_keyed, keys=self._keys, key=checked_text("key", key)))
 
-    def schedule(self, name: str, value: V, *, cron: str, zone: str = "UTC", tx: Txn | None = None) -> None:
+    def schedule(
+        self, name: str, value: V, *, cron: str, zone: str | tzinfo = "UTC", tx: Txn | None = None
+    ) -> None:
         """Store a schedule that gives a job with this value at each of its times, unless its previous job was not
         taken yet. A call with the same arguments changes nothing, and other arguments replace the schedule.
 
         Args:
             cron: minute, hour, day, month and weekday, such as "0 7 * * MON-FRI". A sixth field in front is the second.
-            zone: the time zone of the expression, such as "Europe/Oslo".
+            zone: the time zone of the expression, such as "Europe/Oslo" or a `ZoneInfo`.
 
         Raises:
             CodecError, TypeError: the codec does not support the value.
@@ -239,7 +241,7 @@ class Queue(Iterator[Job[V]]):
         wanted = Label(
             checked_text("name", name),
             cron=checked_text("cron", cron),
-            zone=checked_text("zone", zone),
+            zone=checked_text("zone", str(zone) if isinstance(zone, tzinfo) else zone),
             value=frozen(self._codec.encode(value)),
         )
         self._add_labelled(tx, partial(set_schedule, keys=self._keys, wanted=wanted))

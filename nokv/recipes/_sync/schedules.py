@@ -11,7 +11,6 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
 from nokv.proto.ids import Ts, physical_ms
-from nokv.recipes._sync.job_keys import find_labels, lock_name
 from nokv.recipes._sync.job_writes import add_job, remove_job
 from nokv.recipes._sync.retries import log
 from nokv.recipes.cron import next_time_ms
@@ -26,7 +25,6 @@ from nokv.recipes.queue_layout import (
     due_ms,
     encode_label,
     job_id_at,
-    new_named_suffix,
 )
 
 
@@ -36,26 +34,34 @@ def set_schedule(tx: Txn, keys: QueueKeys, wanted: Label) -> None:
     Raises:
         UsageError: the expression or the zone is invalid.
     """
-    stored = _find_schedule(tx, keys, wanted.name)
-    if stored is not None and stored == replace(wanted, job_id=stored.job_id):
-        return
+    stored = _read_schedule(tx, keys, wanted.name)
+    if stored is not None and stored.name != wanted.name:
+        raise UsageError(f"the schedules {wanted.name!r} and {stored.name!r} have the same hash: choose another name")
     first_ms = next_time_ms(wanted.cron, wanted.zone, now_ms(tx))
-    if stored is not None and due_ms(stored.job_id) <= now_ms(tx):
-        tx.put(keys.label(stored.job_id), encode_label(replace(wanted, job_id=stored.job_id)))
-    else:
+    # A restore beside running workers may remove the next job and keep the label.
+    if stored is None or not tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):
         _add_next_job(tx, keys, wanted, first_ms)
-        if stored is not None:
-            _remove(tx, keys, stored)
-    lock_name(tx, keys, SCHEDULED, wanted.name)
+        return
+    wanted = replace(wanted, job_id=stored.job_id)
+    if wanted == stored:
+        return
+    if due_ms(stored.job_id) <= now_ms(tx):
+        tx.put(keys.schedule(wanted.name), encode_label(wanted))
+    elif _add_next_job(tx, keys, wanted, first_ms) != stored.job_id:
+        _remove_next_job(tx, keys, stored.job_id)
+    else:
+        tx.lock(keys.attempts(stored.job_id))  # no worker may take the job with its old value
 
 
 def remove_schedule(tx: Txn, keys: QueueKeys, name: str) -> bool:
     """Remove a schedule, and return whether it existed. A job that is due stays."""
-    stored = _find_schedule(tx, keys, name)
-    lock_name(tx, keys, SCHEDULED, name)
-    if stored is not None:
-        _remove(tx, keys, stored)
-    return stored is not None
+    stored = _read_schedule(tx, keys, name)
+    if stored is None or stored.name != name:
+        tx.lock(keys.schedule(name))
+        return False
+    tx.delete(keys.schedule(name))
+    _remove_next_job(tx, keys, stored.job_id)
+    return True
 
 
 def following_ms(schedule: Label, taken_ms: int) -> int | None:
@@ -73,7 +79,7 @@ def continue_schedule(tx: Txn, keys: QueueKeys, schedule: Label, taken_ms: int) 
     time_ms = following_ms(schedule, taken_ms)
     if time_ms is None:
         return False
-    tx.delete_many(keys.of_label(schedule.job_id))
+    tx.delete(keys.label_times + schedule.job_id)
     _add_next_job(tx, keys, schedule, time_ms)
     return True
 
@@ -104,16 +110,19 @@ def now_ms(tx: Txn) -> int:
     return physical_ms(Ts(tx.start_ts))
 
 
-def _find_schedule(tx: Txn, keys: QueueKeys, name: str) -> Label | None:
-    labels = find_labels(tx, keys, SCHEDULED, name)
-    return labels[0] if labels else None
+def _read_schedule(tx: Txn, keys: QueueKeys, name: str) -> Label | None:
+    encoded = tx.get(keys.schedule(name), isolation="snapshot")
+    tx.start()
+    return None if encoded is None else decode_label(encoded)
 
 
-def _add_next_job(tx: Txn, keys: QueueKeys, schedule: Label, time_ms: int) -> None:
-    add_job(tx, keys, new_named_suffix(SCHEDULED, schedule.name), schedule.value, Due(at_ms=time_ms), schedule)
+def _add_next_job(tx: Txn, keys: QueueKeys, schedule: Label, time_ms: int) -> bytes:
+    suffix = keys.scheduled_suffix(schedule.name, time_ms)
+    return add_job(tx, keys, suffix, schedule.value, Due(at_ms=time_ms), schedule)
 
 
-def _remove(tx: Txn, keys: QueueKeys, schedule: Label) -> None:
-    tx.delete_many(keys.of_label(schedule.job_id))
-    if due_ms(schedule.job_id) > now_ms(tx):
-        remove_job(tx, keys, schedule.job_id)
+def _remove_next_job(tx: Txn, keys: QueueKeys, job_id: bytes) -> None:
+    """A job that is due stays as an ordinary job."""
+    tx.delete(keys.label_times + job_id)
+    if due_ms(job_id) > now_ms(tx):
+        remove_job(tx, keys, job_id)

@@ -2,6 +2,7 @@
 # fmt: off
 # ruff: noqa
 
+import math
 from typing import Final, NamedTuple
 
 from nokv.client._sync.client import Client
@@ -49,6 +50,11 @@ class Sweeper:
         self._allowed_at = 0.0
         self._start = keys.label_times
 
+    @property
+    def pause_s_max(self) -> float:
+        """How long an idle worker may wait without a sweep."""
+        return PERIOD_S if self._may_have_labels and not self._allowed_at else math.inf
+
     def note_label(self) -> None:
         """Record that the queue has a label."""
         self._may_have_labels = True
@@ -73,6 +79,7 @@ class Sweeper:
         now = self._db.expiry_clock().now()
         if now < self._allowed_at:
             return None
+        self._allowed_at = 0.0
         self.due_at = now + PERIOD_S
         try:
             swept = self._sweep_pages()
@@ -119,10 +126,12 @@ class Sweeper:
         """Handle the label of a job that is claimed or gone. Returns whether a schedule has got a new job."""
         keys = self._keys
         label = read_label(tx, keys, job_id)
-        if label is not None and job_id[KIND] == SCHEDULED:
+        if label is None or label.job_id != job_id:  # after a restore that has kept newer keys
+            tx.delete(keys.label_times + job_id)
+        elif job_id[KIND] == SCHEDULED:
             taken_ms = self._overdue_claim_ms(tx, label) if is_claimed else due_ms(job_id)
             return taken_ms is not None and continue_schedule(tx, keys, label, taken_ms)
-        if not is_claimed:
+        elif not is_claimed:
             tx.delete_many(keys.of_label(job_id))
         return False
 

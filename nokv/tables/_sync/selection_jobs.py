@@ -161,8 +161,27 @@ class Change(Generic[R]):
         stored = found.present(keys)
         if stored:
             self._record_bytes = 1 + sum(map(len, stored.values())) // len(stored)
-        records = self._selected(stored, ignores_errors=ignores_errors)
+        if not self.with_tx:
+            return self._apply_together(tx, stored, postponed, ignores_errors=ignores_errors)
 
+        began_s = time.monotonic()
+        handled: set[bytes] = set()
+        written = 0
+        for key in stored:  # one at a time, because the function may read and write the other records
+            found, _ = definitions.lookup(tx, schema, [key], "snapshot")
+            applied = self._apply_together(tx, found.present([key]), postponed, ignores_errors=ignores_errors)
+            handled |= applied.handled
+            written += applied.written
+        if stored:
+            self._record_s = (time.monotonic() - began_s) / len(stored)
+        return _Applied(handled, written)
+
+    def _apply_together(
+        self, tx: Txn, stored: dict[bytes, bytes], postponed: Entries[R] | None, *, ignores_errors: bool
+    ) -> _Applied:
+        """Call the function for all these records, and then write them."""
+        schema = self.entries.schema
+        records = self._selected(stored, ignores_errors=ignores_errors)
         began_s = time.monotonic()
         own_writes = {key: tx.writes.written(key) for key in stored}
         matching = records

@@ -964,7 +964,9 @@ def _check_storage(storage: StorageSection) -> None:
 
 
 def _check_limits(config: NodeConfig) -> None:
-    limits, raft, router = config.limits, config.raft, config.router
+    limits = config.limits
+    raft = config.raft
+    router = config.router
     _at_most("limits.key_bytes_max", limits.key_bytes_max, KEY_BYTES_MAX, "the limit of the record format")
     pair_bytes = KEY_BYTES_MAX + limits.value_bytes_max  # longer keys, written with another limit, may exist
     for name in ("txn_bytes_max", "commit_bytes_max", "scan_page_bytes"):

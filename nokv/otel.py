@@ -62,7 +62,8 @@ class Tracing(Observer):
 
     @contextmanager
     def around_transaction(self) -> Iterator[None]:
-        begun, entered = self._begin("transaction", {"db.operation.name": "transaction"}), _open.set(_open.get())
+        begun = self._begin("transaction", {"db.operation.name": "transaction"})
+        entered = _open.set(_open.get())
         try:
             yield
         except BaseException as error:

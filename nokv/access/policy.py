@@ -151,7 +151,8 @@ def _existing_role(policy: AccessPolicy, name: str) -> Role:
 def _granted(role: Role, more: Role) -> Role:
     if (longest := max(map(len, more.read + more.write), default=0)) > KEY_BYTES_MAX:
         raise PolicyError("prefix", f"a prefix has {longest} bytes, and keys have at most {KEY_BYTES_MAX}")
-    read, write = _edited(role.read, more.read, ()), _edited(role.write, more.write, ())
+    read = _edited(role.read, more.read, ())
+    write = _edited(role.write, more.write, ())
     if more.admin and role.has_limits:
         raise PolicyError("role", f"role {role.name} has limits, and administrators have none: remove the limits first")
     flags = {flag: getattr(role, flag) or getattr(more, flag) for flag in _FLAGS}
@@ -181,7 +182,8 @@ def _revoked(role: Role, less: Role) -> Role:
     )
     if lacking != Role(role.name):
         raise PolicyError("role", f"role {role.name} does not have {rights_text(lacking)}; it has {rights_text(role)}")
-    read, write = _edited(role.read, (), less.read), _edited(role.write, (), less.write)
+    read = _edited(role.read, (), less.read)
+    write = _edited(role.write, (), less.write)
     max_bytes = role.max_bytes if write else 0
     return replace(role, read=read, write=write, max_bytes=max_bytes, **_flags_without(role, less))
 

@@ -88,7 +88,8 @@ class _RoleBytes:
 
     def refusal(self, request: object, size_bytes: int, *, drains: bool) -> ErrorDetail | None:
         """Count a write, or return its refusal."""
-        role, limit = self.role, self.role.max_bytes
+        role = self.role
+        limit = self.role.max_bytes
         if not any(self._keys.has(key) for key, _value in stored_pairs(request)):
             return None
         estimate = self._written_bytes + (self._bases[0] if self._bases else self.stored_bytes)
@@ -227,13 +228,15 @@ class Quotas:
 
     def take_rates(self, now_ms: int) -> dict[str, float]:
         """The requests per second of each limited role since the last call, for the router's report."""
-        passed_ms, self._reported_ms = max(1, now_ms - self._reported_ms), now_ms
+        passed_ms = max(1, now_ms - self._reported_ms)
+        self._reported_ms = now_ms
         rates = {name: rate.limit.used * 1000 / passed_ms for name, rate in self._rates.items() if rate.limit.used}
         for rate in self._rates.values():
             rate.limit.used = 0
         for size in self._sizes.values():
             size.end_period()
-        self._reported, self._claimed = rates | self._claimed, {}
+        self._reported = rates | self._claimed
+        self._claimed = {}
         return self._reported
 
     def early_rates(self, now_ms: int) -> dict[str, float]:
@@ -248,7 +251,8 @@ class Quotas:
         }
         if not busy:
             return {}
-        self._claimed, self._reported = self._claimed | busy, self._reported | busy
+        self._claimed = self._claimed | busy
+        self._reported = self._reported | busy
         return self._reported
 
     def loads(self) -> tuple[UserLoad, ...]:

@@ -52,7 +52,8 @@ class KeySet:
     def parts_of(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
         """The parts (start, end) of a range that are in the set, ascending. `end` None: no bound."""
         for low, high in zip_longest(self._bounds[::2], self._bounds[1::2]):
-            first, last = max(start, low), min((bound for bound in (end, high) if bound is not None), default=None)
+            first = max(start, low)
+            last = min((bound for bound in (end, high) if bound is not None), default=None)
             if last is None or first < last:
                 yield first, last
 

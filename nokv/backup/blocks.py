@@ -61,7 +61,8 @@ def in_blocks(changes: Iterable[T], size_of: Callable[[T], int]) -> Iterator[lis
         block_bytes += size_of(change)
         if len(block) >= BLOCK_CHANGES or block_bytes >= BLOCK_BYTES:
             yield block
-            block, block_bytes = [], 0
+            block = []
+            block_bytes = 0
     if block:
         yield block
 
@@ -118,7 +119,8 @@ class Scan:
         Raises:
             BackupDamagedError: a block is damaged.
         """
-        content, at = self._content, self.good_bytes
+        content = self._content
+        at = self.good_bytes
         if not at:
             return
         while at + _HEAD.size <= len(content):
@@ -147,7 +149,8 @@ class Scan:
         for change in changes:
             if self.last_key is None or change[0] > self.last_key:
                 distinct.append(change)
-                self.last_key, self._last = change[0], change
+                self.last_key = change[0]
+                self._last = change
             elif change != self._last:
                 raise self._damaged(at, f"keys are out of order at {change[0]!r:.80}")
         self.changes += len(changes)

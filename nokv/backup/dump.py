@@ -121,7 +121,8 @@ async def _index(
 ) -> BackupIndex:
     """The index in the directory, or a new one."""
     cluster_id = await db.cluster.id()
-    keys, ranges = selection.keys, ranges_in(selection.keys)
+    keys = selection.keys
+    ranges = ranges_in(selection.keys)
     parent = None
     if parents:
         base_dir, base = parents[-1]
@@ -189,7 +190,8 @@ async def _dump_part(
                 seen_bytes += size
                 if len(block) >= PAGE or block_bytes >= BLOCK_BYTES:
                     writer.add(block)
-                    block, block_bytes = [], 0
+                    block = []
+                    block_bytes = 0
                     report(part.file, writer.changes, seen_bytes)
         writer.add(block)
         finished = await in_thread(writer.finish)

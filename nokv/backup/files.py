@@ -163,7 +163,8 @@ class Directory:
         found = sha256(content).hexdigest()
         if found != part.sha256:
             raise BackupDamagedError(f"{self.path / part.file} has changed since the backup (sha256 {found})")
-        scan, positions = Scan(str(self.path / part.file), content), list[Position]()
+        scan = Scan(str(self.path / part.file), content)
+        positions = list[Position]()
         for _changes in self._complete(scan, part):
             if scan.last_key and scan.good_bytes >= (positions[-1].offset if positions else 0) + POSITION_BYTES:
                 positions.append(Position(scan.last_key, scan.good_bytes, scan.changes))
@@ -298,7 +299,8 @@ def check_sizes(backups: Chain) -> None:
     for directory, index in backups:
         sizes = directory.path.entries().files
         for part in index.parts:
-            size, expected = sizes.get(part.file), directory.path.stored_size(part.file_bytes)
+            size = sizes.get(part.file)
+            expected = directory.path.stored_size(part.file_bytes)
             if size != expected:
                 fault = "is missing" if size is None else f"has {size} bytes instead of {expected}"
                 raise BackupDamagedError(f"{directory.path / part.file} {fault}")

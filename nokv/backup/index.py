@@ -96,7 +96,8 @@ def ranges_in(keys: KeySet, start: bytes = b"", end: bytes = b"") -> list[KeyRan
 
 def outside(ranges: Sequence[KeyRange]) -> list[KeyRange]:
     """The ranges below, between and above some ranges, which are in key order."""
-    found, start = [], b""
+    found = []
+    start = b""
     for keys in ranges:
         if start < keys.start:
             found.append(KeyRange(start, keys.start))

@@ -76,15 +76,21 @@ def _between_structures(starts: Sequence[bytes], structure_regions: int) -> list
 
 def _samples(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> Iterator[Sample]:
     """Samples of the pairs. The pairs of one sample are in one region."""
-    keys_max, bytes_max = sizes.region_keys // SAMPLES_PER_REGION, sizes.region_bytes // SAMPLES_PER_REGION
-    first, end, keys, key_bytes, value_bytes = b"", b"", 0, 0, 0
+    keys_max = sizes.region_keys // SAMPLES_PER_REGION
+    bytes_max = sizes.region_bytes // SAMPLES_PER_REGION
+    first = b""
+    end = b""
+    keys = 0
+    key_bytes = 0
+    value_bytes = 0
     for key, value, _expire_ms in pairs:
         if keys and (keys >= keys_max or key_bytes + value_bytes >= bytes_max or b"" < end <= key):
             yield first, sizes.share_of(keys, key_bytes, value_bytes)
             keys = key_bytes = value_bytes = 0
         if not keys:
             after = bisect_right(borders, key)
-            first, end = key, borders[after] if after < len(borders) else b""
+            first = key
+            end = borders[after] if after < len(borders) else b""
         keys += 1
         key_bytes += len(key)
         value_bytes += len(value)
@@ -97,7 +103,9 @@ def _divide(start: bytes, samples: Sequence[Sample]) -> list[bytes]:
     total = sum(share for _key, share in samples)
     if total <= UNDIVIDED_SHARE:
         return [start] if total >= ANNOUNCED_SHARE_MIN else []
-    starts, filled, part = [start], 0.0, total / ceil(total)
+    starts = [start]
+    filled = 0.0
+    part = total / ceil(total)
     for key, share in samples:
         if filled + share / 2 >= len(starts) * part and key != samples[0][0]:
             starts.append(key)

@@ -198,7 +198,9 @@ async def _write_batch(
 
     async def put_all(tx: "nokv.AsyncTxn") -> tuple["nokv.AsyncTxn", int, int]:
         pairs = await _changed(tx, batch, shift_ms) if compares else batch
-        now_ms, written, expiring = physical_ms(Ts(tx.start_ts)) - shift_ms, len(batch) - len(pairs), 0
+        now_ms = physical_ms(Ts(tx.start_ts)) - shift_ms
+        written = len(batch) - len(pairs)
+        expiring = 0
         for key, value, expire_ms in pairs:
             if not expire_ms:
                 await tx.put(key, value)
@@ -229,7 +231,8 @@ async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
 async def _delete_lacking(db: "nokv.AsyncClient", live: LivePairs, only: set[bytes]) -> int:
     """Delete the keys that the backup lacks, or `only` these if there are any. Returns their number."""
     batch: list[bytes] = []
-    deleted, keys_max = 0, min(BATCH_KEYS, db.limits.txn_bytes_max // KEY_BYTES_MAX)
+    deleted = 0
+    keys_max = min(BATCH_KEYS, db.limits.txn_bytes_max // KEY_BYTES_MAX)
     async for found, pair in cluster_keys(db, live):
         if pair is None and (not only or found.key in only):
             batch.append(found.key)
@@ -273,15 +276,21 @@ def in_turn(sources: Iterable[Iterator[list[Pair]]]) -> Iterator[list[Pair]]:
 def batches(pairs: Iterator[Pair], borders: Sequence[bytes], limits: Limits) -> Iterator[list[Pair]]:
     """Divide pairs in key order into batches, at region borders and at the limits, which include the fences."""
     batch: list[Pair] = []
-    batch_keys, batch_bytes, region = 0, 0, -1
-    keys_max, bytes_max = min(BATCH_KEYS, limits.txn_keys_max), min(BATCH_BYTES, limits.txn_bytes_max)
+    batch_keys = 0
+    batch_bytes = 0
+    region = -1
+    keys_max = min(BATCH_KEYS, limits.txn_keys_max)
+    bytes_max = min(BATCH_BYTES, limits.txn_bytes_max)
     for pair in pairs:
         home = bisect_right(borders, pair[0])
         fence = fence_of(pair[0])
-        keys, size = 2 if fence else 1, len(pair[0]) + len(pair[1]) + len(fence)
+        keys = 2 if fence else 1
+        size = len(pair[0]) + len(pair[1]) + len(fence)
         if batch and (home != region or batch_keys + keys > keys_max or batch_bytes + size > bytes_max):
             yield batch
-            batch, batch_keys, batch_bytes = [], 0, 0
+            batch = []
+            batch_keys = 0
+            batch_bytes = 0
         region = home
         batch.append(pair)
         batch_keys += keys

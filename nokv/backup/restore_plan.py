@@ -110,14 +110,16 @@ class LivePairs:
     def between(self, start: bytes = b"", end: bytes = b"") -> Iterator[Pair]:
         """The pairs between two bounds, in key order."""
         for inside in (keys.within(start, end) for keys in self.ranges):
-            for pair in () if inside.is_empty else self._renamed(inside):
-                if 0 < pair[2] <= self._now_ms or pair[0].startswith(MESSAGES):
-                    self.expired += 1
-                else:
-                    yield pair
+            if not inside.is_empty:
+                for pair in self._renamed(inside):
+                    if 0 < pair[2] <= self._now_ms or pair[0].startswith(MESSAGES):
+                        self.expired += 1
+                    else:
+                        yield pair
 
     def _renamed(self, keys: KeyRange) -> Iterator[Pair]:
-        renaming, stored = self._renaming, self._renaming.inverse.range(keys)
+        renaming = self._renaming
+        stored = self._renaming.inverse.range(keys)
         pairs = state_in(self._chain, stored.start, stored.end)
         if renaming.old == renaming.new:
             return pairs
@@ -185,14 +187,16 @@ async def plan_restore(
             "cluster, or give --overwrite (keeps keys that the backup lacks) or --replace (deletes them)"
         )
     access = await db.access.read()
-    rights, space = own_rights(access), NeededSpace(access)
+    rights = own_rights(access)
+    space = NeededSpace(access)
     if (with_users or with_settings) and not rights.admin:
         raise nokv.PermissionDeniedError("--with-users and --with-settings need the right admin")
     present = await setup_of(db, with_users=with_users)
     wanted = await in_thread(read_setup, source.setup_directory) if with_users or with_settings else Setup()
     setup = plan_setup(wanted, present, warn, users=with_users, settings=with_settings)
-    for warning in () if is_own else restore_warnings(source.setup_directory, setup.applied_to(present)):
-        warn(warning)
+    if not is_own:
+        for warning in restore_warnings(source.setup_directory, setup.applied_to(present)):
+            warn(warning)
 
     source_ms, shift_ms, jump_ms = await timing_of(db, source, is_own=is_own, reset_clock=reset_clock)
     if jump_ms and not rights.admin:
@@ -210,8 +214,14 @@ async def plan_restore(
         if not keys:
             raise BackupRefusedError(f"the newest moment has no key to restore, and {text}")
         warn(f"the newest moment {text}")
-    expired, overwritten, unchanged, lacking, first_deleted = live.expired, 0, 0, 0, list[bytes]()
-    table, stale, merged = None, list[bytes](), dict[bytes, bytes]()
+    expired = live.expired
+    overwritten = 0
+    unchanged = 0
+    lacking = 0
+    first_deleted = list[bytes]()
+    table = None
+    stale = list[bytes]()
+    merged = dict[bytes, bytes]()
     async for found, pair in cluster_keys(db, live, keys_only=False):
         if pair and not replace and is_definition(found.key):
             with suppress(nokv.TableError, nokv.UsageError):  # a damaged definition is simply overwritten
@@ -237,9 +247,10 @@ async def plan_restore(
             raise _denied("delete", found.key)
         elif lacking <= KEYS_SHOWN_MAX:
             first_deleted.append(found.key)
-    for untouched in outside(ranges) if jump_ms > JUMP_MS_MAX else ():
-        async for found in _keys_in(db, untouched):
-            _check_life(found, jump_ms)
+    if jump_ms > JUMP_MS_MAX:
+        for untouched in outside(ranges):
+            async for found in _keys_in(db, untouched):
+                _check_life(found, jump_ms)
     await space.check(db)
     kept, deleted = (0, lacking) if replace else (lacking - len(stale), len(stale))
     first_deleted += stale[:KEYS_SHOWN_MAX]
@@ -297,7 +308,8 @@ def _first_in_backup(directory: Directory, source: Source, selected: KeySet, key
     if selected.has_range(keys.start, keys.end):
         return next((key for key, _value, _expire_ms in state_in(source.chain, keys.start, keys.end)), None)
     with suppress(BackupDamagedError), ExitStack() as files:
-        other, at = KeySet([keys.start]), Ts(source.chain[-1][1].ts)
+        other = KeySet([keys.start])
+        at = Ts(source.chain[-1][1].ts)
         return _first_in_backup(directory, open_source(files, directory, at, other), other, keys)
     return None
 
@@ -313,7 +325,8 @@ def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tup
     for key, value, _expire_ms in pairs:
         if not writable.has(key):
             raise _denied("write", key)
-        name, bytes_max = key.removesuffix(MARK), KEY_BYTES_MAX
+        name = key.removesuffix(MARK)
+        bytes_max = KEY_BYTES_MAX
         if name != key:
             collections.add(name)
             is_stem = name[:-STEM_DIGEST_BYTES].endswith(STEM)
@@ -326,7 +339,8 @@ def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tup
             raise BackupRefusedError(f"{text}: restore under a shorter prefix")
         count += 1
         size_bytes += len(key) + len(value)
-        key_bytes_max, value_bytes_max = max(key_bytes_max, len(key)), max(value_bytes_max, len(value))
+        key_bytes_max = max(key_bytes_max, len(key))
+        value_bytes_max = max(value_bytes_max, len(value))
     if key_bytes_max > limits.key_bytes_max:
         raise nokv.LimitError("key_bytes_max", limits.key_bytes_max, key_bytes_max)
     if value_bytes_max > limits.value_bytes_max:

@@ -57,7 +57,8 @@ class NeededSpace:
 
 def check_disks(needed: int, nodes: Iterable[Sequence[WorkerStats]], replicas: int) -> None:
     """Raises UnavailableError unless a quorum of replicas fits. A node whose disk is unknown may have the space."""
-    quorum, fitting = replicas // 2 + 1, 0
+    quorum = replicas // 2 + 1
+    fitting = 0
     for workers in nodes:
         free = [one.free_bytes - one.free_bytes_min for one in workers if one.free_bytes >= 0]
         if all(one.state != "disk_full" for one in workers):

@@ -36,7 +36,8 @@ class TableMerge:
 
     def __init__(self, key: bytes, present: bytes, restored: bytes) -> None:
         self._layout = layout = Layout(key.split(b"/")[1].decode("latin-1"))
-        now, then = layout.decoded(present), layout.decoded(restored)
+        now = layout.decoded(present)
+        then = layout.decoded(restored)
         self._definitions: Final = now, then
         self._records_fit = _records_fit(now, then, dropped=now.indexes)  # until the annex is known
         self._global: Final = tuple(layout.entries(name) for name, one in then.indexes.items() if not one.local)

@@ -128,7 +128,8 @@ async def _check_tables(prefix: bytes, places: Sequence[FirstKey], warn: Warn) -
     elif not slash:
         covered = {name for place in places for name in await _tables_in(_range_of(prefix), place)}
         if others := sorted(covered - {table})[:TABLES_SHOWN_MAX]:
-            also, names = "also " if table in covered else "", ", ".join(map(_shown, others))
+            also = "also " if table in covered else ""
+            names = ", ".join(map(_shown, others))
             warn(
                 f"--prefix {_shown(prefix)} {also}covers every table with a longer name, such as {names}: "
                 f"--table {_shown(table) if table in covered else 'NAME'} selects a single table"

@@ -64,7 +64,8 @@ def plan_setup(source: Setup, target: Setup, warn: Warn, *, users: bool, setting
     plan = SetupPlan(_new_settings(source, target.settings or {}, warn) if settings else {}, [], [])
     if not users:
         return plan
-    wanted, present = source.policy, target.policy or AccessPolicy()
+    wanted = source.policy
+    present = target.policy or AccessPolicy()
     if wanted is None:
         raise BackupRefusedError("the backup has no users, because it was made without --with-users: omit the option")
     new_users = list(_new_users(wanted, present, warn))

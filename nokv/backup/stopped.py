@@ -92,7 +92,8 @@ def back_up_stopped(
 
 def _check_target(directory: Directory, data_dirs: Sequence[Path]) -> None:
     """Accept an empty directory, or one with an interrupted backup of stopped nodes."""
-    path, index = directory.path, directory.read_index()
+    path = directory.path
+    index = directory.read_index()
     for data_dir in data_dirs:
         if path.local is not None and path.local.resolve().is_relative_to(data_dir.resolve()):
             raise BackupRefusedError(f"{path} lies in the data directory {data_dir}: choose another directory")

@@ -23,8 +23,12 @@ _JOB_ID: Final = re.compile(rb"[0-9a-f]{%d,}" % TS_DIGITS)
 
 def print_queue(snapshot: nokv.Snapshot, prefix: bytes, *, as_json: bool) -> None:
     """Print the number of jobs in each state, and the job that has been due for the longest time."""
-    keys, counts, first = QueueKeys(prefix), dict.fromkeys(("ready", "running", "delayed"), 0), b""
-    claims, claim_key, claim = iter(snapshot.scan(prefix=keys.claims)), b"", b""
+    keys = QueueKeys(prefix)
+    counts = dict.fromkeys(("ready", "running", "delayed"), 0)
+    first = b""
+    claims = iter(snapshot.scan(prefix=keys.claims))
+    claim_key = b""
+    claim = b""
     for key, _ in snapshot.scan(prefix=keys.jobs, keys_only=True, page=10_000):
         if _JOB_ID.fullmatch(job_id := key.removeprefix(keys.jobs)):
             while claim_key < keys.claims + job_id:  # both scans have the order of the IDs
@@ -41,7 +45,8 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, *, as_json: bool) -> Non
     lines = [f"{state:8} {count:,}" for state, count in counts.items()]
     oldest = None
     if first:
-        age_ms, raw = max(0, physical_ms(Ts(snapshot.ts)) - due_ms(first)), snapshot.get(keys.jobs + first, b"")
+        age_ms = max(0, physical_ms(Ts(snapshot.ts)) - due_ms(first))
+        raw = snapshot.get(keys.jobs + first, b"")
         oldest = {"id": first[TS_DIGITS:].decode(), "age_ms": age_ms, "value": in_json(raw, as_hex=False)}
         lines.append(f"oldest   {oldest['id']}, due for {duration(age_ms)}: {escaped(raw)}")
     if not any(counts.values()):

@@ -134,10 +134,8 @@ def print_checks(db: nokv.Client, snapshot: nokv.Snapshot, names: Sequence[str],
 def print_drop(db: nokv.Client, name: str, index: str | None, *, yes: bool, as_json: bool) -> None:
     """Drop a table or one of its indexes after a question, and print the result."""
     layout = Layout(name)
-    definition, dropped = (
-        stored_definition(db, layout),
-        subject(name, index if index is None else checked_name("an index", index)),
-    )
+    definition = stored_definition(db, layout)
+    dropped = subject(name, index if index is None else checked_name("an index", index))
     if index is not None and index not in definition.indexes:
         raise CommandError(f"{dropped} does not exist: nokv table show {name} shows the indexes", EXIT_DEGRADED)
     ask_to_continue(f"Drop the {dropped}{' with all its records' if index is None else ''}?", yes=yes)
@@ -190,7 +188,8 @@ def print_records(
     snapshot: nokv.Snapshot, name: str, index: str | None, texts: Sequence[str], limit: int | None, *, as_json: bool
 ) -> None:
     """Print the records with these first values in an index, or with this primary key. Raises CommandError if none."""
-    layout, count = Layout(name), 0
+    layout = Layout(name)
+    count = 0
     definition = stored_definition(snapshot, layout)
     if index is not None:
         checked_name("an index", index)
@@ -198,7 +197,8 @@ def print_records(
     if order is None or order.state != "ready" or definition.state != "ready":
         fault = "does not exist" if order is None else "is not ready"
         raise CommandError(f"{subject(name, index)} {fault}: see nokv table show {name}", EXIT_DEGRADED)
-    place, rows = layout.place(index, order), [b""]
+    place = layout.place(index, order)
+    rows = [b""]
     for at, text in enumerate(texts):
         columns = sorted({values.inverted(one) if at in order.descending else one for one in _columns(text)})
         longer = [row + one for row in rows for one in columns if len(place.key(row + one)) <= KEY_BYTES_MAX]

@@ -278,7 +278,8 @@ def _table_entries(lines: Iterator[str], source: Source) -> Iterator[Entry]:
         if fault:
             yield Entry(line, None, fault)
             continue
-        key, value = fields[key_at], fields[value_at]
+        key = fields[key_at]
+        value = fields[value_at]
         if "\0" in key or "\0" in value:
             yield Entry(line, None, "contains a zero byte: remove the byte, or write the text as hex: and digits")
         else:
@@ -350,7 +351,8 @@ class _Import:
 
     def run(self, entries: Iterable[Entry]) -> int:
         """Write all rows."""
-        batch_bytes, rows = 0, iter(entries)
+        batch_bytes = 0
+        rows = iter(entries)
         try:
             if (skipped := sum(1 for _row in islice(rows, self._skip))) < self._skip:
                 warn(f"--skip {self._skip} is more than the number of rows, {skipped}")

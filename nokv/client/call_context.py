@@ -157,7 +157,8 @@ class RegionAttempts:
 
     def is_new(self, region: Region) -> bool:
         """Whether this epoch and set of stores of the region are new to the call."""
-        known, stores = len(self._seen), frozenset(peer.store_id for peer in region.peers)
+        known = len(self._seen)
+        stores = frozenset(peer.store_id for peer in region.peers)
         self._seen.add((region.epoch, stores))
         return len(self._seen) > known
 
@@ -310,7 +311,9 @@ class CallContext:
     def child(self, name: str, now: float, *, batch: "Sequence[CallContext]" = ()) -> "CallContext":
         """A call inside this one, for a timestamp or a lock. It has the same deadline and its own history."""
         child = CallContext(name, now, self.deadline, self._random, (), None, self.trace)
-        child._operation, child._began, child._batch = self._operation, self._began, batch
+        child._operation = self._operation
+        child._began = self._began
+        child._batch = batch
         return child
 
     # ---- time -------------------------------------------------------------------------------------------------------
@@ -347,12 +350,14 @@ class CallContext:
 
     def reset_backoff(self) -> None:
         """Begin with short delays and attempts again, because a long call has made progress."""
-        self._backoff, self.timeouts = None, min(1, self.timeouts)
+        self._backoff = None
+        self.timeouts = min(1, self.timeouts)
 
     def note_timeout(self) -> None:
         """Double the time of the next attempts. Requests that were sent together count once."""
         if self._timed_out_at != self.attempts or not self.timeouts:
-            self.timeouts, self._timed_out_at = self.timeouts + 1, self.attempts
+            self.timeouts = self.timeouts + 1
+            self._timed_out_at = self.attempts
 
     # ---- history ----------------------------------------------------------------------------------------------------
 

@@ -252,11 +252,13 @@ def _switch(name: str, text: str) -> bool:
 
 
 def _address(text: str) -> str:
-    host, port = unquote(text), ""
+    host = unquote(text)
+    port = ""
     if host.startswith("["):
         inner, bracket, tail = host.partition("]")
         _require(bool(bracket) and (not tail or tail.startswith(":")), f"{_shown(text)} is not [IPv6]:port")
-        host, port = inner + "]", tail[1:]
+        host = inner + "]"
+        port = tail[1:]
     elif ":" in host:
         host, _, port = host.rpartition(":")
     _require(bool(host) and (host.startswith("[") or ":" not in host), f"{_shown(text)} is not host:port")

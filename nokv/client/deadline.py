@@ -51,7 +51,8 @@ class deadline:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        own, self._own = self._own, None
+        own = self._own
+        self._own = None
         assert own is not None
         own.until = math.inf
         if _block.get() is own:  # a framework may run each step of a generator in another context

@@ -67,7 +67,8 @@ class NokvError(Exception):
 
     def gave_up(self, attempts: int, elapsed_s: float) -> None:
         """Complete the error of the last attempt of a transaction: all attempts, and the time that they took."""
-        self.attempts, self.elapsed = attempts, elapsed_s
+        self.attempts = attempts
+        self.elapsed = elapsed_s
         plural = "s" if attempts != 1 else ""
         self.args = (f"{self}; gave up after {attempts} attempt{plural} in {elapsed_s:.3g} s", *self.args[1:])
 

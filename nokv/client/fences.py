@@ -33,7 +33,9 @@ class Fences:
         """Record that the program gets this timestamp of the history that began at `origin`, and return it."""
         # A timestamp of another history may be in the future, where a fence would hide later commits.
         highest = max(self.ts, ts) if origin in (0, self._origin) else ts
-        self.ts, self._origin, self.fenced = highest, origin or self._origin, set()
+        self.ts = highest
+        self._origin = origin or self._origin
+        self.fenced = set()
         return ts
 
     def is_needed(self, route: RegionRoute | None) -> bool:

@@ -150,12 +150,13 @@ def _for_server(hook: Hooks, address: str) -> tuple[Hooks, ...]:
 def observed_transaction(hooks: Iterable[Hooks]) -> ExitStack:
     """Enter `around_transaction` of the observers."""
     stack = ExitStack()
-    for hook in hooks if not _running_call.get() else ():
-        if isinstance(hook, Observer):
-            block = hook.around_transaction()
-            if isinstance(block, AbstractContextManager):  # a plain Mock returns no context manager
-                block.__enter__()
-                stack.push(partial(_leave, block))
+    if not _running_call.get():
+        for hook in hooks:
+            if isinstance(hook, Observer):
+                block = hook.around_transaction()
+                if isinstance(block, AbstractContextManager):  # a plain Mock returns no context manager
+                    block.__enter__()
+                    stack.push(partial(_leave, block))
     return stack
 
 
@@ -208,7 +209,8 @@ def _reported(hooks: Any, kind: str, name: str | bytes, method: str, index: str 
     if not observers or any((outer.kind, outer.name) == (call.kind, call.name) for outer in _running_call.get()):
         yield  # a method that another method uses is a part of that call
         return
-    token, began_s = _running_call.set(running := [call]), time.monotonic()
+    token = _running_call.set(running := [call])
+    began_s = time.monotonic()
     error = None
     try:
         for observer in observers:

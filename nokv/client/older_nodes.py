@@ -47,9 +47,11 @@ class OlderNodes:
     def learn(self, kind: int, detail: ErrorDetail) -> bool:
         """Whether a request was refused only because of its kind, which the client then avoids."""
         if isinstance(detail, UnknownKind | FormatTooLow):
-            kinds, pause_s = {kind}, OLD_NODE_S if isinstance(detail, UnknownKind) else LOW_FORMAT_S
+            kinds = {kind}
+            pause_s = OLD_NODE_S if isinstance(detail, UnknownKind) else LOW_FORMAT_S
         elif isinstance(detail, ServerIsBusy) and detail.reason == ORACLE_IS_SILENT:
-            kinds, pause_s = {*STAMPED_KINDS, Kind.KV_LOOKUP}, SILENT_ORACLE_S
+            kinds = {*STAMPED_KINDS, Kind.KV_LOOKUP}
+            pause_s = SILENT_ORACLE_S
         else:
             return False
         self._avoided_until.update(dict.fromkeys(kinds, self._clock() + pause_s))

@@ -218,7 +218,8 @@ class ClusterView(Struct, frozen=True, dict=True):
 
     def between(self, start: bytes, end: bytes) -> list[RegionView]:
         """The regions with keys of a range. `end` b"": the range has no end."""
-        ordered, start_of = self._ordered, attrgetter("description.start")
+        ordered = self._ordered
+        start_of = attrgetter("description.start")
         first = bisect_right(ordered, start, key=start_of)
         first -= first > 0 and ordered[first - 1].description.covers(start)
         return ordered[first : bisect_left(ordered, end, key=start_of) if end else None]
@@ -268,7 +269,8 @@ class ClusterView(Struct, frozen=True, dict=True):
 
     def with_replica_on_worker(self, region_id: RegionId, store_id: StoreId, worker_id: WorkerId) -> "ClusterView":
         """Move a store's replica of a region to another worker of the same store. The replica may not exist yet."""
-        store, region = self.stores.get(store_id), self.regions.get(region_id)
+        store = self.stores.get(store_id)
+        region = self.regions.get(region_id)
         if store is None or region is None:
             return self
         unmeasured = self.unmeasured | {Worker(store_id, worker_id)} if region.peak_us_per_s else self.unmeasured

@@ -82,7 +82,8 @@ class Heartbeats:
         seen = self._stores.get(heartbeat.store.id)
         if seen is None:
             return False
-        known, token = seen.heartbeat, heartbeat.start.token
+        known = seen.heartbeat
+        token = heartbeat.start.token
         same_clock = known.incarnation == heartbeat.incarnation or (bool(token) and known.start.token == token)
         return same_clock and heartbeat.sent_us < known.sent_us
 
@@ -165,7 +166,8 @@ class HeartbeatDelta:
             self._resync.reset()
             return heartbeat if heartbeat.full else replace(heartbeat, loads=(), full=True)
         if heartbeat.full:
-            leads, loads = reuse_if_equal(known.leads, heartbeat.leads), reuse_if_equal(known.loads, heartbeat.loads)
+            leads = reuse_if_equal(known.leads, heartbeat.leads)
+            loads = reuse_if_equal(known.loads, heartbeat.loads)
             return replace(heartbeat, leads=leads, loads=loads)
         changed = {load.region_id: load for load in heartbeat.loads}
         loads = tuple(changed.get(load.region_id, load) for load in known.loads) if changed else known.loads

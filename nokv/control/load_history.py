@@ -78,15 +78,19 @@ class LoadHistory:
 
     def _update_peaks(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         fading = 0.5 ** (PEAK_HALVINGS * (now_ms - self._seen_ms) / max(1.0, settings.merge_after_s * 1000))
-        cool, regions = cool_us_per_s(settings), dict(view.regions)
-        peaks, followers = {}, {}
+        cool = cool_us_per_s(settings)
+        regions = dict(view.regions)
+        peaks = {}
+        followers = {}
         for id_, region in view.regions.items():
             yield
             if (peak := max(_cost(region), fading * self._peaks.get(id_, 0.0))) >= cool:
                 peaks[id_] = peak
                 followers[id_] = max(_follower_cost(region, view), fading * self._follower_peaks.get(id_, 0.0))
                 regions[id_] = replace(region, peak_us_per_s=peak, follower_peak_us_per_s=followers[id_])
-        self._peaks, self._follower_peaks, self._seen_ms = peaks, followers, now_ms
+        self._peaks = peaks
+        self._follower_peaks = followers
+        self._seen_ms = now_ms
         return replace(view, regions=regions)
 
     def _update_roles(
@@ -105,7 +109,8 @@ class LoadHistory:
                     roles.setdefault(Worker(store_id, load.worker_id), set()).add(role)
         for worker in roles.keys() | self._roles.keys():
             yield
-            new, old = roles.get(worker, set()), self._roles.pop(worker, set())
+            new = roles.get(worker, set())
+            old = self._roles.pop(worker, set())
             if any(role[0] in lasting for role in new ^ old) or any(role[0] in pending for role in new):
                 self._changed_ms[worker] = now_ms
         self._roles = roles

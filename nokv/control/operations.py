@@ -108,7 +108,8 @@ class Operation:
 
     def status(self, now_ms: int) -> OperationStatus:
         """The description of the operation for administrators."""
-        plan, ended = self.plan, self.state > OperationState.RUNNING
+        plan = self.plan
+        ended = self.state > OperationState.RUNNING
         return OperationStatus(
             id=self.id,
             kind=plan.kind,
@@ -256,7 +257,8 @@ class OperationQueue:
 
     def _begin_queued(self, now_ms: int) -> None:
         """Start queued operations in the order of their arrival. Operations that are still in their cooldown wait."""
-        begun, left = 0, deque[Operation]()
+        begun = 0
+        left = deque[Operation]()
         while self._queue:
             operation = self._queue.popleft()
             room = begun < self._burst and len(self._running) < RUNNING_MAX
@@ -279,7 +281,8 @@ class OperationQueue:
     def _advance(self, operation: Operation, view: ClusterView, now_ms: int) -> StepRequest | None:
         """Skip steps that are complete. Returns the request of the next step if it is due."""
         plan = operation.plan
-        region_id, steps = plan.region_id, plan.steps
+        region_id = plan.region_id
+        steps = plan.steps
         while operation.step_index < len(steps) and is_done(steps[operation.step_index], region_id, view):
             operation.step_index += 1
             operation.copied_bytes = 0
@@ -323,7 +326,9 @@ class OperationQueue:
         else:
             del self._running[operation.id]
             self._last_ms[operation.key] = now_ms
-        operation.state, operation.waiting, operation.ended_ms = state, why, now_ms
+        operation.state = state
+        operation.waiting = why
+        operation.ended_ms = now_ms
         counts = self._counts
         counts.done += state is OperationState.DONE
         counts.cancelled += state is OperationState.CANCELLED

@@ -143,7 +143,8 @@ class SafePointSchedule:
     def set_intervals(self, *, lifetime_ms: int, interval_ms: int) -> None:
         """Change the settings while the node runs. The new values apply at once, but see LOWERED_MS."""
         self._is_lowered |= lifetime_ms < self._lifetime_ms
-        self._lifetime_ms, self._interval_ms = lifetime_ms, interval_ms
+        self._lifetime_ms = lifetime_ms
+        self._interval_ms = interval_ms
         self._next_advance_ms = 0
 
     def record_reports(self, routes: Iterable[RegionRoute]) -> None:
@@ -166,7 +167,8 @@ class SafePointSchedule:
         `tso_ahead`, so that no new transaction starts below the safe point.
         """
         if self._is_lowered:
-            self._is_lowered, self._lowered_ms = False, now_ms
+            self._is_lowered = False
+            self._lowered_ms = now_ms
         if self._lowered_ms is not None and now_ms < self._lowered_ms + min(LOWERED_MS, self._interval_ms):
             return None
         target_ms = clock_ms - self._lifetime_ms
@@ -182,7 +184,8 @@ class SafePointSchedule:
             return None
         if not self._has_new_reports and now_ms < self._next_check_ms:
             return None  # the check visits every region
-        self._has_new_reports, self._next_check_ms = False, now_ms + RETRY_MS
+        self._has_new_reports = False
+        self._next_check_ms = now_ms + RETRY_MS
         cleared = self.cleared_ts(directory)
         if cleared <= safe_point.collect_ts:
             return None

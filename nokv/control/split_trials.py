@@ -88,7 +88,8 @@ class SplitTrials:
 
     def record(self, plan: OperationPlan, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[None]:
         """Begin or extend a trial if the plan cuts a structure to relieve a worker."""
-        step, by_load = plan.steps[0], plan.scheduler == "split-by-load" and not settings.split_requests_per_s
+        step = plan.steps[0]
+        by_load = plan.scheduler == "split-by-load" and not settings.split_requests_per_s
         if by_load and isinstance(step, SplitAt) and (cut := structures_cut_by(step.keys[0])):
             if (structure := cut[-1]) not in self.running:
                 regions = view.between(structure.start, structure.end)
@@ -100,17 +101,18 @@ class SplitTrials:
 
     def annotate(self, view: ClusterView, settings: ScheduleSection, now_ms: int) -> Work[ClusterView]:
         """Judge the trials that have ended, and return the view with the state of all trials."""
-        cooldown_ms, workers = (
-            max(settings.cooldown_ms, settings.interval_ms),
-            sum(one.workers for one in view.stores.values()),
-        )
-        unsplittable, harmful = set[Structure](), set[bytes]()
+        cooldown_ms = max(settings.cooldown_ms, settings.interval_ms)
+        workers = sum(one.workers for one in view.stores.values())
+        unsplittable = set[Structure]()
+        harmful = set[bytes]()
         for structure, trial in list(self.running.items()):
             usage, layout = yield from _measure(view, trial.start, trial.end)
             if now_ms - trial.began_ms >= TRIAL_COOLDOWNS * cooldown_ms:
                 unsplittable.add(structure)
             elif layout != trial.layout or not layout:
-                trial.layout, trial.changed_ms, trial.after = layout, now_ms, []
+                trial.layout = layout
+                trial.changed_ms = now_ms
+                trial.after = []
             if now_ms - trial.changed_ms >= REST_COOLDOWNS * cooldown_ms:
                 trial.after.append(usage)
             if now_ms - trial.changed_ms >= 2 * REST_COOLDOWNS * cooldown_ms:
@@ -137,7 +139,8 @@ class SplitTrials:
 
 def _measure(view: ClusterView, start: bytes, end: bytes) -> Work[tuple[_Usage, int]]:
     """The usage of a range, and a hash of its regions and their places. The hash is 0 while they change."""
-    usage, layout = [0.0, 0.0], 1
+    usage = [0.0, 0.0]
+    layout = 1
     for region in view.between(start, end):
         yield
         if (load := region.load) is not None:

@@ -335,7 +335,8 @@ class ControlState:
         return store
 
     def _apply_change_store(self, command: ChangeStore) -> StoreRecord | Refusal:
-        store_id, record = command.store_id, self.store_record(command.store_id)
+        store_id = command.store_id
+        record = self.store_record(command.store_id)
         refused = event_fault(store_id, command.event, record, self.directory)
         if refused is not None:
             return refused

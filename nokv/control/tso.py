@@ -122,7 +122,8 @@ class Oracle:
         self._reserved = self._inherited = ahead_until
         self._proposed.clear()
         self.advanced_to = Ts(0)
-        self._requested_ms, self._window_exhausted = None, False
+        self._requested_ms = None
+        self._window_exhausted = False
         self.clock_ms = physical_ms(first)
         self._wall_ms = None
         self._slew_rest_ms = 0

@@ -127,7 +127,8 @@ def spread_voters(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -
     Among equally good stores, this leader and the other voters are taken first. A voter that is down but not gone
     counts like the others, so a short loss of a zone changes nothing.
     """
-    spread, voters = Spread(members.labels, members.leader_zone), members.voters
+    spread = Spread(members.labels, members.leader_zone)
+    voters = members.voters
     if not spread:
         return []
     staying = [id_ for id_ in voters if members.states.get(id_) is StoreState.UP and not members.is_gone(id_, gone_ms)]

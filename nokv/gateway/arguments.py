@@ -37,7 +37,8 @@ def subcommand_error(request: Sequence[bytes], known: Container[bytes] = ()) -> 
 
 def subcommand_syntax_error(request: Sequence[bytes]) -> CommandError:
     """The error for invalid arguments of a known subcommand."""
-    command, name = request[0].upper().decode(), request[1].decode()
+    command = request[0].upper().decode()
+    name = request[1].decode()
     return CommandError(f"ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP.")
 
 
@@ -133,7 +134,8 @@ def set_options(arguments: Sequence[bytes], now_ms: int, command: str = "set") -
     expiry = given & (EXPIRY_OPTIONS.keys() | {b"KEEPTTL", b"PERSIST"})
     if len(expiry) > 1 or given >= {b"NX", b"XX"}:
         raise CommandError(SYNTAX_ERROR)
-    ttl_ms, is_time = None, False
+    ttl_ms = None
+    is_time = False
     if number is not None:
         unit_ms, is_time = EXPIRY_OPTIONS[expiry.pop()]
         if (count := number_in(number)) <= 0:

@@ -78,7 +78,8 @@ class Commands:
         identity: Identity | None = None,
         worker_keys: re.Pattern[bytes] = NO_NAME,
     ) -> None:
-        random, bulk_db = random or Random(), bulk_db or db
+        random = random or Random()
+        bulk_db = bulk_db or db
         self._metrics: Final = metrics
         self.now_ms: Final = now_ms
         self.waiters: Final = Waiters(db)
@@ -144,7 +145,8 @@ class Commands:
 
         `watched`: key -> the state that it must still have. If a key has changed, the reply is NO_LIST.
         """
-        requests, databases = [request for request, _ in queue], [database for _, database in queue]
+        requests = [request for request, _ in queue]
+        databases = [database for _, database in queue]
         is_direct = len(queue) < 2 and all(COMMANDS[one[0].upper()].scope is not Scope.KEYS for one in requests)
 
         async def run(store: Keyspace) -> list[Reply]:
@@ -191,7 +193,8 @@ class Commands:
         now_ms = store.now_ms if abs(store.now_ms - wall_ms) <= CLOCK_SKEW_MS_MAX else wall_ms
         call = Call(store, session, session.database, self.services, now_ms, databases is None)
         replies: list[Reply] = []
-        reply_bytes, time_slice = 0, session.share.time_slice()
+        reply_bytes = 0
+        time_slice = session.share.time_slice()
         for request in requests:
             if replies and time_slice.is_over:
                 await time_slice.pause()
@@ -227,7 +230,8 @@ class Commands:
             if isinstance(reply, ErrorReply):
                 self._metrics.errors += 1
             elif name in ("get", "mget"):
-                for value in reply if name == "mget" and isinstance(reply, list) else (reply,):
+                read_values = reply if name == "mget" and isinstance(reply, list) else (reply,)
+                for value in read_values:
                     self._metrics.lookups[value is not None] += 1
         return replies
 

@@ -35,7 +35,8 @@ class Notes:
         return [value[8:] for value in latest.values()]
 
     async def _ask(self, request: NoteRequest) -> list[NoteReply]:
-        cluster, replies = self._db.cluster, list[NoteReply]()
+        cluster = self._db.cluster
+        replies = list[NoteReply]()
         nodes = cluster.known_nodes()[:NODES_MAX]
         pending = {asyncio.create_task(cluster.exchange_note(node, request, TIMEOUT_S)) for node in nodes}
         late = asyncio.gather(*pending, return_exceptions=True)  # the client may be closed before they end

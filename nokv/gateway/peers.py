@@ -39,8 +39,11 @@ class Peers:
     def __init__(
         self, services: Services, users: Users, sessions: Mapping[int, SessionState], address: tuple[str, int]
     ) -> None:
-        self._identity, self._channels = services.identity, services.channels
-        self._users, self._sessions, self._address = users, sessions, services.identity.address or address
+        self._identity = services.identity
+        self._channels = services.channels
+        self._users = users
+        self._sessions = sessions
+        self._address = services.identity.address or address
         self._notes: Final = Notes(services.channels.db)
         self._known: dict[str, tuple[Peer, int]] = {}
         """By run id, with the number of reads that have missed the note."""
@@ -69,7 +72,8 @@ class Peers:
         self._known = {
             run_id: one for run_id, one in known.items() if one[1] < SILENT_ROUNDS and not one[0].has_stopped
         }
-        listed, serving = set(identity.replicas), {peer.address for peer in peers if not peer.has_stopped}
+        listed = set(identity.replicas)
+        serving = {peer.address for peer in peers if not peer.has_stopped}
         identity.replicas[:] = [address for address in identity.sentinels if address in serving]
         silent = [peer for peer, missed in known.values() if missed == SILENT_ROUNDS]
         down = {peer.address for peer in silent if peer.address in identity.sentinels} - serving

@@ -111,7 +111,9 @@ class Requests:
                 self._arguments_bytes += len(argument)
             self._left -= 1
         request = Oversized([b"", self._excess.encode()]) if self._excess else self._arguments
-        self._arguments, self._arguments_bytes, self._excess = [], 0, ""
+        self._arguments = []
+        self._arguments_bytes = 0
+        self._excess = ""
         return request
 
     def next_short(self, count_max: int) -> list[list[bytes]]:
@@ -153,12 +155,14 @@ class Requests:
             raise ProtocolError("unauthenticated bulk length")
         if self._excess:
             skipped = min(self._length, self.pending_bytes)
-            self._at, self._length = self._at + skipped, self._length - skipped
+            self._at = self._at + skipped
+            self._length = self._length - skipped
         end = self._at + self._length
         if len(self._buffer) < end + 2:
             return None
         argument = bytes(self._buffer[self._at : end])
-        self._at, self._length = end + 2, -1
+        self._at = end + 2
+        self._length = -1
         return argument
 
     def _line(self) -> bytes | None:

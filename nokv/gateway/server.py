@@ -387,7 +387,9 @@ class Connection(asyncio.Protocol):
             await self._close()
 
     async def _serve(self) -> None:
-        session, requests, has_more = self._session, self._requests, False
+        session = self._session
+        requests = self._requests
+        has_more = False
         while not session.is_closing:
             # These requests fit into the memory that each connection has.
             batch = [] if session.login.is_missing else requests.next_short(PIPELINE_MAX)
@@ -495,7 +497,8 @@ class Connection(asyncio.Protocol):
             if chunk_bytes >= CHUNK_BYTES:
                 await self._write(chunk)
                 self._timer.resumed()
-                chunk, chunk_bytes = [], 0
+                chunk = []
+                chunk_bytes = 0
             if time_slice.is_over:
                 await time_slice.pause()
             chunk.append(part)
@@ -568,7 +571,8 @@ class Connection(asyncio.Protocol):
 
     async def _close(self) -> None:
         """Close the connection. Replies that are not sent within WRITE_S are dropped."""
-        commands, subscriber = self._session.commands, self._session.subscriber
+        commands = self._session.commands
+        subscriber = self._session.subscriber
         commands.waiters.handovers.end(self._session.id)
         is_stopping = self._presence.state is State.STOPPING
         if is_stopping:

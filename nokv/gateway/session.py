@@ -193,7 +193,8 @@ class Session(SessionState):
         if not has_prefix and (self.database.prefix or any(len(request) > 4 for request in requests)):
             requests = [with_prefix(request, self.database) for request in requests]
         is_valid = name in COMMANDS and COMMAND_INFO[name].accepts(requests[0])
-        scope, began_s = COMMANDS[name].scope if is_valid else Scope.LOCAL, time.perf_counter()
+        scope = COMMANDS[name].scope if is_valid else Scope.LOCAL
+        began_s = time.perf_counter()
         check = partial(self._check_start, requests, repeat(self.database))
         try:
             if self.login.users.login_required:
@@ -265,10 +266,12 @@ class Session(SessionState):
         except CommandError as error:
             reply = self._refused(name, error)
             if name == b"EXEC":
-                self.queue, self.watched = None, {}
+                self.queue = None
+                self.watched = {}
                 return ErrorReply(f"EXECABORT Transaction discarded because of: {reply.removeprefix('ERR ')}")
             if self.queue is not None:
-                self.queue, self._is_aborted = [], True
+                self.queue = []
+                self._is_aborted = True
             return reply
         try:
             return await _SESSION_COMMANDS[name](self, request)
@@ -302,7 +305,8 @@ class Session(SessionState):
             if self._queue_bytes > QUEUE_BYTES_MAX:
                 raise CommandError(f"ERR the transaction has more than {QUEUE_BYTES_MAX >> 20} MiB")
         except CommandError as error:
-            self.queue, self._is_aborted = [], True
+            self.queue = []
+            self._is_aborted = True
             return self._refused(request[0], error)
         if request[0].upper() == b"SELECT":
             with suppress(CommandError):  # EXEC reports it
@@ -316,15 +320,19 @@ class Session(SessionState):
     async def _multi(self, _request: Request) -> Reply:
         if self.queue is not None:
             raise CommandError("ERR MULTI calls can not be nested")
-        self.queue, self._queue_bytes, self._is_aborted = [], 0, False
+        self.queue = []
+        self._queue_bytes = 0
+        self._is_aborted = False
         self._queue_database = self.database
         return OK
 
     async def _exec(self, _request: Request) -> Reply:
-        queue, watched = self.queue, self.watched
+        queue = self.queue
+        watched = self.watched
         if queue is None:
             raise CommandError("ERR EXEC without MULTI")
-        self.queue, self.watched = None, {}
+        self.queue = None
+        self.watched = {}
         if self._is_aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         requests = [request for request, _database in queue]
@@ -341,7 +349,8 @@ class Session(SessionState):
     async def _discard(self, _request: Request) -> Reply:
         if self.queue is None:
             raise CommandError("ERR DISCARD without MULTI")
-        self.queue, self.watched = None, {}
+        self.queue = None
+        self.watched = {}
         return OK
 
     async def _watch(self, request: Request) -> Reply:
@@ -398,7 +407,8 @@ class Session(SessionState):
             if request[1] not in (b"2", b"3"):
                 raise CommandError("NOPROTO unsupported protocol version")
             protocol = int(request[1])
-        name, credentials = self.name, None
+        name = self.name
+        credentials = None
         while options:
             option = options.popleft()
             if option.upper() == b"SETNAME" and options:
@@ -413,7 +423,8 @@ class Session(SessionState):
             await self._log_in(*credentials)
         if self.login.is_missing:
             raise CommandError(HELLO_WITHOUT_LOGIN)
-        self.protocol, self.name = protocol, name
+        self.protocol = protocol
+        self.name = name
         return {
             b"server": b"nokv",
             b"version": REDIS_VERSION.encode(),
@@ -425,8 +436,11 @@ class Session(SessionState):
         }
 
     async def _reset(self, _request: Request) -> Reply:
-        self.queue, self.watched = None, {}
-        self.protocol, self.database, self.name = 2, DEFAULT, b""
+        self.queue = None
+        self.watched = {}
+        self.protocol = 2
+        self.database = DEFAULT
+        self.name = b""
         self.commands.services.channels.remove(self.subscriber)
         self.login.log_out()
         return Status("RESET")

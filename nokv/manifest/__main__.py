@@ -158,7 +158,8 @@ def run(config: NodeConfig) -> bool:
     try:
         loop.run()
     except OutdatedDataError:
-        identity, others = started.identity, core.processes.stores
+        identity = started.identity
+        others = core.processes.stores
         proof = JoinRecord(identity.nonce, identity.cluster_id, identity.store_id, others)
         write_join_record(config.node.run_dir, proof)  # read by nokv.node.startup.readmission
         raise
@@ -196,7 +197,9 @@ def read_founding(config: NodeConfig) -> Founding:
 
 
 def _founding(topology: Topology, cluster_id: ClusterId, bound: StoreInfo | None, start: StoreStart) -> Founding:
-    regions, leaders, next_id = topology.regions, topology.leaders, topology.next_id()
+    regions = topology.regions
+    leaders = topology.leaders
+    next_id = topology.next_id()
     return Founding(cluster_id, topology.stores, regions, leaders, next_id, bound=bound, start=start)
 
 

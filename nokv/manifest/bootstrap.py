@@ -139,10 +139,13 @@ def start(
         engine.checkpoint()
     control = ControlState(engine)
     catalog = Catalog(engine, store_id)
-    members, notes = control.stores(), differences(founding, control)
+    members = control.stores()
+    notes = differences(founding, control)
     group_zero = founding_group_zero(members)
     if founding.joined is not None:
-        members, notes, group_zero = members or founding.joined.stores, (), joining_group_zero(founding.joined)
+        members = members or founding.joined.stores
+        notes = ()
+        group_zero = joining_group_zero(founding.joined)
     stores = with_listed_addresses(members, founding.stores)
     return Started(
         identity,
@@ -159,7 +162,8 @@ def start(
 
 def _first_start(engine: Engine, founding: Founding, identity: StoreIdentity) -> Started:
     """Found the store: write identity, state of group 0 and catalog, and make them durable."""
-    store_id, listed = identity.store_id, [store.id for store in founding.stores]
+    store_id = identity.store_id
+    listed = [store.id for store in founding.stores]
     if store_id not in listed:
         raise NotAMemberError(store_id, listed)
     control = ControlState.seed(engine, stores=founding.stores, regions=founding.regions, next_id=founding.next_id)

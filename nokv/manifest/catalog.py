@@ -220,7 +220,8 @@ class Catalog:
 
     def _is_another(self, known: Region, region: Region) -> bool:
         """Whether both descriptions have a replica on this store, with different peer ids."""
-        before, after = known.peer_on(self._store_id), region.peer_on(self._store_id)
+        before = known.peer_on(self._store_id)
+        after = region.peer_on(self._store_id)
         if before is None or after is None or not (known.state.is_here and region.state.is_here):
             return False
         return before.id != after.id

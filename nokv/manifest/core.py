@@ -178,7 +178,9 @@ class ManifestCore:
         host.apply_settings(config)
 
         # The state of this node
-        identity, catalog, workers = started.identity, started.catalog, started.identity.workers
+        identity = started.identity
+        catalog = started.catalog
+        workers = started.identity.workers
         founding = started.founding
         self._catalog: Final = catalog
         self._status: Final = NodeStatusBoard.of_node(config, identity, pid, clock_ms())
@@ -285,7 +287,8 @@ class ManifestCore:
 
     def hello_to(self, store_id: StoreId) -> bytes:
         """The frame that identifies this store. Every message to another store begins with this frame."""
-        own, to = self.processes, StoreId(store_id % ALIAS_STEP)
+        own = self.processes
+        to = StoreId(store_id % ALIAS_STEP)
         hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to, own.nonce, own.start, reconnects=True)
         if self._store_lifecycle.is_lost(to):  # it knows this store's nonce from before the recovery
             hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to)
@@ -443,7 +446,8 @@ class ManifestCore:
     def _update_stores(self, *, changed: bool) -> None:
         """If the list of stores has changed, let the loop update its connections."""
         if changed:
-            self.stores, self.stores_changed = self._store_membership.reachable(), True
+            self.stores = self._store_membership.reachable()
+            self.stores_changed = True
 
     def propose(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core. Also propose deferred commands, and tell workers and other stores about changes."""
@@ -496,7 +500,8 @@ class ManifestCore:
         self.processes.set_records(self.machine.state.records, self.host.effects)
         if revision != self._access.revision:
             self._update_usage(now_ms)
-        directory, replica = self.machine.state.directory, self._replica
+        directory = self.machine.state.directory
+        replica = self._replica
         if not self._changes.unchanged("publish", directory, directory.description_changes) and replica.leads:
             # send appends at once, not only in the next tick
             replica.sender.flush(replica.region, replica.term, self.host.effects)
@@ -512,7 +517,8 @@ class ManifestCore:
         if self.host.end_checkpoint(committed=committed):
             self.moves.checkpointed(self.host.effects, self._clock_ms())
             self._has_news |= self.founders.checkpointed(self._clock_ms())
-        deferred, self._deferred_heartbeats = self._deferred_heartbeats, []
+        deferred = self._deferred_heartbeats
+        self._deferred_heartbeats = []
         for heartbeat in deferred:
             self._worker_heartbeat(heartbeat, self._clock_ms())
 
@@ -626,9 +632,11 @@ class ManifestCore:
     def _answer(self, address: bytes, frame: Frame, outcome: msgspec.Struct) -> None:
         """Reply to a request at once, with a result or an error."""
         if type(outcome) in errors.REMEDY:
-            kind, body = Kind.ERROR, encode_body(outcome)
+            kind = Kind.ERROR
+            body = encode_body(outcome)
         else:
-            kind, body = Kind.OK, encode_body(self._access.shown(address, outcome))
+            kind = Kind.OK
+            body = encode_body(self._access.shown(address, outcome))
         self.host.effects.refuse(address, encode(kind, frame.request_id, frame.region_id, body))
 
     def _admit(self, address: bytes, frame: Frame) -> bool:
@@ -695,7 +703,8 @@ class ManifestCore:
     ) -> None:
         """Answer a request that changes cluster records. `changes`: the result of checking the request against the
         current records. The data format is raised first if necessary; the client repeats its request meanwhile."""
-        state, replica = self.machine.state, self._replica
+        state = self.machine.state
+        replica = self._replica
         if not replica.leads:
             self._answer(address, frame, replica.not_leader())
         elif not replica.serves_reads:
@@ -727,7 +736,8 @@ class ManifestCore:
         A lost command is proposed again, because the condition that caused it still holds. `waiter`: a region leader
         that needs the result. Its own retries are not enough, because the log may be full at each tick.
         """
-        replica, address = self._replica, waiter.address if waiter else b""
+        replica = self._replica
+        address = waiter.address if waiter else b""
         wanted = self._deferred_commands | {(command, address): waiter for command in commands}
         self._deferred_commands = {
             (command, asker): waiting
@@ -764,8 +774,10 @@ class ManifestCore:
         """Send a store heartbeat to all other stores, and record it in this process as well."""
         if not self._replica.not_leader().leader_store:
             self._addresses.add_hints(map(StoreLocation, self._found_stores()), now_ms)
-        self._heartbeat_ms, self._has_news = now_ms, False
-        directory, leaders_seen = self.machine.state.directory, self._status.leaders_seen(now_ms)
+        self._heartbeat_ms = now_ms
+        self._has_news = False
+        directory = self.machine.state.directory
+        leaders_seen = self._status.leaders_seen(now_ms)
         if not self._changes.unchanged("leaders", leaders_seen, directory.changes):
             for seen in leaders_seen:
                 directory.note_leader(seen.region_id, seen.leader_store, seen.term)
@@ -873,7 +885,9 @@ class ManifestCore:
         # A store that leaves would give the leadership back at once (nokv.control.voters.successor).
         leaving = self._store_lifecycle.others_leaving()
         self.host.leader_eviction.set_degraded_stores((*degraded_disks, *leaving), self.store_id)
-        state, replica, store_id = self.machine.state, self._replica, heartbeat.store.id
+        state = self.machine.state
+        replica = self._replica
+        store_id = heartbeat.store.id
         if store_id == self.store_id:  # only workers get the group heartbeats that show packet loss
             self.host.leader_eviction.lossy_network = any(one.stats.lossy_network for one in heartbeat.node.workers)
         if not self._changes.unchanged(("cleared", store_id), heartbeat.leads):
@@ -974,5 +988,6 @@ class ManifestCore:
     def _group_zero_status(self) -> GroupZeroStatus:
         replica = self._replica
         role = replica.node.basic_status().role.name.lower()
-        leader, oracle = replica.not_leader().leader_store, self._oracle.statistics()
+        leader = replica.not_leader().leader_store
+        oracle = self._oracle.statistics()
         return GroupZeroStatus(role, leader, replica.term, oracle, self._safe_point.stats(), self._format.formats)

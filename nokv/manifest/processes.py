@@ -60,7 +60,8 @@ class Processes:
         start: StoreStart,
         records: ClusterRecords,
     ) -> None:
-        self._config, self._overrides = settings.config, settings.overrides
+        self._config = settings.config
+        self._overrides = settings.overrides
         self._cluster_id: Final = identity.cluster_id
         self.nonce: Final = identity.nonce
         self.start: Final = start
@@ -152,7 +153,8 @@ class Processes:
 
     def set_settings(self, settings: Effective, effects: Effects) -> None:
         """Tell workers and routers the settings of the cluster."""
-        self._config, self._overrides = settings.config, settings.overrides
+        self._config = settings.config
+        self._overrides = settings.overrides
         self.push_stores(self.stores, effects)
 
     def set_freshness(self, freshness: Freshness, effects: Effects) -> None:
@@ -196,7 +198,8 @@ class Processes:
 
         REQUIRES: the engine can be written.
         """
-        all_up, regions = self._status.all_up(now_ms), self._status.regions(now_ms)
+        all_up = self._status.all_up(now_ms)
+        regions = self._status.regions(now_ms)
         if self._changes.unchanged("reconcile", regions, directory.changes, self._catalog.changes, all_up):
             return
         removals = removed_replicas(directory, regions)

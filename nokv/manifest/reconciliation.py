@@ -95,9 +95,11 @@ def merged_replicas(directory: Directory, reported: Sequence[RegionStatus], cata
     the source's keys now. A lagging replica on this store may still apply the merge and then needs the source. So a
     merged replica is kept while it overlaps or touches a lagging replica, or another merged replica that is kept.
     """
-    found, behind = list[RegionStatus](), list[Region]()
+    found = list[RegionStatus]()
+    behind = list[Region]()
     for status in reported:
-        region, newest = status.region, directory.get(status.region.id)
+        region = status.region
+        newest = directory.get(status.region.id)
         if newest is None and _is_merged(region, directory):
             found.append(status)
         elif newest is None or region.epoch < newest.epoch:

@@ -59,15 +59,19 @@ class UsageBoard:
         """Compute `roles` from the last heartbeats. Of two leaders of a region, the newer heartbeat counts."""
         limited = [role for role in policy.roles if role.has_limits]
         if not limited:
-            self.roles, self._regions, self.safe_points = {}, {}, {}
+            self.roles = {}
+            self._regions = {}
+            self.safe_points = {}
             return
         rates: dict[str, list[tuple[int, int, float]]] = {}
         stores = filter(None, (self._heartbeats.store(store.id) for store in self._state.stores()))
         for seen in sorted(stores, key=attrgetter("seen_ms")):
-            heartbeat, is_recent = seen.heartbeat, now_ms - seen.seen_ms <= RATE_AGE_MS_MAX
+            heartbeat = seen.heartbeat
+            is_recent = now_ms - seen.seen_ms <= RATE_AGE_MS_MAX
             self._regions.update((load.region_id, load.role_bytes) for load in heartbeat.loads if load.leads)
-            for name, index, rate in heartbeat.role_rates if is_recent else ():
-                rates.setdefault(name, []).append((heartbeat.store.id, index, rate))
+            if is_recent:
+                for name, index, rate in heartbeat.role_rates:
+                    rates.setdefault(name, []).append((heartbeat.store.id, index, rate))
         self._regions = {id_: sizes for id_, sizes in self._regions.items() if sizes and id_ in self._state.directory}
         stored = Counter[str]()
         for sizes in self._regions.values():

@@ -89,7 +89,8 @@ class _Worker:
     def update(self, heartbeat: WorkerHeartbeat) -> None:
         """Update the lists from a heartbeat, which may contain only changes."""
         if heartbeat.full:
-            self.statuses, self.region_loads = {}, {}
+            self.statuses = {}
+            self.region_loads = {}
         if heartbeat.full or heartbeat.regions:
             self.statuses.update((status.region.id, status) for status in heartbeat.regions)
             self.regions = reuse_if_equal(self.regions, tuple(self.statuses.values()))
@@ -304,7 +305,8 @@ class NodeStatusBoard:
     def _worker_state(self, worker_id: WorkerId, now_ms: int) -> tuple[str, int]:
         """The state and pid of a worker. The supervisor's report counts if there is one, else the time since the last
         heartbeat."""
-        silent, heartbeat = self.is_down(worker_id, now_ms), self._workers[worker_id].heartbeat
+        silent = self.is_down(worker_id, now_ms)
+        heartbeat = self._workers[worker_id].heartbeat
         child = self._children.get(f"worker {worker_id}")
         if child is not None and child.state != RUNNING:
             return DOWN, 0

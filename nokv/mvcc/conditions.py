@@ -35,7 +35,9 @@ def check_conditions(
     A range with more than VISITED_MAX records counts as not empty. The client then reads the range itself.
     `states`: the keys that the commit has read already. Most conditions concern keys that it writes.
     """
-    newest_ts, visited, known = NO_TS, 0, {state.key: state for state in states if state.lock is None}
+    newest_ts = NO_TS
+    visited = 0
+    known = {state.key: state for state in states if state.lock is None}
     for condition in conditions:
         if condition.end is None:
             found = _check_key(reader, condition, known.get(condition.key), start_ts, commit_ts)
@@ -59,7 +61,8 @@ def _check_key(reader: Reader, condition: Condition, state: KeyState | None, sta
     """`state`: that of the key, if it is known and has no lock."""
     key = condition.key
     if state is not None:
-        encoded, commit = state.encoded, state.newest
+        encoded = state.encoded
+        commit = state.newest
     else:
         raw = reader.get(_LOCK, encoded := encode_key(key))
         if raw is not None and blocks(lock := decode_lock(raw), key, end_of_step(commit_ts)):
@@ -73,18 +76,21 @@ def _check_range(
     reader: Reader, start: bytes, end: bytes, start_ts: Ts, commit_ts: Ts, visited: int
 ) -> tuple[_Outcome, int]:
     """`visited`: the records of earlier ranges. The result has the new number."""
-    newest_ts, (low, high) = NO_TS, encode_bounds(start, end)
+    newest_ts = NO_TS
+    (low, high) = encode_bounds(start, end)
     if has_no_records(reader, low, high):
         return newest_ts, visited
     for encoded, raw in reader.scan(_LOCK, low, high):
-        key, lock = decode_key(encoded), decode_lock(raw)
+        key = decode_key(encoded)
+        lock = decode_lock(raw)
         if blocks(lock, key, end_of_step(commit_ts)):
             return locked_error(key, lock), visited
         if (visited := visited + 1) > VISITED_MAX:
             return ReadConflict(start, start_ts), visited
     for encoded, commit, cost in versions_up(reader, low, high, Skips(None, LATEST, empty_since=LATEST)):
         version_ts, value, _ = value_at(reader, encoded, commit, commit_ts)
-        newest_ts, visited = max(newest_ts, version_ts), visited + cost
+        newest_ts = max(newest_ts, version_ts)
+        visited = visited + cost
         if value is not None or visited > VISITED_MAX:
             return ReadConflict(start, start_ts, version_ts), visited
     return newest_ts, visited

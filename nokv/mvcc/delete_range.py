@@ -119,7 +119,8 @@ def _collect(reader: Reader, request: DeleteRangeRequest, low: bytes, high: byte
 def _deletion_ts(reader: Reader, request: DeleteRangeRequest, encoded: bytes, newest: tuple[bytes, bytes]) -> Ts | None:
     """0 if the key must be deleted. If this request has deleted the key before, the commit_ts of the deletion. None if
     the key must not be deleted."""
-    newest_ts, start_ts = decode_ts(newest[0]), request.start_ts
+    newest_ts = decode_ts(newest[0])
+    start_ts = request.start_ts
     outcome = outcome_of(reader, encoded, start_ts) if newest_ts > start_ts else None
     if outcome:
         return outcome
@@ -148,7 +149,8 @@ def _first_lock(
             targets.keys = {key: ts for key, ts in targets.keys.items() if key < encoded}
             targets.resume = encoded
             return None
-        key, lock = decode_key(encoded), decode_lock(raw)
+        key = decode_key(encoded)
+        lock = decode_lock(raw)
         if targets.keys.get(encoded) == 0 or blocks(lock, key, request.start_ts):
             return locked_error(key, lock)
     return None

@@ -84,15 +84,19 @@ def footprint_of(request: kv.KvRequest) -> Footprint:
         case kv.OnePhaseRequest():
             return _one_phase(request)
         case kv.LookupRequest():
-            keys, page = request.keys, max(0, request.limit)
+            keys = request.keys
+            page = max(0, request.limit)
             bounds = (request.start, request.end) if page else None
             found = Footprint(request, keys, _snapshot(request.ts), bounds=bounds, size=len(keys), page=page)
             if request.pages:
-                found.spans, found.calls = [(one.start, one.end) for one in request.pages], len(request.pages)
+                found.spans = [(one.start, one.end) for one in request.pages]
+                found.calls = len(request.pages)
                 found.size = max(found.size, sum([one.limit for one in request.pages]))
             return found
         case kv.SequenceRequest():
-            keys, claim, spans = (request.receipt,), request.claim, request.spans
+            keys = (request.receipt,)
+            claim = request.claim
+            spans = request.spans
             size = len(request.appended) if claim is None else claim.limit * len(claim.marks)
             work = size if claim is None else size + claim.limit * (1 + len(claim.unless) + len(claim.unless_prefixed))
             work += len(request.names)
@@ -109,13 +113,15 @@ def footprint_of(request: kv.KvRequest) -> Footprint:
             keys = tuple(map(_key, request.mutations))
             return Footprint(request, keys, request.start_ts, request.min_commit_ts, size=len(keys), work=len(keys))
         case kv.CommitRequest() | kv.BatchRollbackRequest():
-            keys, commit_ts = request.keys, request.commit_ts if isinstance(request, kv.CommitRequest) else NO_TS
+            keys = request.keys
+            commit_ts = request.commit_ts if isinstance(request, kv.CommitRequest) else NO_TS
             return Footprint(request, keys, NO_TS, commit_ts, size=len(keys), work=len(keys) or RANGE_KEYS)
         case kv.ResolveLockRequest():
             keys = request.keys + tuple([key for decided in request.others for key in decided.keys])
             commit_ts = max([request.commit_ts, *[decided.commit_ts for decided in request.others]])
             bounds = None if request.keys else (request.start, b"")
-            calls, work = 1 + len(request.others), len(keys) or RANGE_KEYS
+            calls = 1 + len(request.others)
+            work = len(keys) or RANGE_KEYS
             return Footprint(request, keys, NO_TS, commit_ts, bounds, calls=calls, size=len(request.keys), work=work)
         case kv.RefreshRequest():
             return Footprint(request, (), _snapshot(request.ts), spans=request.reads, size=len(request.reads))
@@ -133,7 +139,8 @@ def footprint_of(request: kv.KvRequest) -> Footprint:
 
 
 def _one_phase(write: kv.OnePhaseRequest) -> Footprint:
-    keys, ops = tuple(map(_key, write.mutations)), map(_op, write.mutations)
+    keys = tuple(map(_key, write.mutations))
+    ops = map(_op, write.mutations)
     found = Footprint(write, keys, write.start_ts, write.min_commit_ts, has_snapshot=not write.blind, size=len(keys))
     if not isinstance(write, kv.ExtendedOnePhaseRequest):
         found.calls = found.work = len(keys)

@@ -47,7 +47,8 @@ def survey(reader: Reader, low: bytes, high: bytes, keys_max: int) -> tuple[dict
     end of the range that was read."""
     found: dict[bytes, Ts] = {}
     commits = reader.scan(_WRITE, low, high)
-    record, txn_key = next(commits, _END), _next_txn_key(reader, low, high)
+    record = next(commits, _END)
+    txn_key = _next_txn_key(reader, low, high)
     while record[0] or txn_key:
         key = record[0][:-TS_BYTES]
         if txn_key and (not key or txn_key < key):
@@ -60,7 +61,8 @@ def survey(reader: Reader, low: bytes, high: bytes, keys_max: int) -> tuple[dict
             oldest.insert(0, record)
             record = next(commits, _END)
         if len(oldest) == VERSIONS_READ_MAX:
-            due, keys_max = due_of(reader, key), keys_max - VERSIONS_READ_MAX
+            due = due_of(reader, key)
+            keys_max = keys_max - VERSIONS_READ_MAX
             commits = reader.scan(_WRITE, after_versions(key), high)
             record = next(commits, _END)
         else:
@@ -79,12 +81,18 @@ def dead_run(
 ) -> tuple[list[bytes], list[_Record]]:
     """The first keys of a range and their commit records, as long as `gc` removes all of these: the newest one is below
     the safe point, and is a deletion or the only record and a LOCK."""
-    keys, records, oldest = list[bytes](), list[_Record](), encode_ts(safe_point)
-    key, first, is_deleted = b"", 0, False
+    keys = list[bytes]()
+    records = list[_Record]()
+    oldest = encode_ts(safe_point)
+    key = b""
+    first = 0
+    is_deleted = False
     for number, record in enumerate(reader.scan(_WRITE, low, high)):
         stored, raw = record
         if stored[:-TS_BYTES] != key:
-            key, first, is_deleted = stored[:-TS_BYTES], number, is_deletion(raw)
+            key = stored[:-TS_BYTES]
+            first = number
+            is_deleted = is_deletion(raw)
             if len(keys) >= keys_max or stored[-TS_BYTES:] <= oldest or not (is_deleted or is_lock(raw)):
                 break  # newer timestamps sort first
             keys.append(key)
@@ -102,7 +110,8 @@ def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tup
     if len(commits) > records_max + 1:
         commits.pop()
         safe_point = decode_ts(commits[-1][0])
-    txn_records, stored = 0, reader.seek_key(_DEFAULT, key + encode_ts(safe_point))
+    txn_records = 0
+    stored = reader.seek_key(_DEFAULT, key + encode_ts(safe_point))
     while stored is not None and stored < end:
         txn_records += 1
         if txn_records > len(commits) + records_max:  # most of them are rollback records, so they are short
@@ -126,7 +135,8 @@ def obsolete_bytes(reader: Reader, low: bytes, high: bytes, safe_point: Ts, cost
             cost += 1
             if decode_ts(stored) >= safe_point:
                 continue
-            key, record = stored[:-TS_BYTES], decode_commit(raw)
+            key = stored[:-TS_BYTES]
+            record = decode_commit(raw)
             if key == replaced or not record.has_value_at(safe_point):
                 found += len(stored) + len(raw)
                 if record.has_txn_record:
@@ -159,7 +169,8 @@ def _due_of_commits(oldest: list[_Record]) -> Ts:
 
 def _with_rollbacks(reader: Reader, key: bytes, commits: list[_Record], due: Ts) -> Ts:
     """Lower `due` to the oldest rollback record. The long values of `commits` are not read if the key has none."""
-    low, end = key + encode_ts(Ts(due - 1)), after_versions(key)
+    low = key + encode_ts(Ts(due - 1))
+    end = after_versions(key)
     stored = reader.seek_key(_DEFAULT, low)
     while stored is not None and stored < end:
         if decode_ts(stored) not in [decode_commit(raw).start_ts for _stored, raw in commits]:

@@ -126,10 +126,12 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
     low, high = encode_bounds(max(request.start, region_start), region_end)
     limit = min(request.limit, limits.gc_visited_max)
     budget = _Budget(limits.gc_records_max, limits.gc_bytes_max)
-    visited, resume = 0, b""
+    visited = 0
+    resume = b""
     if limit >= RUN_KEYS_MIN:
         visited, low = _remove_dead_run(engine, low, high, request.safe_point, limit, budget)
-    commits, txn_records = _Commits(engine, low, high), _TxnRecords(engine, low, high)
+    commits = _Commits(engine, low, high)
+    txn_records = _TxnRecords(engine, low, high)
     found: list[_Garbage] = []
     while commits.key or txn_records.key:
         encoded = min(key for key in (commits.key, txn_records.key) if key)[:-TS_BYTES]
@@ -160,7 +162,8 @@ def _remove_dead_run(
     keys, records = dead_run(engine, low, high, safe_point, keys_max, budget.records - 1)
     if len(keys) < RUN_KEYS_MIN:
         return 0, low
-    owned, end = txn_keys(records), after_versions(keys[-1])
+    owned = txn_keys(records)
+    end = after_versions(keys[-1])
     txn_records = engine.first_keys(ColumnFamily.DEFAULT, low, end, len(owned) + 1)
     if not owned.issuperset(txn_records):
         end = min(set(txn_records) - owned)[:-TS_BYTES]
@@ -193,7 +196,8 @@ def _garbage_of(
     while commits.key[:-TS_BYTES] == encoded:
         if budget.ends(garbage):
             return garbage, False
-        stored, raw = commits.key, commits.raw
+        stored = commits.key
+        raw = commits.raw
         budget.bytes -= len(raw)
         record = decode_commit(raw)
         if record.has_txn_record:

@@ -110,9 +110,11 @@ def committed_keys(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_t
     commit is not below `commit_ts`, or if a key has a lock or a record of the transaction."""
     started = encode_ts(start_ts)
     newer: dict[bytes, bool] = {}
-    seek_key, get = reader.seek_key, reader.get
+    seek_key = reader.seek_key
+    get = reader.get
     for key in keys:
-        newest, own = seek_key(_WRITE, key), key + started
+        newest = seek_key(_WRITE, key)
+        own = key + started
         # Newer timestamps sort first. So the newest commit is above start_ts if its key sorts before (key, start_ts).
         if newest is not None and newest.startswith(key):
             is_newer = newer[key] = newest < own

@@ -60,7 +60,9 @@ def lookup(
 
     REQUIRES: validate(request, limits) found nothing; the range lies in the region.
     """
-    ts, keys, page = request.ts, request.keys, ScanReply(())
+    ts = request.ts
+    keys = request.keys
+    page = ScanReply(())
     if request.stable and request.stable not in keys:
         keys += (request.stable,)
     if request.limit:
@@ -86,7 +88,9 @@ def lookup(
         keys += tuple(request.follow.keys_of([pair for one in pages for pair in one.pairs]))
     values: dict[bytes, bytes | None] = {}
     expiries: dict[bytes, int] = {}
-    size_bytes, changed_ts, leased_until = 0, NO_TS, NO_TS
+    size_bytes = 0
+    changed_ts = NO_TS
+    leased_until = NO_TS
     ranges = [(region_start, region_end)]
     for key in keys:
         if size_bytes >= limits.scan_bytes_max:
@@ -141,7 +145,8 @@ def _further_pages(
     reader: Reader, request: LookupRequest, region_end: bytes, limits: Limits, index: RangeIndex | None
 ) -> tuple[ScanReply, ...]:
     """The pages of concurrent calls. They share the limits of one page, and a lock delays only its own call."""
-    pages, count = [], len(request.pages)
+    pages = []
+    count = len(request.pages)
     for page in request.pages:
         scanned = scan(
             reader,

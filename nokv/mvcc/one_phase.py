@@ -97,13 +97,15 @@ def one_phase(
     """
     assert commit_ts > request.start_ts
     write = request if isinstance(request, ConditionalWriteRequest) else ConditionalWriteRequest(*astuple(request))
-    start_ts, commit_ts = write.start_ts, max(commit_ts, write.min_commit_ts)
+    start_ts = write.start_ts
+    commit_ts = max(commit_ts, write.min_commit_ts)
     if are_short_puts(write) and start_ts >= safe_point and commit_short_puts(engine, write, commit_ts, limits):
         return OnePhaseReply(commit_ts)
     if write is request and (write.reads or write.conditions):
         ts_limit = end_of_step(commit_ts)  # the leader protects the reads of a stamped write only for its own step
     states = [read_key_state(engine, mutation.key, start_ts) for mutation in write.mutations]
-    effective_ts, locked = commit_ts, None
+    effective_ts = commit_ts
+    locked = None
     for state in states:
         if state.outcome:
             return _repeated(write, states, state, safe_point)
@@ -238,7 +240,8 @@ def write_commit(
     if kind is _PUT:
         assert value is not None
         if len(value) > SHORT_VALUE_BYTES_MAX:
-            long_value, value = value, None
+            long_value = value
+            value = None
         record = encode_put(start_ts, value, raised=raised, expire_ms=expire_ms)
     else:
         last_change = state.last_change if kind is _LOCK else NO_TS
@@ -267,7 +270,8 @@ def commit_short_puts(engine: Engine, request: ConditionalWriteRequest, commit_t
 
     REQUIRES: are_short_puts(request), and the keys are distinct.
     """
-    mutations, start_ts = request.mutations, request.start_ts
+    mutations = request.mutations
+    start_ts = request.start_ts
     keys = [encode_key(mutation.key) for mutation in mutations]
     newer = committed_keys(engine, keys, start_ts, commit_ts if request.blind else start_ts)
     if newer is None:
@@ -280,7 +284,8 @@ def commit_short_puts(engine: Engine, request: ConditionalWriteRequest, commit_t
         request = replace(request, conditions=tuple(left))
     if _check_dependencies(engine, request, (), commit_ts, commit_ts, limits) != commit_ts:
         return False
-    put, committed = engine.put, encode_ts(commit_ts)
+    put = engine.put
+    committed = encode_ts(commit_ts)
     for key, mutation in zip(keys, mutations, strict=True):
         raised = newer.get(key, False)
         put(_WRITE, key + committed, encode_put(start_ts, mutation.value, raised=raised))

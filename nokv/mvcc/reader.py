@@ -30,7 +30,8 @@ _WRITE: Final = ColumnFamily.WRITE
 
 def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
     """The value of `key` at `ts`. LATEST means the newest committed value."""
-    encoded, passed_ts = encode_key(key), NO_TS
+    encoded = encode_key(key)
+    passed_ts = NO_TS
     raw_lock = reader.get(_LOCK, encoded)
     if raw_lock is not None:
         lock = decode_lock(raw_lock)

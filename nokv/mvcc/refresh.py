@@ -91,17 +91,20 @@ class _Check:
         locked: KeyIsLocked | None = None
         for count, (encoded, raw) in enumerate(self._reader.scan(_LOCK, low, high)):
             if count >= self._visited_max:
-                high, resume = encoded, decode_key(encoded)
+                high = encoded
+                resume = decode_key(encoded)
                 break
             self.visited += 1
             if (locked := self._lock(encoded, raw)) is not None:
                 break
-        skips, is_first = Skips(index, self._versions_ts, empty_since=self._start_ts), True
+        skips = Skips(index, self._versions_ts, empty_since=self._start_ts)
+        is_first = True
         for encoded, commit, cost in versions_up(self._reader, low, high, skips):
             if not is_first and self.visited + skips.explored >= self._visited_max:
                 resume = decode_key(encoded)
                 break
-            self.visited, is_first = self.visited + cost, False
+            self.visited = self.visited + cost
+            is_first = False
             if commit is not None and (changed := self._change(encoded, commit)) is not None:
                 return changed
         self.visited += skips.explored
@@ -122,5 +125,6 @@ class _Check:
         return None
 
     def _lock(self, encoded: bytes, raw: bytes) -> KeyIsLocked | None:
-        key, lock = decode_key(encoded), decode_lock(raw)
+        key = decode_key(encoded)
+        lock = decode_lock(raw)
         return locked_error(key, lock) if lock.start_ts != self._start_ts and blocks(lock, key, self._ts) else None

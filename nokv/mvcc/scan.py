@@ -137,7 +137,8 @@ class Locks:
 
     def step(self) -> KeyIsLocked | None:
         """Move to the next lock, or return the refusal if the current one blocks the scan."""
-        key, lock = decode_key(self.encoded), decode_lock(self.raw)
+        key = decode_key(self.encoded)
+        lock = decode_lock(self.raw)
         if blocks(lock, key, self._ts):
             return locked_error(key, lock)
         self.skip()
@@ -195,14 +196,18 @@ def versions_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterat
     """
     read_at = encode_ts(skips.ts)
     while not high or low < high:
-        current, decided, cost = b"", True, 0
+        current = b""
+        decided = True
+        cost = 0
         for commit in reader.scan(_WRITE, low, high):
             stored, raw = commit
             encoded = stored[:-TS_BYTES]
             if encoded != current:
                 if not decided:
                     yield current, None, cost
-                current, decided, cost = encoded, False, 0
+                current = encoded
+                decided = False
+                cost = 0
             cost += 1
             if not decided and stored >= encoded + read_at:  # newer timestamps sort first
                 decided = True
@@ -224,7 +229,8 @@ def versions_up(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterat
 
 def _versions_down(reader: Reader, low: bytes, high: bytes, skips: Skips) -> Iterator[Found]:
     """Like `versions_up`, but in descending order. One seek finds a key, and another seek finds its version."""
-    bound, ts = high, skips.ts
+    bound = high
+    ts = skips.ts
     while True:
         below = reader.seek_back(_WRITE, bound)
         if below is None or below[0] < low:

@@ -55,7 +55,8 @@ def free_names(
     reader: Reader, request: SequenceRequest, after: bytes, ts: Ts, region_end: bytes, index: RangeIndex | None = None
 ) -> tuple[bytes, ...]:
     """The names of the first items above the name `after` that are due and free at `ts`, up to the claim's limit."""
-    prefix, claim = request.prefix, request.claim
+    prefix = request.prefix
+    claim = request.claim
     assert claim is not None
     if claim.listed_ts:
         offered = (name for name in request.names if name > after and _is_free(reader, claim, name, ts, region_end))
@@ -63,7 +64,8 @@ def free_names(
     end = prefix + name_at(Ts(end_of_step(ts) + 1))
     start, end = prefix + after + b"\0", min(end, region_end or end)
     names: list[bytes] = []
-    searched, size = 0, claim.limit + 3
+    searched = 0
+    size = claim.limit + 3
     while start < end and searched < SEARCHED_ITEMS_MAX:
         page = unlocked_items(reader, start, end, ts, size, index)
         for key, _value in page.pairs:
@@ -73,7 +75,9 @@ def free_names(
                     return tuple(names)
         if not page.more or page.resume >= end:
             break
-        start, searched, size = page.resume, searched + size, 2 * size if size < _PAGE else size
+        start = page.resume
+        searched = searched + size
+        size = 2 * size if size < _PAGE else size
     return tuple(names)
 
 
@@ -113,7 +117,8 @@ def write_sequence(
     """
     if (receipt := seek_commit(engine, encode_key(request.receipt), LATEST)) is not None:
         return SequenceReply(decode_ts(receipt[0]), None)
-    claim, ts_limit = request.claim, end_of_step(commit_ts)
+    claim = request.claim
+    ts_limit = end_of_step(commit_ts)
     mutations = {request.receipt: Mutation(MutationOp.LOCK, request.receipt)}
     for suffix, value in request.appended:
         key = request.prefix + name_at(commit_ts) + suffix
@@ -146,7 +151,8 @@ def _claimable(
     if claim.listed_ts:
         free = (name for name in request.names if _is_free(reader, claim, name, ts, region_end))
         return [(name, b"", claim.marks_of(name)) for name in free]
-    size_bytes, found = 0, []
+    size_bytes = 0
+    found = []
     for name in request.names:
         commit = seek_commit(reader, encoded := encode_key(request.prefix + name), LATEST)
         if commit is None or decode_ts(commit[0]) > ts or reader.get(ColumnFamily.LOCK, encoded) is not None:
@@ -169,10 +175,13 @@ def _is_free(reader: Reader, claim: Claim, name: bytes, ts: Ts, region_end: byte
         found = get(reader, prefix + name, ts) if len(prefix + name) <= KEY_BYTES_MAX else None
         if found is None or isinstance(found, KeyIsLocked) or found.value is not None:
             return False
-    for mark in claim.marks if claim.listed_ts else ():
-        commit = seek_commit(reader, encoded := encode_key(mark.prefix + name + mark.suffix), LATEST)
-        if (commit and decode_ts(commit[0]) > claim.listed_ts) or reader.get(ColumnFamily.LOCK, encoded) is not None:
-            return False
+    if claim.listed_ts:
+        for mark in claim.marks:
+            commit = seek_commit(reader, encoded := encode_key(mark.prefix + name + mark.suffix), LATEST)
+            if (commit and decode_ts(commit[0]) > claim.listed_ts) or reader.get(
+                ColumnFamily.LOCK, encoded
+            ) is not None:
+                return False
     return all(is_empty(reader, prefix + name, prefix_end(prefix + name), ts) for prefix in claim.unless_prefixed)
 
 

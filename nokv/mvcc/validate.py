@@ -221,7 +221,8 @@ def _secondaries(request: DecidingRequest) -> Refusal | None:
 
 
 def _conditions(request: ConditionalWriteRequest, limits: Limits) -> Refusal | None:
-    size_bytes, spans = 0, []
+    size_bytes = 0
+    spans = []
     for at, condition in enumerate(request.conditions):
         spans.append((condition.key, condition.end))
         if condition.value is not None:
@@ -235,8 +236,10 @@ def _conditions(request: ConditionalWriteRequest, limits: Limits) -> Refusal | N
 
 def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
     """Check the mutations for a name of the shortest length. A claim leaves out the items whose marks are too long."""
-    claim, name = request.claim, name_at(request.start_ts)[:NAME_DIGITS]
-    names, is_listed = request.names, claim is not None and claim.listed_ts != 0
+    claim = request.claim
+    name = name_at(request.start_ts)[:NAME_DIGITS]
+    names = request.names
+    is_listed = claim is not None and claim.listed_ts != 0
     if bool(names) != is_listed or (claim is None) == (not request.appended):
         return InvalidArgument("claim", "the request must have appended items, a claim, or a listed claim with names")
     if len(names) > LISTED_ITEMS_MAX or not all(map(lt, (b"", *names), names)):
@@ -326,9 +329,11 @@ def _mutations(mutations: Sequence[Mutation], limits: Limits, *, updates: bool =
         return LimitExceeded("txn_keys_max", limits.txn_keys_max, len(mutations))
     seen: set[bytes] = set()
     total_bytes = 0
-    key_bytes_max, value_bytes_max = limits.key_bytes_max, limits.value_bytes_max
+    key_bytes_max = limits.key_bytes_max
+    value_bytes_max = limits.value_bytes_max
     for at, mutation in enumerate(mutations):
-        key, value_bytes = mutation.key, len(mutation.value)
+        key = mutation.key
+        value_bytes = len(mutation.value)
         is_update = mutation.op is _UPDATE
         if is_update and not updates:
             return InvalidArgument(f"mutations[{at}].op", "this kind of request cannot contain an update")
@@ -465,7 +470,8 @@ def _mutation_ttl(field: str, mutation: Mutation, limits: Limits) -> Refusal | N
     if mutation.op not in GIVING_VALUES:
         return InvalidArgument(field, f"{mutation.op.name} writes no value that could expire")
     if isinstance(mutation.ttl_ms, Until):
-        expire_ms, most = mutation.ttl_ms.expire_ms, physical_ms(LATEST) - 1
+        expire_ms = mutation.ttl_ms.expire_ms
+        most = physical_ms(LATEST) - 1
         return None if 0 < expire_ms <= most else InvalidArgument(field, f"expiry {expire_ms} is outside 1 to {most}")
     return _value_ttl(field, mutation.ttl_ms, limits)
 

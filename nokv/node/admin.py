@@ -157,7 +157,8 @@ class _Connection:
         return kind(f"no answer from {self.host_port} within {timeout_ms} ms")
 
     def _note(self, event: int, value: int) -> None:
-        before, self._last_event = self._last_event, event
+        before = self._last_event
+        self._last_event = event
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self._fault = ConnectionFault.KEY_REFUSED
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
@@ -199,7 +200,8 @@ class AdminClient:
         with ExitStack() as opened:
             for key, request in requests.items():
                 one = pending[key] = self._connect(request.address, opened)
-                kind, region_id = request.kind, request.region_id
+                kind = request.kind
+                region_id = request.region_id
                 one.send(frame.encode(kind, one.request_id, region_id, request.body, deadline_ms=timeout_ms))
                 poller.register(one.socket, zmq.POLLIN)
                 poller.register(one.monitor, zmq.POLLIN)

@@ -147,7 +147,8 @@ def doubts_of(layers: Sequence[Layer]) -> list[str]:
     ]
     last_layer_of = {path: layer for layer in layers for path in layer.values}
     for path, layer in last_layer_of.items():
-        raw, origin = layer.values[path], layer.origins[path]
+        raw = layer.values[path]
+        origin = layer.origins[path]
         if text := doubt(path, raw):
             found.append(f"{text} ({origin})")
         if path in _CREATED_PATHS and re.match(r"~|\$|\w+://", str(raw)):
@@ -332,7 +333,8 @@ def flag_layer(flags: Mapping[str, object], sets: Iterable[str]) -> Layer:
             raise ConfigError("", f"--set {text!r} has no '=': write section.key=value")
         if values.get(path, value) not in (value, value == "true"):  # a flag without a value is True
             replaced.append((path, values[path]))
-        values[path], origins[path] = value, "--set"
+        values[path] = value
+        origins[path] = "--set"
     return Layer(values, origins, replaced=tuple(replaced))
 
 
@@ -372,7 +374,8 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
     Raises:
         ConfigError: a setting is unknown or has a value of the wrong type.
     """
-    paths, defaults = schema(), flatten(NodeConfig())
+    paths = schema()
+    defaults = flatten(NodeConfig())
     values: dict[str, Any] = dict(defaults)
     is_chosen = dict.fromkeys(paths, False)
     origins = dict.fromkeys(paths, DEFAULT_ORIGIN)
@@ -383,15 +386,19 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
                 raise ConfigError(path, f"unknown setting ({origin}){hint(path)}")
             if layer.is_file and path.startswith("labels.") and raw == "":
                 continue  # the output of `config default` must not remove the labels of the topology file
-            values[path], origins[path] = convert(path, raw, paths[path], origin), origin
+            values[path] = convert(path, raw, paths[path], origin)
+            origins[path] = origin
             is_chosen[path] = not layer.is_file or values[path] != defaults[path]
     if not is_chosen["limits.txn_bytes_max"]:
         refuse_large_values(values["limits.value_bytes_max"])
     for path, value in defaults_of_switches(values, {path for layer in layers for path in layer.values}).items():
-        values[path], defaults[path], origins[path] = value, value, DEPENDENT_ORIGIN
+        values[path] = value
+        defaults[path] = value
+        origins[path] = DEPENDENT_ORIGIN
     for path, rule in RULES.items():
         if not is_chosen[path] and (value := rule(values, defaults[path])) != defaults[path]:
-            values[path], origins[path] = value, DEPENDENT_ORIGIN
+            values[path] = value
+            origins[path] = DEPENDENT_ORIGIN
     if is_chosen["schedule.split_bytes"] and not is_chosen[path := "schedule.structure_bytes"]:
         values[path], origins[path] = values["schedule.split_bytes"], DEPENDENT_ORIGIN  # also if that is the default
     return config_from(values), origins

@@ -258,7 +258,8 @@ class _Node:
         """Join a cluster if this is the first start of a store with `node.join`; see joining.py."""
         if not self._has_to_join(data):
             return
-        origins, config = self._settings.origins, self._config
+        origins = self._settings.origins
+        config = self._config
         own_id = StoreId(0 if origins["node.store_id"] == DEFAULT_ORIGIN else config.node.store_id)
         record = joining.join(
             config,
@@ -368,7 +369,8 @@ class _Node:
         )
 
     def _hanging_routers(self) -> HangingRouters | None:
-        config, routers = self._config, router_count(self._config)
+        config = self._config
+        routers = router_count(self._config)
         return HangingRouters(config.node.run_dir, routers, config.router.stats_ms) if routers > 1 else None
 
     def _service_manager(self) -> ServiceManager:
@@ -420,7 +422,8 @@ class _Node:
 
     def _on_reload(self) -> None:
         try:
-            loaded, chosen = self._load(), runtime_settings.read(self._run_dir)
+            loaded = self._load()
+            chosen = runtime_settings.read(self._run_dir)
             changes = {path: value for path, value in flatten(loaded.config).items() if path in CHANGEABLE}
             config = with_changes(with_changes(self._config, changes), chosen)
             check(config)
@@ -439,7 +442,8 @@ class _Node:
         except OSError as error:
             self._log("error", f"settings not changed: {self._effective}: {error.strerror}")
             return
-        before, self._config = flatten(self._config), config
+        before = flatten(self._config)
+        self._config = config
         for path, value in flatten(config).items():
             if value != before[path]:
                 self._log("info", f"{path} is {value}, was {before[path]}")

@@ -309,7 +309,8 @@ def split(message: bytes) -> Iterator[Frame]:
     Raises:
         FrameError: the message has an invalid frame. The frames before the invalid one have already been yielded.
     """
-    at, size = 0, len(message)
+    at = 0
+    size = len(message)
     unpack = HEADER.unpack_from
     while at < size:
         if size - at < HEADER_BYTES:

@@ -131,7 +131,8 @@ class Follow(Struct, array_like=True, frozen=True, gc=False):
 
     def keys_of(self, pairs: Iterable[tuple[bytes, bytes | None]]) -> list[bytes]:
         """The keys that these pairs name."""
-        prefix, skip = self.prefix, self.skip
+        prefix = self.prefix
+        skip = self.skip
         return [prefix + (value or b"")[skip:] for _, value in pairs]
 
 
@@ -746,7 +747,8 @@ class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
         if self.claim is None:
             return [(self.receipt, None), (self.prefix, prefix_end(self.prefix))]
         if self.claim.listed_ts:
-            prefixes, names = self.claim.prefixes if self.names else (), self.names
+            prefixes = self.claim.prefixes if self.names else ()
+            names = self.names
             return [(self.receipt, None), *[(one + names[0], prefix_end(one + names[-1])) for one in prefixes]]
         others = [(prefix, prefix_end(prefix)) for prefix in self.claim.prefixes if prefix != self.prefix]
         items_end = None if self.claim.line is None else prefix_end(self.prefix)

@@ -48,8 +48,10 @@ def _is_in_group(u: int) -> bool:
     low, high = (1, 0), (u, 1)
     for bit in f"{_GROUP_ORDER:b}":
         (x2, z2), (x3, z3) = (high, low) if bit == "1" else (low, high)
-        aa, bb = (x2 + z2) ** 2, (x2 - z2) ** 2
-        da, cb = (x3 - z3) * (x2 + z2), (x3 + z3) * (x2 - z2)
+        aa = (x2 + z2) ** 2
+        bb = (x2 - z2) ** 2
+        da = (x3 - z3) * (x2 + z2)
+        cb = (x3 + z3) * (x2 - z2)
         added = (da + cb) ** 2 % _PRIME, u * (da - cb) ** 2 % _PRIME
         doubled = aa * bb % _PRIME, (aa - bb) * (aa + _A24 * (aa - bb)) % _PRIME
         low, high = (added, doubled) if bit == "1" else (doubled, added)

@@ -21,7 +21,8 @@ def column_end(data: bytes, at: int = 0) -> int:
         if (scalar := _SCALAR.match(data, at)) is not None:
             at = scalar.end()
         elif (tag := data[at : at + 1]) == _TUPLE or (depth and tag == _TUPLE_END):
-            at, depth = at + 1, depth + (1 if tag == _TUPLE else -1)
+            at = at + 1
+            depth = depth + (1 if tag == _TUPLE else -1)
         else:
             return 0
         if not depth:

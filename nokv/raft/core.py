@@ -92,7 +92,9 @@ class Raft:
             assert log.committed <= hard_state.commit <= log.last_index(), (
                 "the storage's commit index does not fit its log"
             )
-            self.term, self.vote, log.committed = hard_state.term, hard_state.vote, hard_state.commit
+            self.term = hard_state.term
+            self.vote = hard_state.vote
+            log.committed = hard_state.commit
         if self.config.applied > 0:
             log.applied_to(self.config.applied, 0)
         election.become_follower(self, self.term, NO_PEER)

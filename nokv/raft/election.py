@@ -100,7 +100,8 @@ def _reset(raft: "Raft", term: Term) -> None:
     raft.lead = NO_PEER
     raft.election_elapsed = 0
     raft.election_timeout = raft.config.election_tick + raft.rng.randrange(raft.config.election_tick)
-    last, tracker = raft.log.last_index(), raft.tracker
+    last = raft.log.last_index()
+    tracker = raft.tracker
     for peer, progress in tracker.progress.items():
         tracker.progress[peer] = tracker.new_progress(
             match=last if peer == raft.id else 0, next_index=last + 1, is_learner=progress.is_learner, active=False
@@ -147,10 +148,14 @@ def _campaign(raft: "Raft", reason: Campaign) -> None:
     assert membership.is_promotable(raft)
     if reason is Campaign.PRE_ELECTION:
         become_pre_candidate(raft)
-        kind, answer, term = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESP, Term(raft.term + 1)
+        kind = MessageType.PRE_VOTE
+        answer = MessageType.PRE_VOTE_RESP
+        term = Term(raft.term + 1)
     else:
         become_candidate(raft)
-        kind, answer, term = MessageType.VOTE, MessageType.VOTE_RESP, raft.term
+        kind = MessageType.VOTE
+        answer = MessageType.VOTE_RESP
+        term = raft.term
     last_term, last = raft.log.last_id()
     context = TRANSFER_CONTEXT if reason is Campaign.TRANSFER else b""
     for peer in raft.tracker.voter_ids:
@@ -207,7 +212,8 @@ def on_vote_request(raft: "Raft", message: Message) -> None:
 
 def on_vote_response(raft: "Raft", message: Message) -> None:
     """Count a vote or a pre-vote."""
-    state, sink = raft.state, raft.sink
+    state = raft.state
+    sink = raft.sink
     assert isinstance(state, PreCandidate | Candidate)
     name = TYPE_NAMES[message.type]
     if sink is not None:
@@ -286,7 +292,9 @@ def on_forget_leader(raft: "Raft", _message: Message) -> None:
 
 def on_transfer_request(raft: "Raft", message: Message) -> None:
     """Transfer the leadership to the sender of the message."""
-    leader, target, sink = raft.leading, message.sender, raft.sink
+    leader = raft.leading
+    target = message.sender
+    sink = raft.sink
     progress = raft.tracker.progress.get(target)
     if progress is None or progress.is_learner:
         if sink is not None and progress is not None:

@@ -54,7 +54,8 @@ class Unstable:
     def take(self) -> tuple[list[Entry], Snapshot | None]:
         """Hand out the entries and the snapshot that were not handed out yet."""
         new = self.entries[self.in_progress - self.offset :], None if self.snapshot_in_progress else self.snapshot
-        self.in_progress, self.snapshot_in_progress = self.offset + len(self.entries), self.snapshot is not None
+        self.in_progress = self.offset + len(self.entries)
+        self.snapshot_in_progress = self.snapshot is not None
         return new
 
     def stable_to(self, term: Term, index: LogIndex) -> None:
@@ -98,7 +99,8 @@ class Unstable:
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Add contiguous entries, which replace all entries from the index of the first one on."""
-        first, sink = entries[0].index, self._sink
+        first = entries[0].index
+        sink = self._sink
         end = self.offset + len(self.entries)
         assert first <= end, "a gap in the log"
         if first == end:

@@ -55,7 +55,8 @@ def has_unapplied_change(raft: "Raft") -> bool:
 
 def admit(raft: "Raft", entry: Entry, position: int) -> "replication.Payload":
     """Return the entry that the leader appends for a proposed change. An invalid change becomes an empty entry."""
-    leader, change = raft.leading, decode_conf_change(entry.type, entry.data)
+    leader = raft.leading
+    change = decode_conf_change(entry.type, entry.data)
     problem = _problem(raft, leader.pending_conf_index, change.as_v2())
     if problem and not raft.config.disable_conf_change_validation:
         if raft.sink is not None:
@@ -70,7 +71,8 @@ def admit(raft: "Raft", entry: Entry, position: int) -> "replication.Payload":
 
 def _problem(raft: "Raft", pending_index: int, change: ConfChangeV2) -> str:
     """The reason why a change may not be proposed now, or "" if it may."""
-    joint, leaves = raft.tracker.config.joint, not change.changes
+    joint = raft.tracker.config.joint
+    leaves = not change.changes
     if pending_index > raft.log.applied:
         return f"possible unapplied conf change at index {pending_index} (applied to {raft.log.applied})"
     if joint and not leaves:

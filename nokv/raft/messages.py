@@ -74,7 +74,9 @@ def check_storage_response(raft: "Raft", message: Message) -> None:
     kind = message.type
     if kind is not _STORAGE_APPEND_RESP and kind is not _STORAGE_APPLY_RESP:
         raise StepLocalMessage
-    entries, snapshot, log = message.entries, message.snapshot, raft.log
+    entries = message.entries
+    snapshot = message.snapshot
+    log = raft.log
     if message.term > raft.term:
         raise StepMalformed(f"the storage response has term {message.term}, above the current term {raft.term}")
     if entries and entries[-1].index > log.applying:
@@ -89,7 +91,9 @@ def check(raft: "Raft", message: Message) -> None:
     Raises:
         StepError: the message is invalid.
     """
-    kind, sender, term = message.type, message.sender, message.term
+    kind = message.type
+    sender = message.sender
+    term = message.term
     if kind in LOCAL_TYPES:
         raise StepLocalMessage
     if kind in RESPONSE_TYPES and sender not in raft.tracker.progress:

@@ -181,8 +181,10 @@ class RawNode:
         if raft.role is Role.LEADER:
             raft.leading.heartbeat_elapsed = raft.config.heartbeat_tick if heartbeat_now else 0
             raft.election_elapsed = 0
-            for peer, progress in raft.tracker.progress.items() if heartbeat_now else ():
-                progress.recent_active, progress.was_active = peer == raft.id, peer not in silent_peers
+            if heartbeat_now:
+                for peer, progress in raft.tracker.progress.items():
+                    progress.recent_active = peer == raft.id
+                    progress.was_active = peer not in silent_peers
         else:
             raft.election_elapsed = silent_ticks
 
@@ -200,7 +202,8 @@ class RawNode:
         """Whether `ready` returns any work."""
         raft = self._raft
         log = raft.log
-        unstable, last = log.unstable, self._last_hard_state
+        unstable = log.unstable
+        last = self._last_hard_state
         return bool(
             raft.outbox
             or raft.promises
@@ -218,8 +221,12 @@ class RawNode:
     def ready(self) -> Ready:
         """Return the work for the owner. Each call returns only new work. Without async_storage_writes, advance() must
         follow."""
-        raft, known, last = self._raft, self._last_soft_state, self._last_hard_state
-        log, soft_state, promises = raft.log, None, raft.promises
+        raft = self._raft
+        known = self._last_soft_state
+        last = self._last_hard_state
+        log = raft.log
+        soft_state = None
+        promises = raft.promises
         if raft.lead != known.lead or raft.role is not known.role:
             soft_state = self._last_soft_state = SoftState(raft.lead, raft.role)
         hard_state = self._new_hard_state()
@@ -228,7 +235,9 @@ class RawNode:
         committed = log.take_committed(self._allow_unstable) if log.applying < log.committed else []
         must_sync = bool(entries) or raft.term != last.term or raft.vote != last.vote
         ready = Ready(soft_state, hard_state, raft.read_states, entries, pending, committed, raft.outbox, must_sync)
-        raft.read_states, raft.outbox, raft.promises = [], [], []
+        raft.read_states = []
+        raft.outbox = []
+        raft.promises = []
         if self._async:
             self._add_storage_messages(ready, promises)
             return ready
@@ -245,7 +254,8 @@ class RawNode:
         """Return the work for the owner, but keep it for the next call."""
         raft = self._raft
         own = self._last_soft_state, self._last_hard_state, self._on_advance
-        queues, handed_out = ([*raft.read_states], [*raft.outbox], [*raft.promises]), raft.log.handed_out()
+        queues = ([*raft.read_states], [*raft.outbox], [*raft.promises])
+        handed_out = raft.log.handed_out()
         self._on_advance = []
         try:
             return self.ready()
@@ -257,12 +267,14 @@ class RawNode:
     def advance(self) -> None:
         """Record that all work of the last Ready is done. Only used without async_storage_writes."""
         assert not self._async, "with async_storage_writes, the local threads' responses say what was done"
-        done, self._on_advance = self._on_advance, []
+        done = self._on_advance
+        self._on_advance = []
         for message in done:
             self._raft.step(message)
 
     def _new_hard_state(self) -> HardState | None:
-        raft, last = self._raft, self._last_hard_state
+        raft = self._raft
+        last = self._last_hard_state
         if raft.term == last.term and raft.vote == last.vote and raft.log.committed == last.commit:
             return None
         return HardState(raft.term, raft.vote, raft.log.committed)
@@ -270,7 +282,8 @@ class RawNode:
     # ---- storage ---------------------------------------------------------------------------------------------------
 
     def _add_storage_messages(self, ready: Ready, promises: list[Message]) -> None:
-        raft, hard_state = self._raft, ready.hard_state or _EMPTY_HARD_STATE
+        raft = self._raft
+        hard_state = ready.hard_state or _EMPTY_HARD_STATE
         if ready.entries or ready.hard_state is not None or ready.snapshot is not None or promises:
             # The promises come before the storage's own response. So a leader counts its own copy while the terms of
             # these entries are still in the unstable log.
@@ -382,7 +395,9 @@ class RawNode:
         raft = self._raft
         if raft.role is not Role.LEADER:
             return False
-        leader, log, tracker = raft.leading, raft.log, raft.tracker
+        leader = raft.leading
+        log = raft.log
+        tracker = raft.tracker
         last_term, last = log.last_id()
         return (
             log.applied == log.committed == last

@@ -35,7 +35,8 @@ def release_early(raft: "Raft") -> None:
     current term."""
     leader = raft.leading
     if leader.early_reads and _has_committed_in_term(raft):
-        early, leader.early_reads = leader.early_reads, []
+        early = leader.early_reads
+        leader.early_reads = []
         for message in early:
             _start(raft, message)
 
@@ -57,7 +58,8 @@ def _start(raft: "Raft", message: Message) -> None:
     if raft.config.read_only is ReadOnly.LEASE_BASED or raft.tracker.is_only_voter(raft.id):
         _answer(raft, message, raft.log.committed)
         return
-    reads, context = raft.leading.reads, message.entries[0].data
+    reads = raft.leading.reads
+    context = message.entries[0].data
     reads.add(context, message, raft.log.committed)
     reads.ack(context, raft.id)
     replication.broadcast_heartbeat(raft, context)

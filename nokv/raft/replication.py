@@ -61,7 +61,8 @@ def on_proposal(raft: "Raft", message: Message) -> None:
 
 def append(raft: "Raft", payloads: Sequence[Payload]) -> bool:
     """Append entries in this term. Returns False if too many bytes are uncommitted."""
-    term, last = raft.term, raft.log.last_index()
+    term = raft.term
+    last = raft.log.last_index()
     entries = [Entry(term, LogIndex(last + place), kind, data) for place, (kind, data) in enumerate(payloads, 1)]
     if not _reserve_uncommitted(raft, payload_bytes(entries)):
         return False
@@ -72,7 +73,8 @@ def append(raft: "Raft", payloads: Sequence[Payload]) -> bool:
 
 
 def _reserve_uncommitted(raft: "Raft", size_bytes: int) -> bool:
-    leader, limit = raft.leading, raft.config.max_uncommitted_entries_size
+    leader = raft.leading
+    limit = raft.config.max_uncommitted_entries_size
     # If there are no uncommitted entries, one proposal of any size is accepted. Empty entries are always accepted: the
     # owner's limit must not stop a leader from starting its term or from leaving a joint configuration.
     if limit and leader.uncommitted_bytes > 0 and size_bytes > 0 and leader.uncommitted_bytes + size_bytes > limit:
@@ -107,7 +109,8 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
     """Send the next entries, or a snapshot if they are compacted. Returns whether anything was sent."""
     if progress.paused:
         return False
-    log, previous = raft.log, progress.next - 1
+    log = raft.log
+    previous = progress.next - 1
     has_all = previous == log.last_index()
     if has_all and not if_empty:
         return False
@@ -141,7 +144,8 @@ def send_append(raft: "Raft", peer: PeerId, progress: Progress, *, if_empty: boo
 
 def tick(raft: "Raft") -> None:
     """Handle one tick of a leader."""
-    leader, config = raft.leading, raft.config
+    leader = raft.leading
+    config = raft.config
     leader.heartbeat_elapsed += 1
     raft.election_elapsed += 1
     if raft.election_elapsed >= config.election_tick:
@@ -173,7 +177,8 @@ def check_quorum(raft: "Raft") -> None:
 
 def broadcast_heartbeat(raft: "Raft", context: bytes) -> None:
     """Send heartbeats. The responses to heartbeats confirm the read with this context and all earlier reads."""
-    committed, own = raft.log.committed, raft.id
+    committed = raft.log.committed
+    own = raft.id
     for peer, progress in raft.tracker.progress.items():
         if peer == own:
             continue
@@ -205,7 +210,8 @@ def on_append_response(raft: "Raft", message: Message) -> None:
 def _on_rejection(raft: "Raft", message: Message, progress: Progress) -> None:
     """Handle a rejected append. The logs differ at `message.index`. The peer's hint is the last index at which they
     may agree."""
-    peer, sink = message.sender, raft.sink
+    peer = message.sender
+    sink = raft.sink
     if sink is not None:
         sink.debug(
             f"{raft.id:x} received MsgAppResp(rejected, hint: (index {message.reject_hint}, term {message.log_term})) "
@@ -223,7 +229,8 @@ def _on_rejection(raft: "Raft", message: Message, progress: Progress) -> None:
 
 
 def _on_ack(raft: "Raft", message: Message, progress: Progress) -> None:
-    peer, log = message.sender, raft.log
+    peer = message.sender
+    log = raft.log
     if progress.flow is _PROBE:
         progress.become_replicate()
     elif progress.flow is _REPLICATE:
@@ -271,7 +278,8 @@ def on_heartbeat_response(raft: "Raft", message: Message) -> None:
 def maybe_commit(raft: "Raft") -> bool:
     """Commit the entries that a quorum has, if the last one belongs to this term (paper 5.4.2, figure 8). Returns
     whether the commit index has moved."""
-    log, index = raft.log, raft.tracker.committed()
+    log = raft.log
+    index = raft.tracker.committed()
     return index > log.committed and log.term_or_zero(index) == raft.term and log.commit_to(index)
 
 
@@ -295,7 +303,9 @@ def on_append(raft: "Raft", message: Message) -> None:
     """Handle entries from the leader."""
     raft.election_elapsed = 0
     raft.lead = message.sender
-    log, leader, previous = raft.log, message.sender, message.index
+    log = raft.log
+    leader = message.sender
+    previous = message.index
     if previous < log.committed:
         # The append is outdated, because the entries up to the commit index are already in the log.
         raft.send(_APP_RESP, leader, index=log.committed)
@@ -323,7 +333,8 @@ def on_heartbeat(raft: "Raft", message: Message) -> None:
     """Handle a heartbeat."""
     raft.election_elapsed = 0
     raft.lead = message.sender
-    log, commit = raft.log, message.commit
+    log = raft.log
+    commit = message.commit
     if not learn_commit(raft, commit):
         # The rejection makes the leader probe the log. It names the next index, because the leader ignores rejections
         # of acknowledged entries as outdated.

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 def send(raft: "Raft", peer: PeerId, progress: Progress) -> bool:
     """Send the newest snapshot. Returns False if this is impossible now."""
-    sink, log = raft.sink, raft.log
+    sink = raft.sink
+    log = raft.log
     if not progress.recent_active:
         if sink is not None:
             sink.debug(f"ignore sending snapshot to {peer:x} since it is not recently active")
@@ -69,7 +70,8 @@ def on_snapshot(raft: "Raft", message: Message) -> None:
     """Handle a snapshot from the leader."""
     raft.election_elapsed = 0
     raft.lead = message.sender
-    snapshot, log = message.snapshot, raft.log
+    snapshot = message.snapshot
+    log = raft.log
     assert snapshot is not None
     restored = _restore(raft, snapshot)
     if raft.sink is not None:
@@ -89,7 +91,9 @@ def on_snapshot_as_candidate(raft: "Raft", message: Message) -> None:
 
 def _restore(raft: "Raft", snapshot: Snapshot) -> bool:
     """Restore a snapshot, unless the log already has all of its entries."""
-    metadata, log, sink = snapshot.metadata, raft.log, raft.sink
+    metadata = snapshot.metadata
+    log = raft.log
+    sink = raft.sink
     state = metadata.conf_state
     if metadata.index <= log.committed:
         return False

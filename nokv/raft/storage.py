@@ -40,10 +40,12 @@ def entries_bytes(entries: Sequence[Entry]) -> int:
     """Total size of entries in bytes. REQUIRES: the entries are in the order of the log."""
     if not entries:
         return 0
-    first, last = entries[0], entries[-1]
+    first = entries[0]
+    last = entries[-1]
     if first is last:
         return entry_bytes(first)
-    index_bytes, term_bytes = _varint_bytes(last.index), _varint_bytes(last.term)
+    index_bytes = _varint_bytes(last.index)
+    term_bytes = _varint_bytes(last.term)
     if _varint_bytes(first.index) != index_bytes or _varint_bytes(first.term) != term_bytes:
         return sum(map(entry_bytes, entries))
     # Terms and indexes never decrease along the log, so if the first and the last entry have equal widths, all entries

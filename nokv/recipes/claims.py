@@ -112,7 +112,9 @@ class Taken(NamedTuple, Generic[V]):
 
 def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int, size: int) -> Claims:
     """The claims in a page of up to `size` keys with this prefix, which was read at `ts`."""
-    taken, attempts, retry_s = set[bytes](), dict[bytes, int](), math.inf
+    taken = set[bytes]()
+    attempts = dict[bytes, int]()
+    retry_s = math.inf
     for pair in pairs:
         job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
         if is_attempt:
@@ -132,7 +134,8 @@ def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0,
 
     The markers may lie in another region than listed claims, see `NextJobs._move`.
     """
-    puts, markers = map(astuple, terms.puts()), (keys.markers,) if terms.marker or not listed_ts else ()
+    puts = map(astuple, terms.puts())
+    markers = (keys.markers,) if terms.marker or not listed_ts else ()
     marks = [Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT)]
     for prefix, (op, key, value, ttl_ms) in zip((keys.claims, keys.markers), puts, strict=False):
         marks.append(Mark(op, prefix, key.removeprefix(prefix), value, ttl_ms))

@@ -184,7 +184,8 @@ class Predecessors:
 
     def wait_s(self, markers: Iterable[KV], read_ts: int) -> float:
         """The seconds to wait for markers that were just read at `read_ts`. 0: none of their owners is left."""
-        now, wait_s = self._now(), 0.0
+        now = self._now()
+        wait_s = 0.0
         for marker in markers:
             if self._seen.get(marker.key, (0, 0.0))[0] != marker.expire_ms:
                 self._seen[marker.key] = marker.expire_ms, now

@@ -46,7 +46,8 @@ class LocalCopy(dict[K, V]):
         """Replace all pairs, and allow reads. A key that stays is never missing meanwhile."""
         with self._changing:
             self._change(content, dict.keys(self) - content.keys())
-            self.__class__, self._unreadable = self._readable_class, ""
+            self.__class__ = self._readable_class
+            self._unreadable = ""
 
     def copy(self) -> dict[K, V]:
         """All pairs of one moment."""

@@ -121,7 +121,8 @@ def survey_node(node: StoppedNode) -> Survey:
         raise RecoveryRefusedError(
             f"the recovery of {node.path} was interrupted: finish it with nokv-node recover --data-dir DIR --yes"
         )
-    stamp, now_ms = datadir.inspect(node.path, DirectoryKind.NODE), clocks.wall_ms()
+    stamp = datadir.inspect(node.path, DirectoryKind.NODE)
+    now_ms = clocks.wall_ms()
     assert stamp is not None
     former_nonce = b"" if node.progress is None else node.progress.identity.nonce
     survey = survey_store(node.store, node.identity, NodeFacts(node.start, stamp.format, now_ms, 0), former_nonce)

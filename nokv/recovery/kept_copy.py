@@ -59,7 +59,8 @@ def _used_bytes(path: Path) -> int:
 
 
 def _check_space(data_dir: Path, parent: Path) -> None:
-    needed, free = _used_bytes(data_dir) + SPARE_BYTES, shutil.disk_usage(parent).free
+    needed = _used_bytes(data_dir) + SPARE_BYTES
+    free = shutil.disk_usage(parent).free
     if needed > free:
         raise RecoveryRefusedError(
             f"a copy of {data_dir} needs {needed >> 20:,} MiB, and {parent} has {free >> 20:,} MiB free: name a "

@@ -225,7 +225,8 @@ def _plan_range(
 ) -> PlannedRange:
     places = {one.store_id: one.replica.worker_id for one in choice.equal}
     places = places or dict.fromkeys(survivors[:EMPTY_REPLICAS], WorkerId(0))
-    region_id, peers = RegionId(next(ids)), tuple(Peer(PeerId(next(ids)), store_id) for store_id in places)
+    region_id = RegionId(next(ids))
+    peers = tuple(Peer(PeerId(next(ids)), store_id) for store_id in places)
     listed = state.directory.at(choice.start)
     old = choice.equal[0].replica.region if choice.equal else listed
     if old is None or old.start != choice.start:

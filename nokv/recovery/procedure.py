@@ -33,10 +33,12 @@ def prepare(
         nodes = [stack.enter_context(read_node(path)) for path in paths]
         source = source or _begun_plan(nodes, load) or []
         if isinstance(source, Plan):
-            plan, steps = source, {check_plan(node.store, source, node.start).step for node in nodes}
+            plan = source
+            steps = {check_plan(node.store, source, node.start).step for node in nodes}
         else:
             surveys = [*source, *map(survey_survivor, nodes)]
-            plan, steps = make_plan(surveys, above=above, secret=secrets.token_bytes()), {Step.SETTLE}
+            plan = make_plan(surveys, above=above, secret=secrets.token_bytes())
+            steps = {Step.SETTLE}
     copies = {node.path: copy_path(keep_in or node.path, node.identity.store_id, plan.origin) for node in nodes}
     if above >= plan.origin:
         raise RecoveryRefusedError(

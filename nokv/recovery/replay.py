@@ -133,7 +133,8 @@ class _Replay:
         """Apply the committed entries of a replica. Returns whether there were any."""
         if replica not in self._replicas:
             return False  # merged into another region
-        before, replica.is_stuck = replica.applied, False
+        before = replica.applied
+        replica.is_stuck = False
         for entry in entries_of(replica.log, replica.applied):
             if not replica.is_committed(entry):
                 break
@@ -145,14 +146,16 @@ class _Replay:
 
     def _apply_unconfirmed(self, replica: ReplayedReplica) -> None:
         for entry in entries_of(replica.log, replica.applied):
-            origin, epoch = origin_of(entry), replica.region.epoch
+            origin = origin_of(entry)
+            epoch = replica.region.epoch
             if origin and (origin.marker, origin.version, origin.conf_ver) == (ADMIN, epoch.version, epoch.conf_ver):
                 return
             self._apply(replica, entry)
 
     def _apply(self, replica: ReplayedReplica, entry: Entry) -> bool:
         """Apply the next entry of a replica. Returns False if it is a merge whose source is not available."""
-        machine, origin = replica.machine, origin_of(entry)
+        machine = replica.machine
+        origin = origin_of(entry)
         with suppress(EntryError, msgspec.DecodeError):  # all replicas refuse such an entry
             if entry.type is not EntryType.NORMAL:
                 machine.region = region_after(machine.region, decode_conf_change(entry.type, entry.data).as_v2())
@@ -163,7 +166,8 @@ class _Replay:
                 if merge is not None and not self._provide_source(replica, merge):
                     return False
                 machine.apply(origin, entry.data, answer=False)
-        replica.applied, replica.applied_term = entry.index, entry.term
+        replica.applied = entry.index
+        replica.applied_term = entry.term
         write_applied(replica.engine, replica.region.id, entry.index, entry.term)
         if machine.split_off or machine.merged_region:
             self._follow_change(replica)
@@ -210,7 +214,8 @@ class _Replay:
 
 def entries_of(log: RaftLog, after: int = 0) -> Iterator[Entry]:
     """The entries of a log behind an index."""
-    index, end = LogIndex(max(after + 1, log.first_index())), LogIndex(log.last_index() + 1)
+    index = LogIndex(max(after + 1, log.first_index()))
+    end = LogIndex(log.last_index() + 1)
     while index < end:
         entries = log.entries(index, end, LOG_BYTES)
         yield from entries

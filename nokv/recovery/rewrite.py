@@ -171,7 +171,8 @@ def _replace_replicas(part: Part, ranges: list[PlannedRange], plan: Plan, checkp
 
 def _gaps(regions: list[Region]) -> list[tuple[bytes, bytes]]:
     """The ranges that these regions do not cover. The regions are disjoint and in key order."""
-    gaps, reached = [], b""
+    gaps = []
+    reached = b""
     for region in regions:
         if reached < region.start:
             gaps.append((reached, region.start))
@@ -184,7 +185,8 @@ def _resolve_locks(engine: Engine, plan: Plan, checkpoint_bytes: int) -> None:
     outcomes = {(txn.start_ts, txn.primary): txn.commit_ts for txn in decided}
     found = engine.seek(ColumnFamily.LOCK, b"")
     while found is not None:
-        key, lock = found[0], decode_lock(found[1])
+        key = found[0]
+        lock = decode_lock(found[1])
         commit_ts = outcomes.get((lock.start_ts, lock.primary))
         if commit_ts:
             commit_lock(engine, key, lock, Ts(max(commit_ts, lock.min_commit_ts)))
@@ -196,7 +198,9 @@ def _resolve_locks(engine: Engine, plan: Plan, checkpoint_bytes: int) -> None:
 
 def _replace_control(manifest: Part, plan: Plan, identity: StoreIdentity) -> None:
     """Write the new log of group 0 durably, and everything else to the open transaction."""
-    engine, control, (term, index) = manifest.engine, plan.control, plan.control.position
+    engine = manifest.engine
+    control = plan.control
+    (term, index) = plan.control.position
     _delete_logs(manifest.wal)
     log = RaftLog(manifest.wal, GROUP_ZERO)
     log.apply_snapshot(SnapshotMetadata(conf_state_of(control.region), index, term))

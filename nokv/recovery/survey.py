@@ -185,11 +185,16 @@ def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts,
 
 
 def _describe(replica: ReplayedReplica, newest_commit: Ts, commits: tuple[Commit, ...]) -> ReplicaSurvey:
-    log, gc_state, applied = replica.log, replica.machine.gc_state, (replica.applied_term, replica.applied)
-    issued_ts, newest_ts = max(replica.issued_ts, gc_state.safe_point), newest_commit
-    content, unconfirmed = applied, 0
+    log = replica.log
+    gc_state = replica.machine.gc_state
+    applied = (replica.applied_term, replica.applied)
+    issued_ts = max(replica.issued_ts, gc_state.safe_point)
+    newest_ts = newest_commit
+    content = applied
+    unconfirmed = 0
     for entry in entries_of(log):
-        origin, newest_ts = origin_of(entry), max(newest_ts, issued_before(entry))
+        origin = origin_of(entry)
+        newest_ts = max(newest_ts, issued_before(entry))
         if entry.index <= replica.applied and origin is not None and origin.marker in (COMMANDS, ADMIN):
             content = (entry.term, entry.index)
             if entry.index <= replica.committed:
@@ -259,7 +264,8 @@ class _NewestCommits:
 
     def scan(self, number: int, replica: ReplayedReplica) -> Ts:
         """Read the commit records of a replica. Returns its newest commit timestamp."""
-        newest, heap = Ts(0), self._heap
+        newest = Ts(0)
+        heap = self._heap
         bounds = keys.encode_bounds(replica.region.start, replica.region.end)
         for key, raw in replica.engine.scan(ColumnFamily.WRITE, *bounds):
             commit_ts = keys.decode_ts(key)
@@ -284,15 +290,18 @@ class _NewestCommits:
 
 
 def _survey_control(store: StoppedStore) -> ControlSurvey | None:
-    engine, log = store.manifest.engine, RaftLog(store.manifest.wal, GROUP_ZERO)
+    engine = store.manifest.engine
+    log = RaftLog(store.manifest.wal, GROUP_ZERO)
     if stored_region(engine, GROUP_ZERO) is None:
         return None
     finish_restore(engine, log, store.checkpoint_bytes)
-    region, (applied, _term) = stored_region(engine, GROUP_ZERO), stored_applied(engine, GROUP_ZERO)
+    region = stored_region(engine, GROUP_ZERO)
+    (applied, _term) = stored_applied(engine, GROUP_ZERO)
     if region is None or not applied:
         return None
     log.check_applied(applied)
-    state, memberships = ControlState(engine), [region]
+    state = ControlState(engine)
+    memberships = [region]
     for entry in entries_of(log, applied):
         origin = origin_of(entry)
         with suppress(EntryError, msgspec.DecodeError):  # all replicas refuse such an entry

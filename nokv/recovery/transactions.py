@@ -66,7 +66,8 @@ def examine_transactions(
 
     `complete_until`: no range lacks a write that was acknowledged before this timestamp.
     """
-    listed_after, all_found_after = max(survey.listed_after for survey in surveys), counted_after(choices, surveys)
+    listed_after = max(survey.listed_after for survey in surveys)
+    all_found_after = counted_after(choices, surveys)
     reported = []
     for txn in _find_transactions(choices):
         start_ts = txn.start_ts

@@ -25,7 +25,10 @@ class Copier:
     """One run. `report` gets a line for each problem or note, and `progress` is called often. Raises CopyError."""
 
     def __init__(self, source: Server, target: Server, report: Callable[[str], None], progress: Callable[[], None]):
-        self._source, self._target, self._report, self._progress = source, target, report, progress
+        self._source = source
+        self._target = target
+        self._report = report
+        self._progress = progress
         self.counts: Final = Counter[str]()
         self.problems: Final[dict[str, str]] = {}
         self._number = 0
@@ -102,13 +105,15 @@ class Copier:
     def _visit(self, keys: list[bytes], *, writes: bool) -> None:
         sizes = self._source.send([(b"MEMORY", b"USAGE", key) for key in keys])
         are_new = writes and self._target.send([(b"EXISTS", *keys)]) == [0]
-        jobs, total_bytes = [], 0
+        jobs = []
+        total_bytes = 0
         for key, size in zip(keys, sizes, strict=True):
             size_bytes = size if isinstance(size, int) else PAGE_BYTES // 16  # some providers disable MEMORY
             jobs.append(self._visit_key(key, size_bytes, writes=writes, is_new=are_new))
             if (total_bytes := total_bytes + size_bytes) >= PAGE_BYTES:
                 together(jobs)
-                jobs, total_bytes = [], 0
+                jobs = []
+                total_bytes = 0
         together(jobs)
 
     async def _visit_key(self, key: bytes, size_bytes: int, *, writes: bool, is_new: bool) -> None:

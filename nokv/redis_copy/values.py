@@ -37,7 +37,8 @@ async def parts_of(source: Server, key: bytes, kind: bytes, size_bytes: int) -> 
             (page,) = await source.ask(read := (b"LRANGE", key, b"%d" % at, b"%d" % (at + count - 1)))
             yield Part("elements", _adding(b"RPUSH", key, page, 1), read, page)
     else:
-        cursor, scan = None, kind[:1].upper() + b"SCAN"
+        cursor = None
+        scan = kind[:1].upper() + b"SCAN"
         while cursor != b"0":
             ((cursor, page),) = await source.ask((scan, key, cursor or b"0", b"COUNT", b"%d" % count))
             if page and kind == b"hash":
@@ -61,8 +62,10 @@ def _scores(texts: list[bytes | None]) -> list[object]:
 
 async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]:
     head, rows = await source.ask(about := (b"XINFO", b"STREAM", key), listing := (b"XINFO", b"GROUPS", key))
-    info, groups = _fields(head), [_fields(row) for row in rows]
-    last, names = info[b"last-generated-id"], [group[b"name"] for group in groups]
+    info = _fields(head)
+    groups = [_fields(row) for row in rows]
+    last = info[b"last-generated-id"]
+    names = [group[b"name"] for group in groups]
     writes: list[Command] = [(b"XGROUP", b"CREATE", key, b"", b"0", b"MKSTREAM"), (b"XGROUP", b"DESTROY", key, b"")]
     for group in groups:
         read = () if group.get(b"entries-read") is None else (b"ENTRIESREAD", b"%d" % group[b"entries-read"])
@@ -71,10 +74,13 @@ async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]
     yield Part("groups", writes, listing, view(rows), view)
     for name in names:
         (rows,) = await source.ask(listing_of_group := (b"XINFO", b"CONSUMERS", key, name))
-        writes, view = [(b"XGROUP", b"CREATECONSUMER", key, name, row[1]) for row in rows], partial(_columns, [b"name"])
+        writes = [(b"XGROUP", b"CREATECONSUMER", key, name, row[1]) for row in rows]
+        view = partial(_columns, [b"name"])
         yield Part("consumers", writes, listing_of_group, view(rows), view)
     first = info[b"first-entry"] and info[b"first-entry"][0]
-    start, end, limit = b"-", None, b"%d" % count
+    start = b"-"
+    end = None
+    limit = b"%d" % count
     while end != last:
         probes = [(b"XPENDING", key, name, start, last, limit) for name in names]
         now, *pages = await source.ask((b"TIME",), *probes, (b"XRANGE", key, start, last, b"COUNT", limit))
@@ -94,7 +100,8 @@ async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]
             writes.append((b"XDEL", key, *removed))
         yield Part("entries", writes, (b"XRANGE", key, start, end, b"COUNT", limit), entries)
         start = b"(" + end
-    compared, counters = [b"last-generated-id"], []
+    compared = [b"last-generated-id"]
+    counters = []
     if b"entries-added" in info:  # since Redis 7
         compared += b"entries-added", b"max-deleted-entry-id"
         counters = [b"ENTRIESADDED", b"%d" % info[b"entries-added"], b"MAXDELETEDID", info[b"max-deleted-entry-id"]]

@@ -62,7 +62,8 @@ TRANSITIONS: Final[dict[tuple[RegionState, RegionEvent], RegionState]] = {
 
 def _reachable(state: RegionState) -> frozenset[RegionState]:
     """All states that can follow `state`, itself included."""
-    found, new = {state}, [state]
+    found = {state}
+    new = [state]
     while new:
         old = new.pop()
         after = {later for (before, _event), later in TRANSITIONS.items() if before is old} - found

@@ -31,8 +31,10 @@ from nokv.proto.replication.region_changes import ChangeRefusalReason, PeerChang
 PEERS_MAX: Final = 9
 """Maximum number of replicas of a region, including learners. The leader sends every entry to each replica."""
 
-_ADD, _PROMOTE = PeerChangeKind.ADD_LEARNER, PeerChangeKind.PROMOTE
-_REMOVE, _DEMOTE = PeerChangeKind.REMOVE, PeerChangeKind.DEMOTE
+_ADD = PeerChangeKind.ADD_LEARNER
+_PROMOTE = PeerChangeKind.PROMOTE
+_REMOVE = PeerChangeKind.REMOVE
+_DEMOTE = PeerChangeKind.DEMOTE
 _NEW_VOTERS: Final = (PeerRole.VOTER, PeerRole.INCOMING_VOTER)
 _OLD_VOTERS: Final = (PeerRole.VOTER, PeerRole.OUTGOING_VOTER, PeerRole.DEMOTING_VOTER)
 

@@ -138,15 +138,16 @@ class RouteTable:
         the keys. Overlapping neighbours are removed. The same page of routes has replacements for them.
         """
         filled = 0
-        for route in routes if self.gaps() else ():
-            region = route.region
-            if not self.gaps(region.start, region.end):
-                continue
-            known = self._by_id.get(region.id)
-            for other in {*self._slice(region.start, region.end), *((known,) if known is not None else ())}:
-                self._remove(other)
-            self._insert(route)
-            filled += 1
+        if self.gaps():
+            for route in routes:
+                region = route.region
+                if not self.gaps(region.start, region.end):
+                    continue
+                known = self._by_id.get(region.id)
+                for other in {*self._slice(region.start, region.end), *((known,) if known is not None else ())}:
+                    self._remove(other)
+                self._insert(route)
+                filled += 1
         return filled
 
     def learn_regions(self, regions: Iterable[Region], leader_store: StoreId = NO_STORE) -> int:

@@ -60,7 +60,8 @@ class Spread:
     def improves(self, voters: Collection[StoreId], source: StoreId, target: StoreId) -> bool:
         """Whether a move certainly lowers the cost. A missing label of the source is no reason to move: otherwise the
         first nodes that get labels would attract all replicas."""
-        before, after = self.cost(voters), self.cost_after(voters, source, target)
+        before = self.cost(voters)
+        after = self.cost_after(voters, source, target)
         if after >= before:
             return False
         level = next(at for at in range(len(before)) if before[at] != after[at])
@@ -100,7 +101,8 @@ class Spread:
 
 def losses_survived(voters: Set[StoreId], running: Set[StoreId], domains: Domains) -> int:
     """How many of the domains, whichever they are, can fail while a majority of the voters keeps running."""
-    left, count = {store_id for store_id in voters if store_id in running}, 0
+    left = {store_id for store_id in voters if store_id in running}
+    count = 0
     while True:
         worst = max((left & stores for stores in domains.values()), key=len, default=left)
         left = left - worst

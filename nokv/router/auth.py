@@ -104,7 +104,9 @@ class Gate:
 
     def set_users(self, keys: Iterable[str], *, is_complete: bool, with_members: bool = False) -> None:
         """Set the keys of users (Z85 texts). `with_members`: the keys of stores may use the client plane too."""
-        self._users, self._with_members, self.is_complete = _decoded(keys)[0], with_members, is_complete
+        self._users = _decoded(keys)[0]
+        self._with_members = with_members
+        self.is_complete = is_complete
         self._merge()
 
     def standing(self, text: str, now_s: int) -> Standing:
@@ -156,7 +158,8 @@ class Gate:
 
 def _decoded(keys: Iterable[str]) -> tuple[tuple[Allowed, ...], int]:
     """Binary keys, and the number of invalid texts."""
-    good, bad = [], 0
+    good = []
+    bad = 0
     for text in keys:
         try:
             good.append(Allowed(decode_key(text)))

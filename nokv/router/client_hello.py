@@ -133,7 +133,8 @@ class PeerChecks:
         known = dict(routing.nonces).get(hello.store_id, b"")
         if known and hello.nonce not in (b"", known):
             return LOST_VOTES
-        start, run = hello.start, dict(routing.runs).get(hello.store_id)
+        start = hello.start
+        run = dict(routing.runs).get(hello.store_id)
         is_other = run is not None and start.count and start.token != run.token
         if run is not None and is_other and (start.count <= run.count or start.token in routing.copied_runs):
             return DUPLICATE_STORE

@@ -314,7 +314,8 @@ def _access_fault(path: Path, found: os.stat_result, forbidden_mode: int) -> str
     """
     if os.name == "nt":
         return ""  # Windows has a different permission model
-    mode, is_ours = stat.S_IMODE(found.st_mode), found.st_uid == os.geteuid()
+    mode = stat.S_IMODE(found.st_mode)
+    is_ours = found.st_uid == os.geteuid()
     if not is_ours and found.st_uid != 0:
         return f"{path}: belongs to user {found.st_uid}, not to user {os.geteuid()} or root: change the owner"
     if not is_ours or not mode & 0o222:
@@ -356,14 +357,16 @@ def _parse_entry(line: str) -> tuple[bytes | None, Allowed | None, str]:
         key = decode_key(text)
     except ValueError as error:  # the error does not quote the line, which may be a secret
         return None, None, str(error)
-    until_s, note = NEVER, rest.strip()
+    until_s = NEVER
+    note = rest.strip()
     if note.startswith("until="):
         day, _, note = note[len("until=") :].partition(" ")
         try:
             end = datetime.combine(date.fromisoformat(day) + timedelta(days=1), datetime.min.time(), UTC)
         except (ValueError, OverflowError):
             return key, None, f"{day!r} is not a date like 2030-12-31"
-        until_s, note = int(end.timestamp()) - 1, note.strip()
+        until_s = int(end.timestamp()) - 1
+        note = note.strip()
     if note.startswith("#"):
         return key, Allowed(key, until_s, note[1:].strip()), ""
     if _is_expiry(note):

@@ -234,7 +234,8 @@ class Dispatcher:
         if len(parts) > 3 and sender != MANIFEST:
             self.timestamps.note_batch(len(parts) // 2)
         for at in range(1, len(parts), 2):
-            address, frames = parts[at], parts[at + 1]
+            address = parts[at]
+            frames = parts[at + 1]
             if address[:CLIENT_PREFIX_BYTES] == self._client_prefix:
                 self._reply(address[CLIENT_PREFIX_BYTES:], frames)
                 self.counters.replies += count_frames(frames)
@@ -293,7 +294,8 @@ class Dispatcher:
     def take_replies(self, now_ms: int) -> list[tuple[bytes, bytes]]:
         """(client identity, message) pairs to send now. Each client gets one message, unless it becomes too long."""
         taken = self.slow.take_due(now_ms) if self.slow.identities else []
-        replies, self._replies = self._replies, {}
+        replies = self._replies
+        self._replies = {}
         for identity, chunks in replies.items():
             if len(chunks) == 1:
                 taken.append((identity, chunks[0]))
@@ -407,9 +409,11 @@ class Dispatcher:
         are accepted. The manifest also gets the sender's key.
         """
         counters = self.counters
-        routes, kinds = self._peer_routes, FROM_PEERS
+        routes = self._peer_routes
+        kinds = FROM_PEERS
         if address != TO_OWN_STORE:
-            routes, kinds = self._former_routes, FROM_REMOVED_STORES
+            routes = self._former_routes
+            kinds = FROM_REMOVED_STORES
         elif len(message) - at >= HEADER_BYTES:
             # The common case: a single frame for one worker (`./run bench --compare etcd`, puts of one client).
             prefix, kind, body_bytes, _request_id, region_id = FIELDS.unpack_from(message, at)
@@ -422,7 +426,8 @@ class Dispatcher:
         found = walk(message, at, routes, kinds, len(message))
         counters.peer_frames += found.frames
         for queue, frames, count in gather(message, found.runs):
-            for each in self._workers if queue is self._every_worker else (queue,):
+            receivers = self._workers if queue is self._every_worker else (queue,)
+            for each in receivers:
                 if each.full:
                     counters.dropped_peer += count
                 else:
@@ -441,7 +446,9 @@ class Dispatcher:
 
     def _answer(self, identity: bytes, unsent: Undeliverable, body: bytes) -> None:
         """Reply to a valid frame that is not forwarded."""
-        kind, request_id, region_id = unsent.kind, unsent.request_id, unsent.region_id
+        kind = unsent.kind
+        request_id = unsent.request_id
+        region_id = unsent.region_id
         detail: HelloReply | ErrorDetail
         if kind == Kind.PING:
             self._reply(identity, encode(Kind.OK, request_id, region_id))
@@ -489,7 +496,8 @@ class Dispatcher:
     def _refuse(self, identity: bytes, frames: bytes, reason: str) -> None:
         """Reply with ServerIsBusy to requests that could not be delivered."""
         body = encode_error(ServerIsBusy(reason, self._limits.retry_after_ms))
-        answers, at = [], 0
+        answers = []
+        at = 0
         while at < len(frames):
             _prefix, _kind, body_bytes, request_id, region_id = FIELDS.unpack_from(frames, at)
             answers.append(encode(Kind.ERROR, request_id, region_id, body))

@@ -64,7 +64,9 @@ def walk(message: bytes, at: int, routes: Mapping[int, LinkQueue], kinds: bytes,
     """Find the receivers of at most `frames_max` frames from `at` on. `kinds`: table of the kinds that
     are forwarded."""
     size = len(message)
-    unpack, header_bytes, prefix = FIELDS.unpack_from, HEADER_BYTES, PREFIX
+    unpack = FIELDS.unpack_from
+    header_bytes = HEADER_BYTES
+    prefix = PREFIX
     start = at
     total = count = 0
     current: LinkQueue | None = None
@@ -79,7 +81,9 @@ def walk(message: bytes, at: int, routes: Mapping[int, LinkQueue], kinds: bytes,
         if queue is not current:
             if current is not None:
                 runs.append((current, start, at, count))
-            current, start, count = queue, at, 0
+            current = queue
+            start = at
+            count = 0
         if queue is None:
             undeliverable.append(Undeliverable(kind, request_id, region_id, at + header_bytes, end))
         count += 1
@@ -111,7 +115,8 @@ def join(chunks: Sequence[bytes], flush_bytes: int) -> list[bytes]:
         size += len(chunk)
         if size >= flush_bytes or at + 1 == len(chunks):
             messages.append(b"".join(chunks[first : at + 1]))
-            first, size = at + 1, 0
+            first = at + 1
+            size = 0
     return messages
 
 

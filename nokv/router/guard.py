@@ -122,7 +122,8 @@ class Guard:
         if routing.records.revision == self._callers.policy.revision and routing.freshness is self._freshness:
             return
         policy = policy_of(routing.records)
-        self._callers, self._freshness = Callers(policy), routing.freshness
+        self._callers = Callers(policy)
+        self._freshness = routing.freshness
         self.quotas.set_policy(policy)
         self.is_active = self._gate.names_senders or policy.enabled
         if policy.enabled and not self._gate.names_senders:
@@ -147,8 +148,10 @@ class Guard:
             caller = Caller(f"key {key} (withdrawn)", NO_RIGHTS)
         elif standing is Standing.JOINING and caller.rights.is_empty:
             caller = Caller(f"node key {key} (no member)", MONITORING)
-        tag, is_enabled = caller_tag(key, is_node=is_node), self._callers.policy.enabled
-        account, joins = self.quotas.account(caller), standing is Standing.JOINING
+        tag = caller_tag(key, is_node=is_node)
+        is_enabled = self._callers.policy.enabled
+        account = self.quotas.account(caller)
+        joins = standing is Standing.JOINING
         sender = _Sender(caller, account, tag, joins=joins, monitors=monitors, is_enabled=is_enabled)
         self._by_key[key] = self._by_tag[sender.tag] = sender
         return sender
@@ -176,7 +179,8 @@ class Guard:
             frames += 1
             refusal: errors.ErrorDetail | None
             if frames > self._limits.message_frames_max:
-                refusal, end = errors.LimitExceeded("message_frames_max", frames - 1, frames), size
+                refusal = errors.LimitExceeded("message_frames_max", frames - 1, frames)
+                end = size
             else:
                 body = message[at + HEADER_BYTES : end]
                 drains = deadline_ms & DRAINS != 0
@@ -253,12 +257,14 @@ class Guard:
         if request.keys and not part.keys:  # a worker would take it for a release
             self._dispatcher.answer(client, encode(Kind.OK, request_id, region_id, encode_body(ReserveReply(True))))
             return b""
-        body, marked_id = encode_body(part), request_id | _RESERVE_MARK << _MARK_SHIFT
+        body = encode_body(part)
+        marked_id = request_id | _RESERVE_MARK << _MARK_SHIFT
         return HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, marked_id, region_id) + body
 
     def _denial(self, sender: _Sender, kind: int, request: object, lacking: str, now_ms: int) -> errors.ErrorDetail:
         """Count and log a refusal, unless clients send the request by themselves for keys that they may read."""
-        readable, reason = sender.rights.read, f"{sender.title} may not {lacking}"
+        readable = sender.rights.read
+        reason = f"{sender.title} may not {lacking}"
         if isinstance(request, CheckTxnStatusRequest) and readable.has(request.primary):
             return errors.TxnNotFound(request.primary, request.lock_ts, withheld=True)
         self._dispatcher.counters.denied += 1
@@ -289,7 +295,8 @@ class Guard:
 
     def to_client(self, client: bytes, message: bytes) -> tuple[bytes, bytes]:
         """The identity of the connection for replies of the dispatcher, and the replies as its user may see them."""
-        tag, identity = client[: self._tag_bytes], client[self._tag_bytes :]
+        tag = client[: self._tag_bytes]
+        identity = client[self._tag_bytes :]
         sender = self._by_tag.get(tag) or self._sender(parse_caller_tag(tag)[0])
         if sender.is_unchecked:
             return identity, message
@@ -308,7 +315,8 @@ class Guard:
 
     def _shown_reply(self, frame: bytes, rights: Rights) -> bytes:
         _prefix, kind, _body_bytes, request_id, region_id = FIELDS.unpack_from(frame)
-        body, mark = frame[HEADER_BYTES:], request_id >> _MARK_SHIFT
+        body = frame[HEADER_BYTES:]
+        mark = request_id >> _MARK_SHIFT
         if request_id >= _MARKED_FROM:
             request_id -= mark << _MARK_SHIFT
         try:

@@ -137,7 +137,8 @@ class Link:
             return []
         data = self._chunks[0] if len(self._chunks) == 1 else b"".join(self._chunks)
         messages: list[list[bytes]] = []
-        at, size = 0, len(data)
+        at = 0
+        size = len(data)
         self.behind = False
         while (end := at + _LENGTH_BYTES) <= size:
             length: int = _LENGTH.unpack_from(data, at)[0]
@@ -154,7 +155,8 @@ class Link:
             except msgspec.DecodeError as error:
                 raise LinkClosedError(f"the message is malformed: {error}") from error
             at = end
-        self._chunks, self._wanted = [data[at:]] if at < size else [], end - at
+        self._chunks = [data[at:]] if at < size else []
+        self._wanted = end - at
         return messages
 
     def _read(self, connected: socket.socket) -> bool:
@@ -184,7 +186,9 @@ class Link:
         self.socket.close()
         if self._sent:
             self.waiting_bytes -= len(self.waiting.popleft())
-        self.socket, self._sent, self._chunks = None, 0, []
+        self.socket = None
+        self._sent = 0
+        self._chunks = []
         self.is_broken = self.behind = self._blocked = False
 
 
@@ -243,7 +247,8 @@ class Links:
     def receive(self, ready: Iterable[int], most: int = maxsize) -> list[list[bytes]]:
         """Messages from one read of each link that is `ready`, each preceded by the name of its sender. Other
         descriptors in `ready` are ignored. Each link with data gets an equal share of `most`, but at least one."""
-        links, self.behind = self.behind, []
+        links = self.behind
+        self.behind = []
         for descriptor in ready:
             if descriptor in self._listeners:
                 self._accept(self._listeners[descriptor])

@@ -129,7 +129,8 @@ class Loop:
 
     def run(self) -> None:
         """Run until `stop` is called."""
-        poll, wait_ms = self._sockets.poll.poll, 0
+        poll = self._sockets.poll.poll
+        wait_ms = 0
         while not self._stopping:
             ready = dict(poll(0 if self._unread else wait_ms / 1000, READY_MAX))
             began_ns = time.monotonic_ns()
@@ -141,7 +142,8 @@ class Loop:
 
     def _run_pass(self, ready: dict[int, int], now_ms: int) -> None:
         """Read the `ready` descriptors, and send the results."""
-        dispatcher, unread = self._dispatcher, self._unread
+        dispatcher = self._dispatcher
+        unread = self._unread
         if now_ms >= self._next_report_ms:
             self._each_second(now_ms)
         for message in self._sockets.link.receive(ready):
@@ -169,9 +171,12 @@ class Loop:
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     def _drain_client(self, now_ms: int) -> bool:
-        socket, dispatcher, guard = self._sockets.client, self._dispatcher, self._guard
+        socket = self._sockets.client
+        dispatcher = self._dispatcher
+        guard = self._guard
         has_keys = self._gate.names_senders
-        recv, counters = socket.recv, dispatcher.counters
+        recv = socket.recv
+        counters = dispatcher.counters
         frames_end = counters.client_frames + self._limits.frames_per_turn_max
         for read in range(self._limits.messages_per_turn_max):
             if read == 1 and not has_message(socket):
@@ -194,8 +199,11 @@ class Loop:
         return True
 
     def _drain_peer(self, now_ms: int) -> bool:
-        socket, dispatcher, gate = self._sockets.peer, self._dispatcher, self._gate
-        recv, counters = socket.recv, dispatcher.counters
+        socket = self._sockets.peer
+        dispatcher = self._dispatcher
+        gate = self._gate
+        recv = socket.recv
+        counters = dispatcher.counters
         frames_end = counters.peer_frames + self._limits.frames_per_turn_max
         for read in range(self._limits.messages_per_turn_max):
             if read == 1 and not has_message(socket):
@@ -222,7 +230,8 @@ class Loop:
         return True
 
     def _drain_zap(self, now_ms: int) -> bool:
-        zap, gate = self._sockets.zap, self._gate
+        zap = self._sockets.zap
+        gate = self._gate
         now_s = int(time.time())
         for _ in range(EVENTS_PER_TURN_MAX):
             if not has_message(zap):
@@ -247,7 +256,8 @@ class Loop:
 
     def _drain_events(self, events: Socket, plane: str, now_ms: int) -> int:
         """Count failed handshakes. Returns the change of the number of connections."""
-        change, counters = 0, self._dispatcher.counters
+        change = 0
+        counters = self._dispatcher.counters
         for _ in range(EVENTS_PER_TURN_MAX):
             try:
                 packed, _endpoint = events.recv_multipart(NOBLOCK)
@@ -275,8 +285,10 @@ class Loop:
 
     def _send_batches(self, name: bytes, batches: list[Batch], now_ms: int) -> None:
         """A worker gets the newest timestamp before the requests that may use it (nokv.workers.issued_timestamps)."""
-        dispatcher, link = self._dispatcher, self._sockets.link.named.get(name)
-        ts, news = dispatcher.timestamps.last_ts, []
+        dispatcher = self._dispatcher
+        link = self._sockets.link.named.get(name)
+        ts = dispatcher.timestamps.last_ts
+        news = []
         if ts != self._told_ts.get(name, 0) and name != MANIFEST:
             self._told_ts[name] = ts
             news = [TO_ROUTER, encode(Kind.PEER_TSO_GRANT, 0, 0, encode_body(PeerTsoGrant(ts, CONFIRMATION_TERM)))]
@@ -291,7 +303,9 @@ class Loop:
             news = []
 
     def _send_replies(self, replies: list[tuple[bytes, bytes]], now_ms: int) -> None:
-        dispatcher, guard, send = self._dispatcher, self._guard, self._send_to_client
+        dispatcher = self._dispatcher
+        guard = self._guard
+        send = self._send_to_client
         for client, message in replies:
             identity, shown = guard.to_client(client, message) if guard.is_active else (client, message)
             is_large = len(shown) >= COUNTED_BYTES_MIN

@@ -123,7 +123,8 @@ class LinkQueue:
         self.forwarded += self.waiting_frames
         self.waiting_bytes = self.waiting_frames = 0
         self.full = False
-        self._blocked_before_ms, self.blocked_since_ms = self.blocked_since_ms, None
+        self._blocked_before_ms = self.blocked_since_ms
+        self.blocked_since_ms = None
         return batches
 
     def put_back(self, batches: Sequence[Batch], now_ms: int) -> list[Batch]:

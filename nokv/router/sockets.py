@@ -194,7 +194,8 @@ def link_share(config: NodeConfig) -> int:
 
 def _open_link(config: NodeConfig, index: int, poll: select.epoll) -> Links:
     """Open the Unix socket to which workers and the manifest connect."""
-    path, limits = link_path(config, index), config.router
+    path = link_path(config, index)
+    limits = config.router
     links = Links(poll, waiting_max=link_share(config), waiting_bytes_max=link_bytes(config))
     try:
         links.listen(path, limits.backlog)

@@ -94,7 +94,8 @@ class _Pace:
         """The time at which to send a request that arrives now."""
         if now_ms >= self._until_ms:
             self._interval_ms = self._fixed_ms or self._observed_interval_ms(now_ms)
-            self._until_ms, self.batch = now_ms + OBSERVE_MS, 0
+            self._until_ms = now_ms + OBSERVE_MS
+            self.batch = 0
             self.askers.clear()
         return now_ms + -now_ms % self._interval_ms
 
@@ -186,7 +187,8 @@ class TimestampCombiner:
             body = encode_body(TsoRequest(combined.count))
             fields = combined.trace, len(body), combined.deadline_ms, self._last_id, GROUP_ZERO
             frames.append(HEADER.pack(MAGIC, VERSION, _TSO, *fields) + body)
-        self._unsent, self._paced_ms = [], None
+        self._unsent = []
+        self._paced_ms = None
         return frames
 
     def due_ms(self) -> int:
@@ -203,14 +205,18 @@ class TimestampCombiner:
             self._fail(frame.request_id, frame.body)
             return
         granted = _decode_reply(frame.body)
-        first, left, step, origin = granted.first, granted.count, granted.step, granted.origin
+        first = granted.first
+        left = granted.count
+        step = granted.step
+        origin = granted.origin
         self.last_ts = Ts(first + (left - 1) * step)
         for identity, request_id, wanted in self._finish(frame.request_id):
             count = min(wanted, left)
             if count > 0:
                 body = encode_body(TsoReply(first, count, step, origin))
                 self._reply(identity, encode(_OK, request_id, GROUP_ZERO, body))
-                first, left = Ts(first + count * step), left - count
+                first = Ts(first + count * step)
+                left = left - count
             else:
                 self._reply(identity, encode(_ERROR, request_id, GROUP_ZERO, self._busy("tso_count_max")))
 

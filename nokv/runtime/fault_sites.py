@@ -147,7 +147,8 @@ def parse(text: str) -> Fault:
     action, _, amount = action.partition("=")
     if name not in SITES:
         raise ValueError(f"there is no fault site named {name!r}")
-    kills, stalls = action == "kill" and not amount, action == "stall" and amount.isdecimal() and int(amount) > 0
+    kills = action == "kill" and not amount
+    stalls = action == "stall" and amount.isdecimal() and int(amount) > 0
     if not count.isdecimal() or int(count) < 1 or not (kills or stalls):
         raise ValueError(f"{text!r} is neither SITE:COUNT:kill nor SITE:COUNT:stall=MILLISECONDS")
     return Fault(name, int(count), int(amount) if stalls else 0)

@@ -17,7 +17,8 @@ def copy_owner(model: os.stat_result, handle: int) -> None:
     read the model may also enter a directory. Raises OSError."""
     if sys.platform == "win32":
         return
-    mode, present = model.st_mode & 0o777, os.fstat(handle)
+    mode = model.st_mode & 0o777
+    present = os.fstat(handle)
     if stat.S_ISDIR(present.st_mode):
         mode |= (mode & _READ_BITS) >> 2 | present.st_mode & stat.S_ISGID
     with suppress(OSError):
@@ -42,8 +43,9 @@ def _copy_to_entry(model: os.stat_result, name: str, directory: int | None) -> N
     try:
         present = os.fstat(handle)
         is_directory = stat.S_ISDIR(present.st_mode)
-        for entry in os.listdir(handle) if is_directory else ():
-            _copy_to_entry(model, entry, handle)
+        if is_directory:
+            for entry in os.listdir(handle):
+                _copy_to_entry(model, entry, handle)
         if present.st_uid == os.geteuid() and (is_directory or present.st_nlink == 1):
             copy_owner(model, handle)
     finally:

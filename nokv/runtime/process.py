@@ -156,7 +156,8 @@ def check_code(config: NodeConfig) -> None:
     if not installation.is_supervised(run_dir):
         return
     try:
-        digest, running = installation.digest(), installation.running_code(run_dir)
+        digest = installation.digest()
+        running = installation.running_code(run_dir)
     except OSError as error:
         raise ProcessRefused(f"the code of the node cannot be checked: {error}") from error
     if running is None or not running.restarts_node:

@@ -149,7 +149,8 @@ def parse(data: bytes | str) -> Topology:
     except msgspec.DecodeError as error:
         raise TopologyError("", f"not JSON: {error}") from error
     _require(0 < document.cluster_id < 1 << 63, "cluster_id", f"{document.cluster_id} is outside 1 to 2**63 - 1")
-    stores, labels = _stores(document.stores), _labels(document.stores)
+    stores = _stores(document.stores)
+    labels = _labels(document.stores)
     if document.regions is None:
         return _from_presplit(ClusterId(document.cluster_id), stores, labels, document.presplit or _Presplit())
     _require(document.presplit is None, "presplit", "regions is given too: give only one of the two")
@@ -190,7 +191,8 @@ def presplit(
     leaders: dict[RegionId, StoreId] = {}
     peer_id = regions + 1
     labelled = {store_id: one for store_id, one in (labels or {}).items() if one}
-    spread, held = Spread(labelled), Counter[StoreId]()
+    spread = Spread(labelled)
+    held = Counter[StoreId]()
     for at, (start, end) in enumerate(split_ranges(regions)):
         first, *others = (store_ids[(at + offset) % len(store_ids)] for offset in range(len(store_ids)))
         if spread:

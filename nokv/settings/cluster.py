@@ -99,7 +99,8 @@ def record_changes(
     Raises:
         ConfigError: a setting is unknown, belongs to each node, has an invalid value, or contradicts another one.
     """
-    types, stored = schema(), settings_in(records)
+    types = schema()
+    stored = settings_in(records)
     converted: dict[str, object | None] = {}
     for path, raw in changes.items():
         if raw is not None or path not in stored:  # a setting of a later version can be removed

@@ -73,7 +73,8 @@ def following(values: Values) -> set[str]:
 
 def with_rules(values: Values, follows: Collection[str]) -> dict[str, Any]:
     """The values after the settings in `follows` have followed the others."""
-    defaults, result = flatten(NodeConfig()), dict(values)
+    defaults = flatten(NodeConfig())
+    result = dict(values)
     for path, rule in RULES.items():
         if path in follows:
             result[path] = rule(result, defaults[path])
@@ -138,7 +139,8 @@ def _merge_requests(values: Values, default: float) -> float:
 
 
 def _structure_bytes(values: Values, default: int) -> int:
-    usual, split_bytes = ScheduleSection(), int(values["schedule.split_bytes"])
+    usual = ScheduleSection()
+    split_bytes = int(values["schedule.split_bytes"])
     return (
         default
         if (split_bytes, values["schedule.split_keys"]) == (usual.split_bytes, usual.split_keys)

@@ -71,7 +71,8 @@ def doubt(path: str, raw: object) -> str:
     low, high = bounds
     side = "below" if value < low else "above"
     text = f"{path} is {_text(path, value)}, {side} the useful range of {_text(path, low)} to {_text(path, high)}"
-    unit, number = unit_of(path), str(raw).strip()
+    unit = unit_of(path)
+    number = str(raw).strip()
     if unit is None or not number[-1].isdigit():
         return text
     text += f": a number without a unit means {_UNIT_NAMES[unit]}"

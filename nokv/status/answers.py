@@ -29,7 +29,8 @@ class Unasked(str):
     def __new__(cls, reason: str, remedy: str, kind: str = NOT_ASKED) -> Self:
         """The text is `reason`."""
         made = super().__new__(cls, reason)
-        made.remedy, made.kind = remedy, kind
+        made.remedy = remedy
+        made.kind = kind
         return made
 
 

@@ -60,7 +60,8 @@ class Latency:
 
 def merge(histograms: Iterable[Histogram]) -> Histogram:
     """The sum of several histograms."""
-    sum_us, counts = 0, [0] * BUCKETS
+    sum_us = 0
+    counts = [0] * BUCKETS
     for histogram in histograms:
         sum_us += histogram.sum_us
         for bucket, count in enumerate(histogram.counts):
@@ -84,7 +85,8 @@ def percentile_us(histogram: Histogram, percent: float) -> float:
     """The given percentile, interpolated within its bucket; 0.0 if the histogram is empty."""
     assert 0 < percent <= 100
     total = histogram.count
-    wanted, seen = percent / 100 * total, 0
+    wanted = percent / 100 * total
+    seen = 0
     for bucket, count in enumerate(histogram.counts):
         if count and seen + count >= wanted - 1e-9:
             low = upper_us(bucket - 1) if bucket else 0
@@ -102,7 +104,8 @@ def mean_us(histogram: Histogram) -> float:
 def at_most(histogram: Histogram, bounds_us: Sequence[int]) -> list[int]:
     """How many values are at or below each bound. The bounds are upper ends of buckets (`upper_us`) in ascending
     order."""
-    buckets, totals = range(len(histogram.counts)), [0, *accumulate(histogram.counts)]
+    buckets = range(len(histogram.counts))
+    totals = [0, *accumulate(histogram.counts)]
     return [totals[bisect_right(buckets, bound, key=upper_us)] for bound in bounds_us]
 
 

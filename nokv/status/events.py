@@ -92,7 +92,8 @@ class EventDetector:
 
     def detect(self, monitor: NodeMonitor, cluster: ClusterState | None) -> list[Event]:
         """The events since the last call, including those of the supervisor."""
-        self._wall_ms, self._found = monitor.wall_ms, []
+        self._wall_ms = monitor.wall_ms
+        self._found = []
         from_supervisor = [event for event in monitor.supervisor_events() if event.number > self._last_supervisor_event]
         for event in from_supervisor:
             self._last_supervisor_event = max(self._last_supervisor_event, event.number)
@@ -125,7 +126,8 @@ class EventDetector:
         routers = monitor.routers()
         if routers is None:
             return
-        stats, before = routers.stats, self._router
+        stats = routers.stats
+        before = self._router
         self._router = stats
         if before is None:
             return
@@ -161,7 +163,8 @@ class EventDetector:
         self._routes = cluster.routes
         leaders = {route.region.id: route.leader_store for route in cluster.routes}
         regions = {route.region.id: route.region for route in cluster.routes}
-        known, self._known_regions = self._known_regions, regions
+        known = self._known_regions
+        self._known_regions = regions
         if known is not None:
             added = sorted(regions.keys() - known.keys())
             gone = [describe_removal(known[i], regions.values()) for i in sorted(known.keys() - regions.keys())]

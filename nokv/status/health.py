@@ -190,7 +190,8 @@ def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
     replies = [reply_of(store, answers) for store in stores]
     heard = heard_stores(replies)
     refusing = {problem.store_id: problem for _by, problem in _reports(stores, answers) if problem.kind == REFUSES}
-    alive, is_certain = set[int](), True
+    alive = set[int]()
+    is_certain = True
     for at, (store, reply) in enumerate(zip(stores, replies, strict=True)):
         if isinstance(reply, StatusReply) or store.id in heard:
             alive.add(store.id)
@@ -220,7 +221,8 @@ def assess_health(
         structs.replace(_row(store, reply), labels=labels.get(store.id, NO_LABELS).given())
         for store, reply in zip(stores, liveness.replies, strict=True)
     )
-    found, reported = count(routes, liveness.alive), _reports(stores, answers)
+    found = count(routes, liveness.alive)
+    reported = _reports(stores, answers)
     impaired = {problem.store_id for _by, problem in reported if problem.kind in PREVENTS_WRITES}
     writing = [StoreId(row.store_id) for row in rows if row.state == "up" and row.store_id not in impaired]
     survives = None
@@ -257,8 +259,11 @@ def _assess(
     found: UnhealthyRegions,
     survives: Survival | None,
 ) -> ClusterHealth:
-    alive, is_certain = liveness.alive, liveness.is_certain and bool(routes)
-    no_quorum, leaderless, under = found.without_quorum, found.without_leader, found.under_replicated
+    alive = liveness.alive
+    is_certain = liveness.is_certain and bool(routes)
+    no_quorum = found.without_quorum
+    leaderless = found.without_leader
+    under = found.under_replicated
     down, unknown = (sum(row.state == state for row in rows) for state in (DOWN, UNKNOWN))
     named = {row.store_id: row.control_leader for row in rows if row.answers or row.store_id not in alive}
     no_control_leader = not has_control_leader(named)
@@ -381,7 +386,8 @@ def _reports(stores: Sequence[StoreInfo], answers: Answers) -> list[tuple[int, P
 
 
 def _gateway_problem(reply: StatusReply) -> Problem | None:
-    gateway, store_id = None if reply.summary is None else reply.summary.gateway, reply.node.store_id
+    gateway = None if reply.summary is None else reply.summary.gateway
+    store_id = reply.node.store_id
     if gateway is None or gateway.state == "up":
         return None
     cause = f"the Redis gateway of node {store_id} at {gateway.address} is {gateway.state}"

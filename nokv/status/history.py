@@ -70,7 +70,8 @@ class HeatMap:
             self._ids = ids
             rows = self._rows[self._number] = _rows_of(self._number, routes)
             self._row_of = {region_id: row for row, members in enumerate(rows.regions) for region_id in members}
-        rows, row_of = self._rows[self._number], self._row_of
+        rows = self._rows[self._number]
+        row_of = self._row_of
         values = {metric: [0] * len(rows.regions) for metric in METRICS}
         for one in traffic:
             row = row_of.get(one.region_id)
@@ -144,7 +145,9 @@ class Series:
 
     def add(self, view: ClusterView) -> Point:
         """Add a point."""
-        reads, writes, summaries = view.reads(), view.writes(), view.summaries
+        reads = view.reads()
+        writes = view.writes()
+        summaries = view.summaries
         txns = {node.info.id: node.summary.txns for node in view.nodes if node.alive and node.summary is not None}
         seconds = (view.wall_ms - self._wall_ms) / 1000 if self._wall_ms else 0.0
 
@@ -179,6 +182,7 @@ class Series:
             conflicts_per_s=rate("conflict"),
             rolled_back_per_s=rate("rolled_back"),
         )
-        self._txns, self._wall_ms = txns, view.wall_ms
+        self._txns = txns
+        self._wall_ms = view.wall_ms
         self.points.append(point)
         return point

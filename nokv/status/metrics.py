@@ -248,7 +248,8 @@ class NodeCollector(Collector):
         yield _counter("nokv_tso_allocated", "Timestamps that this node has issued.", "", rows)
 
     def _processes(self) -> Iterator[Metric]:
-        monitor, children = self._monitor, self._monitor.children()
+        monitor = self._monitor
+        children = self._monitor.children()
         rows: Rows = [(__version__, platform.python_version(), version_of("lmdb"), zmq.zmq_version(), 1)]
         yield _gauge("nokv_build_info", "Always 1; its labels say what runs.", "version python lmdb zmq", rows)
         rows = [(*_role_of(name), status.cpu_us / 1e6) for name, status in self._statuses.items()]

@@ -119,7 +119,9 @@ class NodeMonitor:
     ) -> None:
         """Pass the newest status of each process. `kernel`: the process states in /proc of stalled
         processes, by pid."""
-        self.now_ms, self.wall_ms, self._kernel = now_ms, wall_ms, kernel
+        self.now_ms = now_ms
+        self.wall_ms = wall_ms
+        self._kernel = kernel
         for name, status in statuses.items():
             if status is None:
                 continue
@@ -175,10 +177,12 @@ class NodeMonitor:
         if interval is None or (pair := _worker_metrics(interval)) is None:
             return WorkerSummary(WorkerId(index), state, child.pid, child.restarts, note=note)
         old, new = pair
-        stats, was = new.stats, old.stats
+        stats = new.stats
+        was = old.stats
         live = self._live(name) is not None
         if not live:
-            was, old = stats, new
+            was = stats
+            old = new
         loop = self.busy(name)
         if not note and loop >= BUSY_SHARE:
             note = f"its loop is busy {loop:.0%} of the time"
@@ -211,7 +215,8 @@ class NodeMonitor:
 
     def state_of(self, name: str) -> tuple[str, str]:
         """The state of a process and its reason: up, starting, down, stalled, or the state that a worker reports."""
-        child, status = self._child(name), self.status(name)
+        child = self._child(name)
+        status = self.status(name)
         if child.state != RUNNING:
             return (DOWN, f"ended with {child.last_end}" if child.last_end else "")
         if status is None or status.pid != child.pid:
@@ -285,13 +290,12 @@ class NodeMonitor:
         interval = self._live(GATEWAY_NAME)
         if interval is None or idle.state != UP:
             return idle
-        new, old = interval.new.metrics, interval.old.metrics
+        new = interval.new.metrics
+        old = interval.old.metrics
         assert isinstance(new, RedisMetrics)
         assert isinstance(old, RedisMetrics)
-        per_s, cpu_us = (
-            interval.rate(new.commands - old.commands),
-            interval.rate(interval.new.cpu_us - interval.old.cpu_us),
-        )
+        per_s = interval.rate(new.commands - old.commands)
+        cpu_us = interval.rate(interval.new.cpu_us - interval.old.cpu_us)
         return replace(idle, clients=new.clients, commands_per_s=round(per_s, 1), cpu=round(cpu_us / 1e6, 3))
 
     def _metrics(self, names: Iterable[str], kind: type[_Metrics]) -> list[_Metrics]:
@@ -366,7 +370,8 @@ def _last_second(raft_pairs: Iterable[RaftPair], kinds: Container[int]) -> Histo
 
 
 def _worker_metrics(interval: StatusInterval) -> tuple[WorkerMetrics, WorkerMetrics] | None:
-    old, new = interval.old.metrics, interval.new.metrics
+    old = interval.old.metrics
+    new = interval.new.metrics
     return (old, new) if isinstance(old, WorkerMetrics) and isinstance(new, WorkerMetrics) else None
 
 
@@ -390,7 +395,8 @@ def _busiest(traffic: Iterable[RegionTraffic]) -> tuple[RegionTraffic, ...]:
 
 
 def _user_rates(interval: StatusInterval) -> Iterable[UserLoad]:
-    new, old = interval.new.metrics, interval.old.metrics
+    new = interval.new.metrics
+    old = interval.old.metrics
     if isinstance(new, RouterMetrics) and isinstance(old, RouterMetrics):
         before = {load.user: load for load in old.users}
         for load in new.users:

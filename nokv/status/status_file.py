@@ -119,7 +119,8 @@ class StatusFileReader:
                 status = _decoder.decode(body)
             except msgspec.DecodeError:
                 continue  # written by another version, before an upgrade
-            self._sequence, self._status = sequence, status
+            self._sequence = sequence
+            self._status = status
             return status
         return self._status
 

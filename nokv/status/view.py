@@ -128,8 +128,10 @@ def escape_key(key: bytes) -> str:
 
 def status_document(view: ClusterView) -> Json:
     """The health and the sums of the cluster."""
-    health, own = view.health, view.cluster.own.node
-    reads, writes = view.reads(), view.writes()
+    health = view.health
+    own = view.cluster.own.node
+    reads = view.reads()
+    writes = view.writes()
     return {
         "schema": "nokv.status.v1",
         "wall_ms": view.wall_ms,
@@ -173,7 +175,8 @@ def nodes_document(view: ClusterView) -> Json:
     rows = {row.store_id: row for row in view.health.nodes}
     nodes = []
     for node in view.nodes:
-        row, summary = rows[node.info.id], node.summary
+        row = rows[node.info.id]
+        summary = node.summary
         recent = summary if summary and node.alive else NodeSummary(wall_ms=0)
         nodes.append(
             {
@@ -223,8 +226,10 @@ def regions_document(view: ClusterView) -> Json:
     terms = {status.region.id: status for status in view.cluster.own.regions}
     regions = []
     for route in view.cluster.routes:
-        region, seen = route.region, traffic.get(route.region.id)
-        here, load = terms.get(region.id), loads.get(region.id)
+        region = route.region
+        seen = traffic.get(route.region.id)
+        here = terms.get(region.id)
+        load = loads.get(region.id)
         led_here = route.leader_store == view.cluster.store_id
         counted = load is not None and load.size_bytes != UNKNOWN_BYTES
         regions.append(

@@ -282,7 +282,8 @@ class DataDir:
     def displaced(self) -> str:
         """Why the directory is no longer at its path, "" if it is: unmounted, moved, deleted or replaced."""
         try:
-            found, ours = os.stat(self.path), os.fstat(self._handle)
+            found = os.stat(self.path)
+            ours = os.fstat(self._handle)
             if (found.st_dev, found.st_ino) == (ours.st_dev, ours.st_ino):
                 return ""
             if set(os.listdir(self.path)) <= _WORTHLESS:
@@ -482,7 +483,8 @@ def parse_stamp(path: Path, text: bytes) -> Stamp:
         raise FormatTooNewError(path, found)
     if found < FORMAT_OLDEST:
         raise FormatTooOldError(path, found)
-    cluster, store = fields.get("cluster", "0"), fields.get("store", "0")
+    cluster = fields.get("cluster", "0")
+    store = fields.get("store", "0")
     if (
         fields.get("holds") not in {holds.value for holds in DirectoryKind}
         or not _is_number(cluster)
@@ -609,10 +611,12 @@ def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: boo
         DamagedDataError: the file is damaged.
         StorageError: the file system failed.
     """
-    path, place = Path(data_dir) / START_FILE, _place(data_dir)
+    path = Path(data_dir) / START_FILE
+    place = _place(data_dir)
     before = _read_start(path)
     follows = before.token if before.place == place else b""
-    count, token = max(before.count, above) + 1, secrets.token_bytes(START_TOKEN_BYTES)
+    count = max(before.count, above) + 1
+    token = secrets.token_bytes(START_TOKEN_BYTES)
     begun = _StartRecord(count, token, before.layout + relaid, follows, place)
     record = msgspec.json.encode(begun).ljust(START_FILE_BYTES - 1) + b"\n"
     try:
@@ -626,7 +630,8 @@ def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: boo
 
 def _place(data_dir: str | os.PathLike[str]) -> str:
     try:
-        found, boot_id = os.stat(data_dir), Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        found = os.stat(data_dir)
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError as error:
         raise_os_error(error, f"looking at {data_dir}")
     return f"{boot_id} {found.st_dev} {found.st_ino}"

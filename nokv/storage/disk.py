@@ -337,7 +337,8 @@ def _read_fully(handle: int, offset: int, length: int) -> bytes:
     parts = []
     while length and (part := os.pread(handle, length, offset)):
         parts.append(part)
-        offset, length = offset + len(part), length - len(part)
+        offset = offset + len(part)
+        length = length - len(part)
     return b"".join(parts)
 
 

@@ -169,7 +169,8 @@ class MemoryEngine(_Tables):
     def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Set ascending keys. As in LMDB, the watcher is told afterwards."""
         assert keys and list(keys) == sorted(keys)
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         for key, value in zip(keys, values, strict=True):
             self.put(cf, key, value)
         self._watcher = watcher
@@ -180,7 +181,8 @@ class MemoryEngine(_Tables):
     def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
         """Remove the first keys of a range, and return their number. As in LMDB, the watcher is told afterwards."""
         keys = list(islice(self.tables[cf].irange(start, end or None, inclusive=(True, False)), records_max))
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         for key in keys:
             self.delete(cf, key)
         self._watcher = watcher
@@ -190,7 +192,8 @@ class MemoryEngine(_Tables):
 
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
         """Tell `watcher` of each change of a column family from now on."""
-        self._watched, self._watcher = cf, watcher
+        self._watched = cf
+        self._watcher = watcher
 
     def watcher(self, cf: ColumnFamily) -> Watcher | None:
         """The watcher of a column family, or None."""
@@ -251,10 +254,12 @@ class MemoryEngine(_Tables):
 
     def estimate(self, cf: ColumnFamily) -> list[Bucket]:
         """Buckets whose sizes are estimated from their first records."""
-        table, buckets = self.tables[cf], []
+        table = self.tables[cf]
+        buckets = []
         step = len(table) // ESTIMATE_BUCKETS_MAX + 1
         for at in range(0, len(table), step):
-            (key, value), records = table.peekitem(at), min(step, len(table) - at)
+            (key, value) = table.peekitem(at)
+            records = min(step, len(table) - at)
             is_first = not at or table.peekitem(at - 1)[0][:-TS_BYTES] != key[:-TS_BYTES]
             buckets.append(Bucket(key, records * (len(key) + len(value)), records, records * is_first, True))
         return buckets
@@ -277,7 +282,8 @@ class MemoryEngine(_Tables):
         if self._tally is not None:
             self._tally.before_checkpoint()
         self._running = True
-        self._on_done, self._on_written = on_done, on_written
+        self._on_done = on_done
+        self._on_written = on_written
         self.tables = _Closed("a checkpoint is running")
         if not self.manual_checkpoints:
             self.complete_checkpoint()
@@ -301,7 +307,8 @@ class MemoryEngine(_Tables):
             self.write_checkpoint()
         if not self._written:
             return
-        failure, self._failure = self._failure, None
+        failure = self._failure
+        self._failure = None
         try:
             site("checkpoint.written")
             if failure is not None:
@@ -314,7 +321,8 @@ class MemoryEngine(_Tables):
         self._end(failure)
 
     def _end(self, error: StorageError | None) -> None:
-        on_done, self._on_done = self._on_done, None
+        on_done = self._on_done
+        self._on_done = None
         assert on_done is not None
         self._result = error
         on_done()
@@ -330,7 +338,8 @@ class MemoryEngine(_Tables):
         if self._on_done is not None:
             self.complete_checkpoint()
         self._running = self._written = False
-        result, self._result = self._result, None
+        result = self._result
+        self._result = None
         if result is None or isinstance(result, OutOfSpaceError):
             self.tables = self._live_tables
         else:
@@ -345,13 +354,15 @@ class MemoryEngine(_Tables):
 
     def _write(self) -> None:
         if isinstance(self._failure, OutOfSpaceError):
-            failure, self._failure = self._failure, None
+            failure = self._failure
+            self._failure = None
             raise failure
         if self.capacity_bytes is not None and self._used_bytes > self.capacity_bytes:
             raise OutOfSpaceError(f"simulated disk of {self.capacity_bytes} bytes is full")
         assert not self._unsynced
         self._transaction += bool(self._before)
-        self._unsynced, self._before = self._before, {}
+        self._unsynced = self._before
+        self._before = {}
         self._dirty_bytes = 0
 
     def crash(self) -> None:

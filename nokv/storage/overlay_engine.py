@@ -46,7 +46,8 @@ class OverlayEngine(MemoryEngine):
         self, cf: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """See Reader."""
-        hidden, visible = self._hidden_keys[cf], self._visible_ranges(cf, start, end)
+        hidden = self._hidden_keys[cf]
+        visible = self._visible_ranges(cf, start, end)
         stored = (
             pair
             for low, high in (reversed(visible) if reverse else visible)

@@ -180,7 +180,9 @@ class RaftLog:
         """Forget all entries and continue after a snapshot. Raises SnapshotOutOfDate unless the snapshot is newer than
         the log's base."""
         group = self._group
-        index, term, state = metadata.index, metadata.term, metadata.conf_state
+        index = metadata.index
+        term = metadata.term
+        state = metadata.conf_state
         if index <= group.base_index:
             raise SnapshotOutOfDate
         site("log.snapshot")

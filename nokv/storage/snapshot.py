@@ -238,7 +238,8 @@ class SnapshotInstaller:
         Raises:
             CorruptionError: a staged chunk is damaged.
         """
-        staged, self.step_bytes = self.staged, 0
+        staged = self.staged
+        self.step_bytes = 0
         if not staged.cleared:
             if not self._clear(self._replaced, records):
                 self._note(cleared=True)
@@ -289,14 +290,19 @@ def clear_extent(engine: Engine, extent: Extent, records_max: int) -> bool:
 def runs_of(data: bytes) -> list[Run]:
     """The records of a chunk. Raises ValueError if the bytes are malformed."""
     runs: list[Run] = []
-    at, size, current = 0, len(data), -1
-    unpack, head_bytes = RECORD.unpack_from, RECORD.size
+    at = 0
+    size = len(data)
+    current = -1
+    unpack = RECORD.unpack_from
+    head_bytes = RECORD.size
     run_keys: list[bytes] = []
     run_values: list[bytes] = []
     while at + head_bytes <= size:
         family, key_bytes, value_bytes = unpack(data, at)
         if family != current:
-            current, run_keys, run_values = family, [], []
+            current = family
+            run_keys = []
+            run_values = []
             runs.append(Run(ColumnFamily(family), run_keys, run_values))
         key_at = at + head_bytes
         value_at = key_at + key_bytes
@@ -318,7 +324,8 @@ def checked_runs(data: bytes, extent: Extent) -> list[Run]:
         if not all(map(lt, run.keys, run.keys[1:])):
             raise ValueError("the keys of the chunk are not in order")
         low, high = bounds[run.family]
-        first, last = run.keys[0], run.keys[-1]
+        first = run.keys[0]
+        last = run.keys[-1]
         if first < low or (high and last >= high):
             raise ValueError(f"keys {first[:64].hex()} to {last[:64].hex()} are not all in the snapshot's range")
         if not first or max(map(len, run.keys)) > keys.ENGINE_KEY_BYTES_MAX:

@@ -163,7 +163,8 @@ class LocalCluster:
     def _relays(self) -> SlowNetwork:
         """Start relays at the topology's addresses. The nodes advertise these addresses but listen on other ports."""
         self._relay_lease = PortLease(2 * len(self.nodes))
-        network, free = SlowNetwork(self._node_at), iter(self._relay_lease.ports)
+        network = SlowNetwork(self._node_at)
+        free = iter(self._relay_lease.ports)
         for node, store in zip(self.nodes, self.topology.stores, strict=True):
             for plane, advertised in (("", store.client_addr), ("peer-", store.peer_addr)):
                 own_port = next(free)
@@ -199,7 +200,8 @@ class LocalCluster:
         self._joined_leases.append(lease)
         client, peer = (f"{self._host}:{port}" for port in lease.ports)
         name = f"node-joined-{len(self._joined_leases)}"
-        seeds, server_key = ",".join(node.client_addr for node in self.nodes), ""
+        seeds = ",".join(node.client_addr for node in self.nodes)
+        server_key = ""
         arguments = ["--listen", client]
         if self.keys is not None:
             directory, server_key = add_node(self.data_root, name, self.keys)
@@ -366,7 +368,8 @@ class LocalCluster:
 
     def _lacks(self) -> str | None:
         """Why the cluster is not ready; None if it is."""
-        led, formats = 0, []
+        led = 0
+        formats = []
         for node in self.nodes:
             if not node.is_running():
                 if node.has_ended():

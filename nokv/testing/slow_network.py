@@ -61,7 +61,8 @@ class SlowNetwork:
 
     def set_delay(self, seconds: float, nodes: Collection[int] = EVERYBODY) -> None:
         """Delay what these nodes send and receive, each way. This replaces the previous delay."""
-        self._delay_s, self._slow = seconds, nodes
+        self._delay_s = seconds
+        self._slow = nodes
 
     def delay_s(self, ends: Collection[int]) -> float:
         """The delay now of a connection with these nodes at its ends."""
@@ -94,7 +95,8 @@ class SlowNetwork:
     async def _serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, node: int, target_port: int, for_nodes: bool
     ) -> None:
-        opened, ends = [writer], {node}
+        opened = [writer]
+        ends = {node}
         try:
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target_port, limit=CHUNK_BYTES)
             opened.append(far_writer)

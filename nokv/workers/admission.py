@@ -206,7 +206,9 @@ class Admission:
 
     def set_disk(self, *, free_bytes: int, full: bool, log_full: bool) -> None:
         """Use the result of a check of the disk."""
-        self.free_bytes, self.disk_full, self._log_full = free_bytes, full, log_full
+        self.free_bytes = free_bytes
+        self.disk_full = full
+        self._log_full = log_full
         self._kept_bytes = max(self._kept_bytes, free_bytes // 2) if full else 0
 
     def learn_format(self, data_format: int) -> None:
@@ -217,7 +219,10 @@ class Admission:
         self, address: bytes, frame: Frame, footprint: Footprint, effects: Effects, arrived_ms: int, now_ms: int
     ) -> Replica | None:
         """Give a read or write to its region's replica. Returns the replica, or None if the request has its answer."""
-        meter, request, kind, waited_ms = self.meter, footprint.request, frame.kind, now_ms - arrived_ms
+        meter = self.meter
+        request = footprint.request
+        kind = frame.kind
+        waited_ms = now_ms - arrived_ms
         frame.deadline_ms -= waited_ms
         prefetched = kind in STAMPED_KINDS
         if prefetched and kind in PLAIN_KINDS:
@@ -353,7 +358,9 @@ class Admission:
         now_ms: int,
         prefetched: bool,
     ) -> errors.ErrorDetail | None:
-        request, start_ts, commit_ts = footprint.request, footprint.read_ts, footprint.commit_ts
+        request = footprint.request
+        start_ts = footprint.read_ts
+        commit_ts = footprint.commit_ts
         if type(request) is GcRequest and not self._config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
         if self.disk_full and purpose_of(request, drains=frame.drains) > self._accepted_purpose():
@@ -396,7 +403,8 @@ class Admission:
         deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.command_timeout_ms + send_ms)
         write = PendingWrite(address, frame.request_id, deadline_ms, frame.whole, start_ts)
         write.assign_ts = type(request) in NEEDS_COMMIT_TS
-        write.observes, write.refreshes = footprint.observes, footprint.refreshes
+        write.observes = footprint.observes
+        write.refreshes = footprint.refreshes
         write.work_bytes = footprint.work * KEY_WORK_BYTES if footprint.work > 1 else 0
         write.is_awaited = type(request) in ENDINGS or (bool(queues.regions) and queues.has_queued(address, frame))
         overtaken: list[PendingWrite] = []
@@ -576,7 +584,8 @@ class KeyThrottle:
     def refusal(self, keys: Sequence[bytes], now_ms: int) -> ServerIsBusy | None:
         """Count a write of these keys, or return the refusal if one of them has reached its limit."""
         if now_ms >= self._ends_ms:
-            self._counts, self._ends_ms = {}, now_ms + SECOND_MS
+            self._counts = {}
+            self._ends_ms = now_ms + SECOND_MS
         counts = self._counts
         for key in keys:
             if counts.get(key, 0) >= self._max:

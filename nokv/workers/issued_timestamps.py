@@ -84,7 +84,8 @@ class IssuedTimestamps:
         if not self.waiting:
             return
         is_answer = grant.term == CONFIRMATION_TERM and grant.version == self._question
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for request in waiting:
             if request.ts <= self.limit_ts:
                 self._shares.add(request.user, -request.cost_bytes)
@@ -100,7 +101,8 @@ class IssuedTimestamps:
 
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Refuse the requests that have waited too long, and repeat the question through another store."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for request in waiting:
             if request.until_ms <= now_ms:
                 self._refuse(request, UNCONFIRMED, effects)
@@ -114,11 +116,13 @@ class IssuedTimestamps:
         refuse(request.address, request.frame, detail, effects)
 
     def _ask(self, effects: Effects, now_ms: int) -> None:
-        self._question, self._unanswered = self._question + 1, 0
+        self._question = self._question + 1
+        self._unanswered = 0
         self._send(effects, now_ms)
 
     def _send(self, effects: Effects, now_ms: int) -> None:
         region = self.waiting[-1].region
         body = encode_body(PeerTsoRequest(self._store_id, region.id, CONFIRMATION_TERM, self._question))
         ask_control_plane(encode(Kind.PEER_TSO, 0, GROUP_ZERO, body), region, self._store_id, self._unanswered, effects)
-        self._sent_ms, self._unanswered = now_ms, self._unanswered + 1
+        self._sent_ms = now_ms
+        self._unanswered = self._unanswered + 1

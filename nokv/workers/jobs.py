@@ -79,7 +79,9 @@ class Jobs:
     def step(self, effects: Effects, now_ms: int) -> bool:
         """Let each active job take a step, and drop the jobs without further work. Returns whether the log has new
         records. REQUIRES: the engine is not blocked."""
-        jobs, self.active, logged = self.active, (), False
+        jobs = self.active
+        self.active = ()
+        logged = False
         for job in jobs:
             logged |= job.step(effects, now_ms)
             if job.has_work:

@@ -76,7 +76,8 @@ class TickTimer:
         """Begin the next period after a tick. The next tick may count for `idle_ticks` (see Core.idle_ticks)."""
         tick_ms = self._tick_ms
         if idle_ticks == 1:
-            self.due_ms, self.ticks = now_ms + tick_ms, 1
+            self.due_ms = now_ms + tick_ms
+            self.ticks = 1
             return
         span_ms = idle_ticks * tick_ms
         self.due_ms = (now_ms // span_ms + 1) * span_ms
@@ -85,7 +86,8 @@ class TickTimer:
     def shorten(self, now_ms: int) -> None:
         """Shorten a long tick, because a replica has woken up."""
         if self.ticks > 1:
-            self.due_ms, self.ticks = min(self.due_ms, now_ms + self._tick_ms), 1
+            self.due_ms = min(self.due_ms, now_ms + self._tick_ms)
+            self.ticks = 1
 
 
 class Core(Protocol):
@@ -252,7 +254,9 @@ class Loop:
         """
         # Waking up is the most expensive part of a pass. So the end of a sync wakes the loop only if a message or a
         # record waits for the sync.
-        link, syncer, host = self._link, self._syncer, self._core.host
+        link = self._link
+        syncer = self._syncer
+        host = self._core.host
         for fd in (syncer.fd, self._checkpoint_written.fd, self._checkpoint_ended.fd, self._stop_requested.fd):
             link.watch(fd)
         sync_wakes = True
@@ -278,7 +282,8 @@ class Loop:
         Raises:
             StorageError: the disk failed or has bytes that were never written. The process must end.
         """
-        core, began_ns = self._core, self._stopwatch_ns()
+        core = self._core
+        began_ns = self._stopwatch_ns()
         meter = core.host.meter
         meter.now_us = began_ns // 1000
         now_ms = self._boot_ms()
@@ -327,7 +332,9 @@ class Loop:
                 receive(parts[at], parts[at + 1], now_ms)
 
     def _tick(self, now_ms: int) -> None:
-        core, timer, meter = self._core, self._tick_timer, self._core.host.meter
+        core = self._core
+        timer = self._tick_timer
+        meter = self._core.host.meter
         if timer.due_ms:
             lag_ms = now_ms - timer.due_ms
             meter.loop_lag_us_max = max(meter.loop_lag_us_max, lag_ms * 1000)
@@ -359,7 +366,8 @@ class Loop:
     def _flush(self) -> None:
         """Write the log's buffer to its file and request a sync. If the disk is full, the next pass tries to write
         again."""
-        core, self._needs_flush = self._core, False
+        core = self._core
+        self._needs_flush = False
         try:
             position = core.wal.flush()
         except OutOfSpaceError as error:
@@ -407,7 +415,9 @@ class Loop:
     # ---- checkpoints and disk ----------------------------------------------------------------------------------------
 
     def _maybe_checkpoint(self, now_ms: int) -> None:
-        core, storage, compactor = self._core, self._config.storage, self._compactor
+        core = self._core
+        storage = self._config.storage
+        compactor = self._compactor
         dirty_bytes = core.engine.dirty_bytes()
         is_small = self._disk_full or (compactor is not None and compactor.wants_small_checkpoints)
         divisor = core.host.checkpoint.divisor = SMALL_CHECKPOINT_DIVISOR if is_small else 1
@@ -456,7 +466,8 @@ class Loop:
 
     def _publish_usage(self, now_ms: int) -> None:
         """Update the resource usage of this process, write its status file and log slow requests."""
-        host, meter = self._core.host, self._core.host.meter
+        host = self._core.host
+        meter = self._core.host.meter
         checkpoint_us = meter.now_us - self._checkpoint_began_ns // 1000 if host.checkpoint.is_running else 0
         meter.note_running(1000 * host.leader_eviction.sync_age_ms(now_ms), checkpoint_us)
         meter.cpu_us_total, meter.rss_bytes, read_bytes = self._environment.used()

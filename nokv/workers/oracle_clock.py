@@ -29,7 +29,8 @@ class OracleClock:
 
     def granted(self, ts: Ts, now_ms: int) -> None:
         """Record a timestamp that the oracle has just sent."""
-        self._granted_ms, self._granted_at_ms = physical_ms(ts), now_ms
+        self._granted_ms = physical_ms(ts)
+        self._granted_at_ms = now_ms
 
     def is_ahead(self, ts: Ts, now_ms: int) -> bool:
         """Whether the oracle cannot have issued the timestamp yet, as far as this worker knows."""

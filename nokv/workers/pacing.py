@@ -93,12 +93,16 @@ class Pacer:
             busy_ms = busy_us // 1000 - self.background_ms
             self.serving = has_requests
             self.request_share = max(0, busy_ms - self._window_busy_ms) / (now_ms - self._window_ms)
-            self._window_ms, self._window_requests, self._window_busy_ms = now_ms, requests, busy_ms
+            self._window_ms = now_ms
+            self._window_requests = requests
+            self._window_busy_ms = busy_ms
 
     def note_cpu(self, running_us: int, waiting_us: int) -> None:
         """Measure the contention for CPUs, from the total times in which the loop ran and waited for a CPU."""
-        ran_us, waited_us = running_us - self._running_us, waiting_us - self._waiting_us
-        self._running_us, self._waiting_us = running_us, waiting_us
+        ran_us = running_us - self._running_us
+        waited_us = waiting_us - self._waiting_us
+        self._running_us = running_us
+        self._waiting_us = waiting_us
         if ran_us > 0:
             self._cpu_availability = (self._cpu_availability + ran_us / (ran_us + waited_us)) / 2
 

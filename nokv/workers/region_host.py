@@ -99,7 +99,8 @@ class RegionHost(ReplicaHost):
         assert region is not None
         log = RaftLog(self._wal, region_id)
         # Each start has its own incarnation, because a move can start the same region in this worker again.
-        incarnation, rng = Incarnation(self._rng.getrandbits(63)), Random(self._rng.getrandbits(64))
+        incarnation = Incarnation(self._rng.getrandbits(63))
+        rng = Random(self._rng.getrandbits(64))
         machine = RegionStateMachine(
             self._engine, region, self._limits, self.meter.txns, self, self.undecided, self.findings, incarnation
         )
@@ -140,7 +141,8 @@ class RegionHost(ReplicaHost):
             self._update_led()
         if (route := self._led.lookup(key)) is None:
             return None
-        replica, now_ms = self.replicas[route.region.id], self._clock_ms()
+        replica = self.replicas[route.region.id]
+        now_ms = self._clock_ms()
         machine = replica.machine
         assert isinstance(machine, RegionStateMachine)
         self._prepare_read(replica, now_ms)

@@ -260,7 +260,8 @@ class ReplicaHost:
         """Advance the logical clocks of awake replicas by one tick. `ticks` tick intervals have passed."""
         self._has_ticked = True  # followers must now apply entries, even if the sync has not ended
         if self._awaiting_tick:
-            waiting, self._awaiting_tick = self._awaiting_tick, {}
+            waiting = self._awaiting_tick
+            self._awaiting_tick = {}
             self._touched.update((id_, one) for id_, one in waiting.items() if self.replicas.get(id_) is one)
         self._slow_ticks = (self._slow_ticks + 1) % SLOW_ELECTION_FACTOR if self.meter.slow_syncs_us else 0
         self.ranking.tick()
@@ -305,7 +306,8 @@ class ReplicaHost:
         """Release the messages that waited until the log is durable up to `position`."""
         effects = self.effects
         self.leader_eviction.synced(position, self._clock_ms())
-        self.durable_position, self._sync_ended = position, True
+        self.durable_position = position
+        self._sync_ended = True
         for replica in tuple(self._awaiting_sync.values()):
             if replica.synced(position, effects):
                 self._touched[replica.region_id] = replica
@@ -319,7 +321,8 @@ class ReplicaHost:
     def propose(self, now_ms: int) -> bool:
         """Run the first half of a pass: propose the gathered writes, and collect the output of Raft. Returns whether
         the log has new records."""
-        effects, logged = self.effects, False
+        effects = self.effects
+        logged = False
         self.meter.passes += 1
         if now_ms >= self.jobs.next_ms:
             self.jobs.add_due(now_ms)
@@ -370,7 +373,8 @@ class ReplicaHost:
         if not (self._touched or self.jobs.active):  # jobs can fill the transaction too
             self._sync_ended = self._has_ticked = False
             return False
-        touched, self._touched = self._touched, {}
+        touched = self._touched
+        self._touched = {}
         self.tracker.note(Change.VISITED, touched)
         if self.checkpoint.blocks_engine:
             self._deferred.update(touched)
@@ -388,7 +392,8 @@ class ReplicaHost:
         if checkpoint.transaction_full or has_ticked or self.jobs.active:  # applied entries are measured below
             checkpoint.set_full(full=self._engine.dirty_bytes() >= bytes_max)
         late: list[Replica] = []
-        logged, reads_until_ms = False, 0
+        logged = False
+        reads_until_ms = 0
         for replica in touched.values():
             if self.replicas.get(replica.region_id) is not replica:
                 continue  # the replica has ended while it waited for a checkpoint
@@ -487,7 +492,8 @@ class ReplicaHost:
         complete = committed and self.checkpoint.phase is not Phase.SYNCING
         self.checkpoint.advance(Progress.DURABLE if committed else Progress.DISK_FULL)
         self.pacer.checkpoint_ended()
-        done, self._in_checkpoint = self._in_checkpoint if committed else [], []
+        done = self._in_checkpoint if committed else []
+        self._in_checkpoint = []
         self._visit_deferred()
         for replica, applied in done:
             if self.replicas.get(replica.region_id) is replica:

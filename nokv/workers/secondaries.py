@@ -77,7 +77,8 @@ class Secondaries:
     def tick(self) -> None:
         """Propose all waiting commits, and pass on those that a split or a change of the leader has dropped."""
         for region_id, replica in tuple(self.deferred.items()):
-            decided, is_here = _decided_in(replica), self._host.replicas.get(region_id) is replica
+            decided = _decided_in(replica)
+            is_here = self._host.replicas.get(region_id) is replica
             self.hurry(region_id)
             if not decided or not is_here or not (len(replica.proposals) or len(replica.pipeline)):
                 del self.deferred[region_id]
@@ -87,12 +88,14 @@ class Secondaries:
                     self.receive(replica, PeerTxnStatusReply(one.start_ts, one.commit_ts, keys=one.keys))
 
     def _defer(self, replica: Replica, request: ResolveLockRequest) -> None:
-        region_id, machine = replica.region_id, replica.machine
+        region_id = replica.region_id
+        machine = replica.machine
         assert isinstance(machine, RegionStateMachine)
         if not replica.accepts_requests:
             return
         frame = encode(Kind.KV_RESOLVE_LOCK, 0, region_id, encode_body(request))
-        decided, self.deferred[region_id] = machine.decided, replica
+        decided = machine.decided
+        self.deferred[region_id] = replica
         replica.proposals.defer(
             PendingWrite(b"", 0, self._clock_ms() + WAIT_MS, frame, on_success=partial(decided.pop, request.start_ts))
         )

@@ -44,9 +44,11 @@ class UserLocks:
         if not isinstance(request, PrewriteRequest | TxnHeartbeatRequest):
             return None
         if oracle_ms >= self._forget_ms:
-            self._older_since, self._since = self._since, {}
+            self._older_since = self._since
+            self._since = {}
             self._forget_ms = oracle_ms + 2 * LOCK_LIFE_MS_MAX
-        txn, began_ms = (request.start_ts, request.primary), physical_ms(request.start_ts)
+        txn = (request.start_ts, request.primary)
+        began_ms = physical_ms(request.start_ts)
         since_ms, locked_keys = self._since.setdefault(txn, self._older_since.get(txn, (oracle_ms, 0)))
         if isinstance(request, PrewriteRequest):
             return None

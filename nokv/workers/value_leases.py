@@ -122,7 +122,8 @@ class HeldLeases:
         if is_useless or (holding := self._holding(key, now_ms)) is None:
             return lookup
         if now_ms - holding.used_ms >= LEASE_MS:
-            holding.used_ms, holding.reads = now_ms, 0
+            holding.used_ms = now_ms
+            holding.reads = 0
         holding.reads += 1
         if holding.reads >= READS_MIN:
             self._renew(replica, key, holding, now_ms)
@@ -130,29 +131,38 @@ class HeldLeases:
 
     def for_write(self, address: bytes, frame: Frame, footprint: Footprint, arrived_ms: int, now_ms: int) -> None:
         """Admit a KV_LEASED_WRITE as a conditional write that must commit before its leases end."""
-        request, replica = footprint.request, self._host.replicas.get(RegionId(frame.region_id))
+        request = footprint.request
+        replica = self._host.replicas.get(RegionId(frame.region_id))
         assert isinstance(request, ConditionalWriteRequest)
         if replica is None or request.epoch != replica.region.epoch:  # admission knows the refusal
-            return self._admit(address, frame.with_kind(Kind.KV_CONDITIONAL_WRITE), footprint, arrived_ms, now_ms)
+            self._admit(address, frame.with_kind(Kind.KV_CONDITIONAL_WRITE), footprint, arrived_ms, now_ms)
+            return
         if not replica.leads:
-            return self._refuse(address, frame, replica.not_leader())
-        region, own, until = replica.region, [], request.commit_before or LATEST
+            self._refuse(address, frame, replica.not_leader())
+            return
+        region = replica.region
+        own = []
+        until = request.commit_before or LATEST
         for one in request.conditions:
             if one.end is not None or region.covers(one.key):
                 own.append(one)
                 continue
             if (holding := self._holding(one.key, now_ms)) is None:
-                return self._refuse(address, frame, _DECLINED)
+                self._refuse(address, frame, _DECLINED)
+                return
             holding.used_ms = now_ms
             self._renew(replica, one.key, holding, now_ms)
             if (lease := self._usable(holding, now_ms)) is None and holding.question:
-                return self._wait(holding, Queued(address, frame, arrived_ms), footprint)
+                self._wait(holding, Queued(address, frame, arrived_ms), footprint)
+                return
             if lease is None or lease.value != one.value:
-                return self._refuse(address, frame, _DECLINED)
+                self._refuse(address, frame, _DECLINED)
+                return
             until = min(until, lease.until)
         request = replace(request, conditions=tuple(own), commit_before=Ts(0) if until == LATEST else until)
         plain = frame.with_kind(Kind.KV_CONDITIONAL_WRITE, encode_body(request))
-        return self._admit(address, plain, footprint_of(request), arrived_ms, now_ms)
+        self._admit(address, plain, footprint_of(request), arrived_ms, now_ms)
+        return
 
     def refuse_overtaken(self, address: bytes, later: Footprint) -> None:
         """Refuse the waiting writes of a connection whose keys a later write names (see nokv.workers.admission)."""
@@ -173,7 +183,8 @@ class HeldLeases:
             holding.lease = self._host.value_leases[reply.primary] = reply.lease
             holding.ends_ms = holding.asked_ms + reply.lease_ms
         holding.next_question_ms = now_ms + (0 if reply.lease is not None else DECLINED_MS)
-        waiting, holding.waiting = holding.waiting, []
+        waiting = holding.waiting
+        holding.waiting = []
         for write in waiting:
             self._count(write, -1)
             self.for_write(write.queued.address, write.queued.frame, write.footprint, write.queued.arrived_ms, now_ms)
@@ -185,7 +196,8 @@ class HeldLeases:
             self._refuse_waiting(lambda one: one.queued.is_late(now_ms), _UNANSWERED)
         for key, holding in tuple(self.holdings.items()):
             if holding.question and now_ms - holding.asked_ms >= holding.duration_ms:
-                holding.question, holding.unanswered = 0, holding.unanswered + 1
+                holding.question = 0
+                holding.unanswered = holding.unanswered + 1
                 holding.duration_ms = min(2 * holding.duration_ms, LEASE_MS_MAX)
             if now_ms - holding.used_ms >= 2 * LEASE_MS_MAX and not holding.waiting:
                 del self.holdings[key]
@@ -208,7 +220,10 @@ class HeldLeases:
         if holding.question or now_ms < max(holding.next_question_ms, holding.ends_ms - holding.duration_ms // 2):
             return
         self._question += 1
-        holding.question, holding.asked_ms, holding.used_ms, holding.reads = self._question, now_ms, now_ms, 0
+        holding.question = self._question
+        holding.asked_ms = now_ms
+        holding.used_ms = now_ms
+        holding.reads = 0
         store_id = StoreId(self._host.config.node.store_id)
         body = PeerTxnStatusRequest(store_id, replica.region_id, key, Ts(self._question), Ts(0), holding.duration_ms)
         frame = encode(Kind.PEER_TXN_STATUS, 0, GROUP_ZERO, encode_body(body))
@@ -224,7 +239,8 @@ class HeldLeases:
 
     def _refuse_waiting(self, is_refused: Callable[[_Write], bool], detail: ServerIsBusy) -> None:
         for holding in self.holdings.values():
-            waiting, holding.waiting = holding.waiting, []
+            waiting = holding.waiting
+            holding.waiting = []
             for write in waiting:
                 if is_refused(write):
                     self._count(write, -1)
@@ -274,27 +290,35 @@ class GrantedLeases:
         """Answer a worker with the present lease if most of it is left, or else with the next lease."""
         key = request.primary
         if not replica.region.covers(key) or not defines_table(key):
-            return None
+            return
         if key not in self.grants and len(self.grants) >= KEYS_MAX:
-            return self._answer(request, None, 0)
+            self._answer(request, None, 0)
+            return
         grant = self.grants.setdefault(key, _Grant(now_ms))
-        grant.asked_ms, duration_ms = now_ms, min(request.lease_ms, LEASE_MS_MAX)
+        grant.asked_ms = now_ms
+        duration_ms = min(request.lease_ms, LEASE_MS_MAX)
         is_over = grant.lease is None or grant.lease.until <= self._host.issued.limit_ts
         if not is_over and 4 * (grant.ends_ms - now_ms) >= 3 * duration_ms:
-            return self._answer(request, grant.lease, grant.ends_ms - now_ms)
+            self._answer(request, grant.lease, grant.ends_ms - now_ms)
+            return
         if now_ms < grant.writer_until_ms or self._is_reserved(replica.region_id, key):
-            return self._answer(request, None, 0)
+            self._answer(request, None, 0)
+            return
         if grant.askers and now_ms - grant.proposed_ms < LEASE_MS:
-            return grant.askers.append(request)
-        grant.askers, grant.proposed_ms = [request], now_ms
-        return self._propose(replica, key, grant, duration_ms)
+            grant.askers.append(request)
+            return
+        grant.askers = [request]
+        grant.proposed_ms = now_ms
+        self._propose(replica, key, grant, duration_ms)
+        return
 
     def note_write(self, write: PendingWrite, footprint: Footprint, now_ms: int) -> None:
         """Let the leases on the keys of a client's write end. They continue as soon as the write has committed."""
         request = footprint.request
         if type(request) is PrewriteRequest and not request.txn_size:
             return  # a client of version 0.4 or 0.5 takes a lease itself
-        for key in filter(footprint.names, self.grants) if footprint.bounds else self.grants.keys() & footprint.keys:
+        written = filter(footprint.names, self.grants) if footprint.bounds else self.grants.keys() & footprint.keys
+        for key in written:
             grant = self.grants[key]
             if write.assign_ts:
                 grant.writer_until_ms = max(grant.ends_ms, now_ms) + LEASE_MS
@@ -307,7 +331,8 @@ class GrantedLeases:
             del self.grants[key]
 
     def _propose(self, replica: Replica, key: bytes, grant: _Grant, duration_ms: int) -> None:
-        timestamps, now_ms = self._host.write_timestamps, grant.proposed_ms
+        timestamps = self._host.write_timestamps
+        now_ms = grant.proposed_ms
         write = PendingWrite(b"", 0, now_ms + LEASE_MS_MAX, b"", prefetched=True, is_awaited=True)
         write.complete = partial(self._lock, replica, write, key, duration_ms)
         write.on_success = partial(self._locked, key, grant, write)
@@ -319,7 +344,9 @@ class GrantedLeases:
 
     def _lock(self, replica: Replica, write: PendingWrite, key: bytes, duration_ms: int, *_claims: object) -> bytes:
         """The command that writes the lock, at the timestamp that the oracle has issued for `write`."""
-        start_ts, epoch, old = write.start_ts, replica.region.epoch, read_lock(self._reader, key)
+        start_ts = write.start_ts
+        epoch = replica.region.epoch
+        old = read_lock(self._reader, key)
         assert isinstance(replica.machine, RegionStateMachine)
         safe_point = max(replica.machine.safe_point, self._safe_point())
         # Under these conditions nothing can refuse the new lock once the old lock is removed.
@@ -332,12 +359,15 @@ class GrantedLeases:
 
     def _locked(self, key: bytes, grant: _Grant, write: PendingWrite, _reply: bytes) -> None:
         """Answer the waiting workers with the lease that the key has now, whoever has written it."""
-        lock, found, lease = read_lock(self._reader, key), get(self._reader, key, LATEST), None
+        lock = read_lock(self._reader, key)
+        found = get(self._reader, key, LATEST)
+        lease = None
         if lock is not None and is_lease(lock) and isinstance(found, GetReply) and not found.expire_ms:
             until_ms = physical_ms(lock.start_ts) + lock.ttl_ms
             grant.lease = lease = ValueLease(found.value, found.commit_ts or lock.start_ts, ts_of(until_ms))
             grant.ends_ms = grant.proposed_ms + until_ms - physical_ms(write.start_ts)
-        askers, grant.askers = grant.askers, []
+        askers = grant.askers
+        grant.askers = []
         for request in askers:
             self._answer(request, lease, grant.ends_ms - self._clock_ms())
 

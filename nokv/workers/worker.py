@@ -177,7 +177,9 @@ class Worker:
             config, worker_id, engine, wal, host, self.admission, self.change_waits, totals, self._loads
         )
 
-        self.cluster_id, self._nonce, self._node_run = ClusterId(0), b"", StoreStart()
+        self.cluster_id = ClusterId(0)
+        self._nonce = b""
+        self._node_run = StoreStart()
         self._hellos: Final[dict[StoreId, bytes]] = {}
         self._counts_sizes = self._drained = self.assigned = self.stopped = False
         self.stores: Stores = Stores(())
@@ -315,7 +317,8 @@ class Worker:
             if origin == FROM_CLIENT:
                 self.host.effects.refuse(address, encode(Kind.ERROR, 0, 0, encode_error(frame_refusal(error))))
         if self.host.issued.confirmed:
-            confirmed, self.host.issued.confirmed = self.host.issued.confirmed, []
+            confirmed = self.host.issued.confirmed
+            self.host.issued.confirmed = []
             for client, request in confirmed:
                 self.receive(client, request, now_ms)
 
@@ -379,7 +382,8 @@ class Worker:
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
         """See Core."""
         host = self.host
-        logged, effects = host.apply(now_ms), host.effects
+        logged = host.apply(now_ms)
+        effects = host.effects
         self._large.end_pass(effects, now_ms)
         if host.events:
             logged |= self._follow_events(now_ms)
@@ -414,7 +418,8 @@ class Worker:
     def _take_effects(self) -> Effects:
         """Complete the messages of half a pass, and return them. Replies to requests of other stores become messages to
         these stores."""
-        host, effects = self.host, self.host.effects
+        host = self.host
+        effects = self.host.effects
         if effects.replies:
             if self._write_budget.writes:
                 self._write_budget.answered(effects.replies)
@@ -493,28 +498,35 @@ class Worker:
 
     def _other_request(self, address: bytes, frame: Frame, now_ms: int) -> None:
         """Handle a request that neither reads nor writes keys."""
-        host, kind = self.host, frame.kind
+        host = self.host
+        kind = frame.kind
         if kind != Kind.KV_RESERVE:
             self._secondaries.hurry(RegionId(frame.region_id))  # the request waits in the region, or changes it
         if kind == Kind.KV_AWAIT_CHANGE:
-            return self.change_waits.request(address, frame, host.effects, now_ms)
+            self.change_waits.request(address, frame, host.effects, now_ms)
+            return
         if kind in (Kind.KV_RESERVE, Kind.KV_AWAIT_UNLOCK):
-            return self.wait_queues.request(address, frame, host.effects, now_ms)
+            self.wait_queues.request(address, frame, host.effects, now_ms)
+            return
         if kind == Kind.TRANSFER_LEADER:
             replica = self.admission.transfer_leader(address, frame, host.effects)
         elif kind == Kind.SPLIT_REGION:
-            return self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            self._changes.splits.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            return
         elif kind == Kind.MERGE_REGION:
-            return self._changes.merges.requests.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            self._changes.merges.requests.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            return
         elif kind == Kind.CHANGE_PEERS:
-            return self._changes.membership.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            self._changes.membership.request(address, frame, host.effects, now_ms, host.meter.now_us)
+            return
         elif kind == Kind.REPLICA_HASH:
-            return self._answer_hash(address, frame)
+            self._answer_hash(address, frame)
+            return
         else:
-            return self._refuse(address, frame, UnknownKind(kind))
+            self._refuse(address, frame, UnknownKind(kind))
+            return
         if replica is not None:
             host.touch(replica)
-        return None
 
     def _answer_hash(self, address: bytes, frame: Frame) -> None:
         try:
@@ -583,7 +595,8 @@ class Worker:
         if frame.kind == Kind.ASSIGN:
             self._assign(_assign_decoder.decode(frame.body), now_ms)
         elif frame.kind == Kind.STORES:
-            self.stores, self.stores_changed = _stores_decoder.decode(frame.body), True
+            self.stores = _stores_decoder.decode(frame.body)
+            self.stores_changed = True
             self._set_overrides(self.stores.settings)
             self.host.pacer.node_serving = self.stores.serving
             self._learn_format(self.stores.data_format)
@@ -641,10 +654,13 @@ class Worker:
         if self.host.checkpoint.is_running:
             return  # the worker registers again
         assert assign.store_id == self.store_id and assign.worker_id == self._worker_id
-        self.cluster_id, self._nonce, self._node_run = assign.cluster_id, assign.nonce, assign.start
+        self.cluster_id = assign.cluster_id
+        self._nonce = assign.nonce
+        self._node_run = assign.start
         self._hellos.clear()
         self._claim(assign.cluster_id, assign.store_id)
-        self.stores, self.stores_changed = Stores(assign.stores, records=assign.records), True
+        self.stores = Stores(assign.stores, records=assign.records)
+        self.stores_changed = True
         self._learn_format(assign.data_format)
         self._set_overrides(assign.settings)
         self._follow_access()
@@ -710,7 +726,8 @@ class Worker:
     def _status(self, replica: Replica) -> RegionStatus:
         machine = replica.machine
         assert isinstance(machine, RegionStateMachine)
-        cleared_ts, collected_ts = self.gc.lock_cleanup.cleared_ts(replica.region), machine.gc_state.collected
+        cleared_ts = self.gc.lock_cleanup.cleared_ts(replica.region)
+        collected_ts = machine.gc_state.collected
         return msgspec.structs.replace(
             status_of(replica, self._worker_id),
             region=self._changes.membership.published_region(replica),

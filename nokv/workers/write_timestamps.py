@@ -96,7 +96,8 @@ class WriteTimestamps:
         """Send a request for the waiting writes, unless one is in flight."""
         if self._count or self._holds(now_ms):
             return
-        waiting, self.waiting = self.waiting, {}
+        waiting = self.waiting
+        self.waiting = {}
         for region_id, replica in waiting.items():
             if count := replica.ask_for_timestamps():  # 0: the requests were refused in the meantime
                 self._asked[region_id] = replica
@@ -111,7 +112,9 @@ class WriteTimestamps:
         if grant.version != self._number or not self._count:
             return
         asked, self._asked, is_shared = self._asked, {}, grant.count < self._count
-        self._count, self.is_silent, self._oracle_store = 0, False, grant.store_id
+        self._count = 0
+        self.is_silent = False
+        self._oracle_store = grant.store_id
         # The oracle limits the size of a grant. The remaining writes share its last timestamp.
         last = grant.ts + (max(1, grant.count) - 1) * TS_STEP
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
@@ -122,7 +125,8 @@ class WriteTimestamps:
                 replica.receive_write_timestamps(timestamps, effects, now_ms)
                 self._touch(replica)
         proposing = [replica for replica in asked.values() if not len(replica.pipeline)]
-        self._granted, self._hold_until_ms = proposing if len(proposing) > 1 else [], now_ms + HOLD_MS
+        self._granted = proposing if len(proposing) > 1 else []
+        self._hold_until_ms = now_ms + HOLD_MS
 
     def tick(self, effects: Effects, now_ms: int) -> None:
         """Repeat the request or give it up."""
@@ -130,12 +134,15 @@ class WriteTimestamps:
             return
         if now_ms - self._asked_ms >= SILENCE_MS:
             if not self.is_silent:
-                self.is_silent, self._refused_ms = True, now_ms
+                self.is_silent = True
+                self._refused_ms = now_ms
             for replica in (self._asked | self.waiting).values():
                 replica.refuse_prefetched(SILENT, effects)
-            self._asked, self.waiting = {}, {}
+            self._asked = {}
+            self.waiting = {}
             if now_ms - self._refused_ms >= FORGET_MS:
-                self._count, self.is_silent = 0, False
+                self._count = 0
+                self.is_silent = False
             elif self._sent_for in self._replicas:
                 self._repeat(self._sent_for, effects, now_ms)
         elif region_ids := [one for one in self._asked | self.waiting if one in self._replicas]:
@@ -158,7 +165,8 @@ class WriteTimestamps:
     def _send(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
         """Send the request to the oracle's store, or to this node's manifest, which answers or forwards it. For a
         grant of another store, the router finds this worker by the region."""
-        self._sent_ms, self._sent_for = now_ms, region_id
+        self._sent_ms = now_ms
+        self._sent_for = region_id
         request = PeerTsoRequest(self._store_id, region_id, NO_TERM, self._number, self._count)
         frame = encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(request))
         if self._oracle_store and self._oracle_store != self._store_id:

@@ -133,7 +133,8 @@ class ReplacingAppender:
 
     def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
         while True:
-            tail, self._written = self._written or self._find_tail(end), None
+            tail = self._written or self._find_tail(end)
+            self._written = None
             if not (lacking := [change for change in changes if change.commit_ts > tail.ts]):
                 return tail.end
             tail = tail.following()
@@ -160,7 +161,8 @@ class ReplacingAppender:
         return self._parsed(end.last, content, version)
 
     def _parsed(self, segment: Segment, content: bytes, version: str) -> _Tail:
-        reader, blocks = SegmentReader(str(self._path / segment.name), BytesIO(content), segment), 0
+        reader = SegmentReader(str(self._path / segment.name), BytesIO(content), segment)
+        blocks = 0
         while reader.end.offset < len(content):
             reader.advance()
             blocks += 1

@@ -250,7 +250,8 @@ class Archive:
         number = 1 if previous is None else previous.number + 1
         if self.is_hidden(number):
             raise _taken_over(self.path)
-        path, temporary = _span_path(self.path, number), self.path / "span.new"
+        path = _span_path(self.path, number)
+        temporary = self.path / "span.new"
         if (draft := path.draft(temporary)) is temporary:
             draft.remove_tree()
             draft.make()
@@ -283,7 +284,8 @@ class Archive:
         """Whether a follower runs."""
         if self.locks is not None:
             return self.locks.is_followed()
-        before, due = self.last_span(), time.monotonic() + WATCH_S
+        before = self.last_span()
+        due = time.monotonic() + WATCH_S
         while before is not None and time.monotonic() < due:
             time.sleep(WATCH_PAUSE_S)
             if _read_state(before.path / STATE_NAME)[0] != before.state:
@@ -338,7 +340,8 @@ def covered(spans: Sequence[Span]) -> str:
 
 def interval(first: int, last: int) -> str:
     """Two timestamps as moments that `restore --at` accepts."""
-    begin, end = time_of(first), last_time_up_to(last)
+    begin = time_of(first)
+    end = last_time_up_to(last)
     return f"{begin} to {end}" if begin <= end else f"{begin} (only timestamp {last})"
 
 

@@ -198,7 +198,8 @@ class _Follower:
 
     async def _open(self) -> Span:
         """The last span, or else a first one."""
-        archive, span = self.archive, await in_thread(self.archive.last_span)
+        archive = self.archive
+        span = await in_thread(self.archive.last_span)
         if span is not None:
             behind_ms = clocks.wall_ms() - span.state.time_at(span.state.position).wall_ms
             self.metrics.complete_at = time.monotonic() - max(0, behind_ms) / 1000
@@ -244,7 +245,8 @@ class _Follower:
         now = await self.persist("reaching the cluster", partial(cluster_time, self.db))
         origin, ts = await self.persist("reaching the cluster", partial(history_of, self.db))
         if base_ts is not None:
-            origin, ts = origin if origin - 1 <= base_ts <= ts else Ts(0), base_ts
+            origin = origin if origin - 1 <= base_ts <= ts else Ts(0)
+            ts = base_ts
         begin = ClusterTime(ts, physical_ms(ts) - now.lead_ms)
         return await self.write(partial(self.archive.begin_span, previous, SpanState.new(origin, begin, gap, previous)))
 
@@ -353,16 +355,20 @@ class _SpanFollower:
 
     async def _check_witness(self) -> None:
         """A cluster that starts from older disks keeps its origin, but lacks the latest commits."""
-        witness, ts = self._witness, self._read_ts
+        witness = self._witness
+        ts = self._read_ts
         if witness is not None and not witness.agrees(await self._tail.value(witness.key, ts), ts):
             raise _SpanEndedError("the cluster was rolled back to an older state")
 
     async def _write(self) -> NoReturn:
         while True:
             await self._wait_for(lambda: bool(self._buffer) or self._read_ts > self._span.state.position)
-            changes, complete_at = self._buffer, self._complete_at
-            self._buffer, self._buffer_bytes = [], 0
-            position, witness = self._read_ts, self._witness
+            changes = self._buffer
+            complete_at = self._complete_at
+            self._buffer = []
+            self._buffer_bytes = 0
+            position = self._read_ts
+            witness = self._witness
             await self._notify()
             await self._append(changes, position, witness)
             self._metrics.complete_at = complete_at
@@ -373,7 +379,8 @@ class _SpanFollower:
                     await self._wait_for(lambda: self._buffer_bytes >= BUFFER_BYTES)
 
     async def _append(self, changes: list[KeyChange], position: Ts, witness: Witness | None) -> None:
-        span, part = self._span, [change for change in changes if change.commit_ts > position]
+        span = self._span
+        part = [change for change in changes if change.commit_ts > position]
         if position > span.state.position:
             end = await self._extended([change for change in changes if change.commit_ts <= position])
             async with self._state_turn:
@@ -449,7 +456,8 @@ class _SpanFollower:
 
     async def _write_base(self, ts: Ts) -> None:
         """Write or continue the base at a timestamp."""
-        follower, span = self._follower, self._span
+        follower = self._follower
+        span = self._span
         fresh = Directory(span.base_path(ts).draft(span.path / NEW_BASE_NAME))
 
         async def attempt() -> None:
@@ -491,7 +499,8 @@ class _SpanFollower:
         follower = self._follower
         while True:
             try:
-                setup, now = await setup_of(follower.db, with_users=follower.with_users), Ts(await follower.db.now())
+                setup = await setup_of(follower.db, with_users=follower.with_users)
+                now = Ts(await follower.db.now())
             except nokv.PermissionDeniedError:
                 raise
             except nokv.NokvError:  # the reading task reports failures
@@ -507,9 +516,11 @@ class _SpanFollower:
     # ---- garbage collection -----------------------------------------------------------------------------------------
 
     async def _hold(self) -> NoReturn:
-        db, renewed_at = self._follower.db, Ts(0)
+        db = self._follower.db
+        renewed_at = Ts(0)
         while True:
-            state, limits = self._span.state, db.limits
+            state = self._span.state
+            limits = db.limits
             ttl_ms = min(HOLD_LIFETIMES * limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max)
             pause_s = min(RENEW_S, max(RETRY_S, min(limits.gc_lifetime_ms, ttl_ms) / 4000))
             if state.position > renewed_at:

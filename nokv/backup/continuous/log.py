@@ -238,7 +238,8 @@ class Log:
             with self._reader(segment, file) as reader:
                 if checksum not in (None, reader.end.checksum):
                     raise BackupDamagedError(f"{reader.name}: {_BROKEN_CHAIN}")
-                checksum, size = reader.end.checksum, reader.size if later else end.offset
+                checksum = reader.end.checksum
+                size = reader.size if later else end.offset
                 while reader.end.offset < size:
                     reader.advance()
                     block = reader.block()

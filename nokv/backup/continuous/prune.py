@@ -67,9 +67,11 @@ def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> Prune
     if physical_ms(before) > newest_ms + FUTURE_MS_MAX:
         raise BackupRefusedError(f"{time_of(before)} is in the future: give the first moment to keep")
     newest = max((at for at, span in enumerate(spans) if span.first is not None), default=0)
-    plan, needed = PrunePlan([], [], [], [], []), list[tuple[Span, Ts]]()
+    plan = PrunePlan([], [], [], [], [])
+    needed = list[tuple[Span, Ts]]()
     for at, span in enumerate(spans):
-        state, bases = span.state, list(span.bases())
+        state = span.state
+        bases = list(span.bases())
         if at < newest and (state.position < before or not bases):
             plan.dropped.append(span)
             plan.lost.extend((begin, state.position) for begin in bases[:1])
@@ -90,8 +92,9 @@ def _plan(archive: Archive, before: Ts, now_ms: int, spans: list[Span]) -> Prune
                 plan.files.extend(_files_before(archive, span, first))
     changed = {archive.path.local, *(cut.span.path.local for cut in plan.cuts)}
     _check_rights(changed | {file.local and file.local.parent for file, _size in plan.files})
-    for span, base_ts in needed if plan.files else ():
-        verify_span(span, base_ts)
+    if plan.files:
+        for span, base_ts in needed:
+            verify_span(span, base_ts)
     return plan
 
 

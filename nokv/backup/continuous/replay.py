@@ -118,7 +118,8 @@ def _runs(changes: Iterable[KeyChange]) -> Iterator[list[Change]]:
         latest[change.key] = change.key, change.value, change.expire_ms
         if size_bytes >= RUN_BYTES:
             yield sorted(latest.values(), key=_key)
-            latest, size_bytes = {}, 0
+            latest = {}
+            size_bytes = 0
     yield sorted(latest.values(), key=_key)
 
 

@@ -100,7 +100,9 @@ class Server:
                     continue
                 if type(failure) not in (StorageUnavailableError, CredentialsExpiredError):
                     raise failure from error
-            failures, due, has_reconnected = failures + 1, min(due, time.monotonic() + REPEAT_S), False
+            failures = failures + 1
+            due = min(due, time.monotonic() + REPEAT_S)
+            has_reconnected = False
             if failures >= self._attempts if self._attempts else time.monotonic() >= due:
                 raise failure
             if failures == REPORTED_FAILURE:
@@ -121,8 +123,10 @@ class Server:
         return StorageConfigError(f"{url}: {error}")
 
     def _refusal(self, url: str, error: exceptions.ClientError) -> Exception:
-        detail, status = error.response.get("Error", {}), error.response["ResponseMetadata"]["HTTPStatusCode"]
-        code, headers = detail.get("Code", ""), error.response["ResponseMetadata"].get("HTTPHeaders", {})
+        detail = error.response.get("Error", {})
+        status = error.response["ResponseMetadata"]["HTTPStatusCode"]
+        code = detail.get("Code", "")
+        headers = error.response["ResponseMetadata"].get("HTTPHeaders", {})
         if code == "NoSuchKey":
             return FileNotFoundError(errno.ENOENT, "No such object", url)
         if code == "NoSuchBucket":

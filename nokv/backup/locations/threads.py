@@ -20,7 +20,8 @@ REPORT: Final = ContextVar[Callable[[Exception | None], object]]("report", defau
 
 async def in_thread(work: Callable[..., T], *arguments: object, executor: Executor | None = None) -> T:
     """Use the storage without blocking the event loop. A cancelled call waits, so that no write outlives a lock."""
-    context, cancelled = copy_context(), Event()
+    context = copy_context()
+    cancelled = Event()
     context.run(CANCELLED.set, cancelled)
     running = asyncio.get_running_loop().run_in_executor(executor, lambda: context.run(work, *arguments))
     try:

@@ -220,7 +220,8 @@ def delete(url: str, keys: Iterable[bytes]) -> None:
 
 def summarise(spec: LoadSpec, results: list[LoadResult], fill_s: float) -> BenchResult:
     """Combine the results of all client processes."""
-    latency, service = Histogram(), Histogram()
+    latency = Histogram()
+    service = Histogram()
     for result in results:
         latency.add(result.latency)
         service.add(result.service)

@@ -143,7 +143,8 @@ class Load:
         """Run the load from its start to its end, and return the measurements."""
         self._result.late_start_s = max(0.0, time.monotonic() - self._start)
         await asyncio.sleep(max(0.0, self._start - time.monotonic()))
-        cpu_began, began = time.process_time(), time.monotonic()
+        cpu_began = time.process_time()
+        began = time.monotonic()
         if self._spec.rate > 0:
             await self._open_loop()
         else:
@@ -207,7 +208,8 @@ class Load:
         if workload == "put":
             return lambda: self._put(key)
         if workload == "txn":
-            other, region = key, self._region_of(key)
+            other = key
+            region = self._region_of(key)
             while self._region_of(other) == region:
                 other = self._any_key()
             return lambda: self._db.run(self._two_puts, key, other)
@@ -271,7 +273,8 @@ class Load:
         return len(keys)
 
     async def _scan(self, start: bytes, limit: int) -> int:
-        last, count = b"", 0
+        last = b""
+        count = 0
         async for pair in self._db.scan(start, limit=limit):
             if pair.key <= last:
                 return 0  # only the order is checked, because the scan may return other programs' values

@@ -150,10 +150,11 @@ def _prefixes(ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...
     prefixes = [key_from_argument(text, as_hex=False) for text in texts]
     if b"" in prefixes:  # often a variable that is not set
         raise click.BadParameter("the prefix is empty: give --read-all or --write-all for all keys")
-    for text in () if ctx.command is revoke_rights else texts:
-        warn_of_prefix(text)
-        if re.fullmatch(r"_table/[^/]*[A-Za-z0-9]", text):
-            warn(f"{text} covers all tables whose names begin like this: for one table, give {text}/")
+    if ctx.command is not revoke_rights:
+        for text in texts:
+            warn_of_prefix(text)
+            if re.fullmatch(r"_table/[^/]*[A-Za-z0-9]", text):
+                warn(f"{text} covers all tables whose names begin like this: for one table, give {text}/")
     return prefixes
 
 

@@ -299,7 +299,8 @@ def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users:
 
 def _report(folder: Location, index: BackupIndex, began: float, more_json: Mapping[str, object] | None) -> None:
     """Print the result of a backup: as JSON with these further fields, or as text."""
-    changes, file_bytes = sum(part.changes for part in index.parts), sum(part.file_bytes for part in index.parts)
+    changes = sum(part.changes for part in index.parts)
+    file_bytes = sum(part.file_bytes for part in index.parts)
     if more_json is not None:
         fields = {"folder": str(folder), "cluster_id": index.cluster_id, "at": index.ts, "parts": len(index.parts)}
         emit_json("nokv.backup.v1", {**fields, "changes": changes, "file_bytes": file_bytes, **more_json})

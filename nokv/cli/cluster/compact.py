@@ -84,7 +84,8 @@ def print_results(results: list[Result]) -> None:
             for one, before, after in sizes
         ]
         click.echo(table(("NODE", "WORKER", "BEFORE MiB", "AFTER MiB", "RESULT"), rows))
-        before, after = sum(size[1] for size in sizes), sum(size[2] for size in sizes)
+        before = sum(size[1] for size in sizes)
+        after = sum(size[2] for size in sizes)
         click.echo(f"data files and logs: {before // MIB:,} MiB before, {after // MIB:,} MiB after")
     for one in results:
         if one.error:

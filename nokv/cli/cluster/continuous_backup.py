@@ -32,7 +32,8 @@ async def run_follower(
     db: "nokv.AsyncClient", archive: Archive, *, metrics_addr: str, metrics_hosts: str, jobs: int, with_users: bool
 ) -> None:
     """Follow until Ctrl-C or SIGTERM. Raises like `follow`, and CommandError if the address cannot be used."""
-    stop, metrics = asyncio.Event(), FollowerMetrics()
+    stop = asyncio.Event()
+    metrics = FollowerMetrics()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     async with AsyncExitStack() as stack:
@@ -83,7 +84,8 @@ def show(archive: Archive, *, verify: bool, as_json: bool) -> int:
 
 
 def _span_fields(span: SpanStatus) -> dict[str, object]:
-    first, last = min(span.bases, default=None), span.last
+    first = min(span.bases, default=None)
+    last = span.last
     return {
         "first": first,
         "last": last,
@@ -123,7 +125,8 @@ def run_pruner(archive: Archive, before: Ts, *, months: int, dry_run: bool, yes:
     size_before = archive.size_bytes()
     prune(archive, before, clocks.wall_ms(), approve)
     with archive.reading():
-        spans, size_bytes = archive.spans(), archive.size_bytes()
+        spans = archive.spans()
+        size_bytes = archive.size_bytes()
         if as_json:
             sizes = {"folder": str(archive.path), "file_bytes_before": size_before, "file_bytes": size_bytes}
             emit_json("nokv.backup-prune.v1", {**sizes, "spans": list(map(_span_fields, span_statuses(spans)))})

@@ -140,7 +140,8 @@ def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: 
     reported = [node.status.formats.cluster for node in nodes if node.status is not None]
     if not reported:
         raise CommandError("cannot read the data format: no node has sent its status", EXIT_UNREACHABLE)
-    cluster, rows = max(raised, *reported), [_formats_of(node) for node in nodes]
+    cluster = max(raised, *reported)
+    rows = [_formats_of(node) for node in nodes]
     if as_json:
         emit_json("nokv.data_format.v1", {"data_format": cluster, "nodes": rows})
         return

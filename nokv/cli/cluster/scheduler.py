@@ -95,7 +95,8 @@ def ask(url: str, topology: str, timeout: float) -> Plans:
     """Ask the leader of the control plane."""
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout) as db:
-            stores, schedulers = db.cluster.stores(), db.cluster.schedulers()
+            stores = db.cluster.stores()
+            schedulers = db.cluster.schedulers()
             return Plans(tuple(stores), schedulers, db.cluster.operations(history=0).operations)
     except nokv.NokvError as error:
         return Plans(fault=str(error))
@@ -109,11 +110,14 @@ def store_lines(seen: ClusterSample, views: Mapping[int, StoreView]) -> list[Sto
         view = views.get(store.id)
         if views and view is None:
             continue  # the store has left, but the topology file still names it
-        state, note = "up", ""
+        state = "up"
+        note = ""
         if not isinstance(answer, StatusReply):
-            state, note = "down", f"the node is stopped or unreachable: {answer}"
+            state = "down"
+            note = f"the node is stopped or unreachable: {answer}"
         if view is not None and view.state is not StoreState.UP:
-            state, note = view.state.name.lower(), view.waits or note
+            state = view.state.name.lower()
+            note = view.waits or note
         lines.append(
             StoreLine(
                 store_id=store.id,

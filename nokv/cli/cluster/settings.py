@@ -37,7 +37,8 @@ def change(path: str, value: str | None, url: str, topology: str, timeout_s: flo
     """Set a setting of the cluster, or remove it with None, and print what each node uses then."""
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout_s) as db:
-            stores, revision = db.cluster.nodes(), db.cluster.change_settings({path: value})
+            stores = db.cluster.nodes()
+            revision = db.cluster.change_settings({path: value})
     except nokv.UpgradeRequiredError as error:
         raise CommandError(str(error), EXIT_DEGRADED) from error
     except nokv.UsageError as error:
@@ -92,7 +93,8 @@ def _ask(reach: Reach, stores: tuple[StoreInfo, ...], timeout_ms: int) -> Answer
 
 def _await_revision(reach: Reach, stores: tuple[StoreInfo, ...], revision: int, timeout_s: float) -> Answers:
     """The settings of the nodes, once those that answer have applied the revision or the time is over."""
-    deadline, answers = time.monotonic() + timeout_s, Answers()
+    deadline = time.monotonic() + timeout_s
+    answers = Answers()
     while True:
         answers |= _ask(reach, stores, ANSWER_MS)
         stores = tuple(store for store in stores if _is_behind(answers[store.id], revision))

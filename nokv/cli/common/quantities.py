@@ -40,7 +40,8 @@ class Duration(click.types.FloatParamType):
             self.fail(f"{text} is too short: give at least {duration_text(self.min_s * 1000)}", param, ctx)
         used_s = min(seconds, WAIT_S_MAX) if self.endless else seconds
         if param is not None and isinstance(value, str) and not (ctx and ctx.resilient_parsing):
-            given, meaning = f"{param.opts[0]} {text}", duration_text(used_s * 1000)
+            given = f"{param.opts[0]} {text}"
+            meaning = duration_text(used_s * 1000)
             if used_s < seconds:
                 warn(f"{given} is shortened to the longest wait, {meaning}")
             elif seconds >= self.doubt_s and text[-1].isdigit():

@@ -268,11 +268,14 @@ def _leader_zone(facts: ClusterFacts) -> list[Finding]:
 def _workers(facts: ClusterFacts) -> list[Finding]:
     found = []
     for answer in facts.replies:
-        for key in answer.summary.hot if answer.summary else ():
-            if key.old_bytes >= RECLAIMABLE_BYTES_NOTED:
-                text = f"each change stores the key {key.key} again: its old versions take {key.old_bytes >> 20:,} MiB"
-                fix = "nokv-node config set --cluster limits.guard_old_versions true   # and divide the value"
-                found.append(warn("old-versions", text, fix))
+        if answer.summary:
+            for key in answer.summary.hot:
+                if key.old_bytes >= RECLAIMABLE_BYTES_NOTED:
+                    text = (
+                        f"each change stores the key {key.key} again: its old versions take {key.old_bytes >> 20:,} MiB"
+                    )
+                    fix = "nokv-node config set --cluster limits.guard_old_versions true   # and divide the value"
+                    found.append(warn("old-versions", text, fix))
         for worker in answer.node.workers:
             name = f"worker {worker.worker_id} of store {answer.node.store_id}"
             stats = worker.stats

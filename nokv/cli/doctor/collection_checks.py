@@ -16,7 +16,9 @@ NAMES_MAX: Final = 20
 
 async def check_collections(db: "nokv.AsyncClient") -> list[Finding]:
     """Count the elements of all collections in one snapshot, and close the client."""
-    count, damaged, findings = 0, list[bytes](), list[Finding]()
+    count = 0
+    damaged = list[bytes]()
+    findings = list[Finding]()
     try:
         async with db, db.snapshot() as snapshot:
             with nokv.low_priority():

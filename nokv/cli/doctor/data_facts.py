@@ -148,7 +148,8 @@ def _stopped(path: Path, now_ms: int, *, deep: bool) -> DataFacts:
 
 def _part(place: Path, worker_id: int, regions: list[Region], *, deep: bool) -> PartFacts:
     """The directory of a worker with its regions, or that of the manifest if `worker_id` is -1."""
-    name, is_worker = place.name, worker_id >= 0
+    name = place.name
+    is_worker = worker_id >= 0
     try:
         stamp = inspect(place, DirectoryKind.WORKER if is_worker else DirectoryKind.MANIFEST)
         if stamp is None:
@@ -214,7 +215,8 @@ def _locks(reader: Reader, regions: list[Region]) -> tuple[tuple[LockFacts, ...]
         if len(found) >= LOCKS_MAX:
             more += 1
             continue
-        key, lock = keys.decode_key(stored), decode_lock(value)
+        key = keys.decode_key(stored)
+        lock = decode_lock(value)
         primary_locked = _primary_locked(reader, regions, lock.primary, lock.start_ts)
         found.append(LockFacts(key, lock.primary, physical_ms(lock.start_ts), lock.ttl_ms, primary_locked))
     return tuple(found), more

@@ -126,7 +126,8 @@ def log_dump(data_dir: Path, region_id: int, *, first: int = 0, count: int = 100
     `region_dump`."""
     with _replica(data_dir, region_id=region_id) as (entry, _reader):
         log = _log(data_dir, entry)
-        low, end = log.first_index(), log.last_index() + 1
+        low = log.first_index()
+        end = log.last_index() + 1
         start = max(low, first or end - count)
         return [_entry(one) for one in _entries(log, start, min(end, start + count))]
 
@@ -163,10 +164,11 @@ def _replica(
 def _find(data_dir: Path, region_id: int | None, key: bytes | None) -> CatalogEntry:
     with LmdbReader(data_dir / "manifest" / "lmdb") as reader:
         catalog = read_offline(reader)
-    for entry in catalog.entries if catalog is not None else ():
-        holds = key is not None and entry.region.state.is_here and entry.region.covers(key)
-        if entry.region.id == region_id or holds:
-            return entry
+    if catalog is not None:
+        for entry in catalog.entries:
+            holds = key is not None and entry.region.state.is_here and entry.region.covers(key)
+            if entry.region.id == region_id or holds:
+                return entry
     what = f"region {region_id}" if key is None else f"a region with key {printable(key)}"
     raise DumpError(f"{data_dir} has no replica of {what}")
 

@@ -161,7 +161,8 @@ def _disk(disk: DiskFacts) -> list[Finding]:
         found.append(warn("filesystem", text, "nokv-node start --data-dir DIR   # on a local disk"))
     if disk.sync_us:
         count = len(disk.sync_us)
-        p99_us, mean_us = sorted(disk.sync_us)[int(0.99 * (count - 1))], sum(disk.sync_us) // count
+        p99_us = sorted(disk.sync_us)[int(0.99 * (count - 1))]
+        mean_us = sum(disk.sync_us) // count
         worst_us, measure = max((p99_us, "p99"), (mean_us, "mean"))
         text = f"{disk.path}: a synced write takes {worst_us / 1000:.1f} ms ({measure} of {count})"
         slow = speed_of(worst_us) >= Speed.MODEST

@@ -49,11 +49,13 @@ _TIME_ERROR: Final = 5
 def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[Path], *, probe: bool) -> HostFacts:
     """Collect the facts about the nodes that run on this machine, or else about a node that is started here with the
     settings `own`. `data_dirs` replace the data directories of both."""
-    config, values = own.config, flatten(own.config)
+    config = own.config
+    values = flatten(own.config)
     answers, replies = (cluster.answers, cluster.settings) if cluster else ({}, {})
     nodes = [(node, settings_of(node, replies.get(at))) for at in answers for node in find_local({at: answers[at]})]
     processes = tuple(found for node, settings in nodes for found in _processes(node, settings))
-    workers, cpus = sum(process.kind == "worker" for process in processes), _cpus([node for node, _ in nodes])
+    workers = sum(process.kind == "worker" for process in processes)
+    cpus = _cpus([node for node, _ in nodes])
     disks = [_disk(path, values, probe=probe) for path in data_dirs]
     if not disks:
         disks = [_disk_of(node, settings, probe=probe) for node, settings in nodes]
@@ -226,7 +228,8 @@ def filesystem_of(path: Path) -> str:
 
 def _probe(place: Path) -> tuple[tuple[int, ...], str]:
     """Durations in microseconds of small synced writes to a temporary file, or why there are none."""
-    marks, errors = [time.perf_counter()], list[str]()
+    marks = [time.perf_counter()]
+    errors = list[str]()
 
     def measure() -> None:
         try:

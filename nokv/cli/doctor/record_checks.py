@@ -45,7 +45,8 @@ def _read(reader: Reader) -> Iterator[tuple[ColumnFamily, bytes, str]]:
 
 def _problem(reader: Reader, family: ColumnFamily, stored: bytes, value: bytes) -> str:
     if family is ColumnFamily.LOCK:
-        key, lock = keys.decode_key(stored), decode_lock(value)
+        key = keys.decode_key(stored)
+        lock = decode_lock(value)
         if lock.kind is WriteKind.PUT and lock.value is None:
             return _value_problem(reader, key, lock.start_ts)
         return ""

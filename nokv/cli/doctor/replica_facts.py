@@ -92,7 +92,8 @@ def compare_replicas(
     admin: AdminClient, addresses: Mapping[StoreId, Address], routes: Sequence[RegionRoute]
 ) -> Iterable[ReplicaFacts]:
     """A hash of each replica. `addresses`: those of the stores that answer."""
-    nodes, compared = _Nodes(admin, addresses), set[tuple[int, int]]()
+    nodes = _Nodes(admin, addresses)
+    compared = set[tuple[int, int]]()
     stack = [(route, 0) for route in reversed(routes)]
     while stack:
         route, changes = stack.pop()
@@ -154,12 +155,15 @@ def _at_one_index(nodes: _Nodes, region: Region) -> list[ReplicaFacts]:
 
 
 def _hash_all(nodes: _Nodes, store_id: StoreId, region: Region) -> ReplicaFacts:
-    whole, cursor, applied = sha256(), b"", -1
+    whole = sha256()
+    cursor = b""
+    applied = -1
     while True:
         page = nodes.request(region, hash_request(nodes.addresses[store_id], region.id, cursor), ReplicaHashReply)
         if applied not in (-1, page.applied):
             return ReplicaFacts(region.id, store_id, error="the region changed while the replica was read")
-        applied, cursor = page.applied, page.cursor
+        applied = page.applied
+        cursor = page.cursor
         whole.update(page.digest)
         if not cursor:
             return ReplicaFacts(region.id, store_id, applied, whole.digest())
@@ -208,7 +212,9 @@ def _make_final(nodes: _Nodes, leader: StoreId, region: Region, ts: Ts) -> Store
 
 
 def _hash_visible(nodes: _Nodes, store_id: StoreId, region: Region, ts: Ts, floor: int) -> ReplicaFacts:
-    cursor, applied, total = b"", 0, 0
+    cursor = b""
+    applied = 0
+    total = 0
     deadline = time.monotonic() + SETTLE_S
     while True:
         request = hash_request(nodes.addresses[store_id], region.id, cursor, ts=ts, version=region.epoch.version)

@@ -56,7 +56,8 @@ def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: 
 
     This includes the gateways of nodes with --redis. Exit code 4 if that takes too long, or if a node refuses the key.
     """
-    deadline, unrefused_at = time.monotonic() + timeout, time.monotonic()
+    deadline = time.monotonic() + timeout
+    unrefused_at = time.monotonic()
     with Reach(url, topology) as reach:
         while True:
             health = ask_health(reach, cluster=cluster, timeout_ms=1000)
@@ -64,9 +65,10 @@ def wait_ready(url: str, topology: str, cluster: bool, timeout: float, as_json: 
                 unrefused_at = time.monotonic()
             if health.ready or time.monotonic() >= min(deadline, unrefused_at + REFUSED_S):
                 show(health, as_json=as_json)
-                for seed in reach.seeds if health.ready and not reach.listed else ():
-                    if all(node.address != seed for node in health.nodes) and (why := connection_error(seed, 1.0)):
-                        warn(f"{seed} does not answer ({why}); no node of the cluster has this address yet")
+                if health.ready and not reach.listed:
+                    for seed in reach.seeds:
+                        if all(node.address != seed for node in health.nodes) and (why := connection_error(seed, 1.0)):
+                            warn(f"{seed} does not answer ({why}); no node of the cluster has this address yet")
                 return EXIT_FINE if health.ready else EXIT_UNREACHABLE
             time.sleep(WAIT_POLL_S)
 

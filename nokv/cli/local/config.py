@@ -277,7 +277,8 @@ def _reload(node: LocalNodeProcess, path: str, is_applied: Callable[[], bool], t
 @json_option
 def describe(names: tuple[str, ...], as_json: bool) -> None:
     """Print the default and meaning of settings or sections. Without a name: the settings that an operator needs."""
-    texts, defaults = descriptions(), flatten(NodeConfig())
+    texts = descriptions()
+    defaults = flatten(NodeConfig())
     for name in names:
         if name not in texts:
             raise CommandError(f"{name!r:.80} is neither a setting nor a section{hint(name)}", EXIT_CONFIG)

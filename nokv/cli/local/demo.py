@@ -217,9 +217,12 @@ class Run:
             await self._kill_and_restart()
         await asyncio.sleep(max(0.0, self._began + self._seconds - time.monotonic()))
         await writers.stop()
-        report, ledger = self._report, self._ledger
+        report = self._report
+        ledger = self._ledger
         report.load_s = time.monotonic() - self._began
-        report.acknowledged, report.refused, report.unknown = ledger.acknowledged, ledger.refused, ledger.unknown
+        report.acknowledged = ledger.acknowledged
+        report.refused = ledger.refused
+        report.unknown = ledger.unknown
         report.keys = len(ledger.keys())
         rate = report.acknowledged / report.load_s
         more = f"      last error: {writers.last_error}" if writers.last_error else ""
@@ -240,7 +243,8 @@ class Run:
         self._killed_at = time.monotonic()
         await asyncio.to_thread(victim.kill)
         self._awaited = dict.fromkeys(sorted(led & self._written(self._routes)), 0.0)
-        report.killed_node, report.killed_leaders = victim.store_id, len(led)
+        report.killed_node = victim.store_id
+        report.killed_leaders = len(led)
         report.killed_at_s = self._killed_at - self._began
         await self._until(lambda: all(self._awaited.values()), "writes to come back")
         report.writes_back_s = max([at - self._killed_at for at in self._awaited.values()], default=0.0)

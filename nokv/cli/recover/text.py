@@ -41,7 +41,8 @@ def _row(planned: PlannedRange) -> tuple[str, ...]:
     region = planned.region
     replicas = _stores(peer.store_id for peer in region.peers)
     if planned.loss is Loss.ALL:
-        replicas, loss = "no replica", "ALL KEYS: the range will be empty"
+        replicas = "no replica"
+        loss = "ALL KEYS: the range will be empty"
     elif planned.loss is Loss.NONE:
         loss = "nothing"
     elif not planned.complete_until:

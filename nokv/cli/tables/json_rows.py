@@ -46,7 +46,8 @@ def read_json_rows(lines: Iterator[str], wanted: Sequence[str]) -> Iterator[Row]
 
 def _elements(lines: Iterator[str], number: int) -> Iterator[tuple[int, bytes]]:
     """The elements of an array that begins in line `number`, each with its first line."""
-    parts, chars = [], 0
+    parts = []
+    chars = 0
     for line in lines:
         parts.append(line.rstrip("\r\n").encode())  # JSON has line breaks only between its tokens
         chars += len(line)

@@ -80,7 +80,8 @@ def read_lines(source: BinaryIO, encoding: str | None = None, *, notice: Notice 
                     continue
                 if parts:
                     line = "".join(parts) + line
-                    parts, parts_chars = [], 0
+                    parts = []
+                    parts_chars = 0
                 number += 1
                 yield line.lstrip(MARK) if number == 1 else line
     except TextError as error:
@@ -129,7 +130,8 @@ class _Rejoined(io.RawIOBase):
             return self._rest.read(size)
         if size < 0:
             size = len(self._head)
-        taken, self._head = self._head[:size], self._head[size:]
+        taken = self._head[:size]
+        self._head = self._head[size:]
         return taken
 
 
@@ -155,7 +157,8 @@ def _decoded(chunks: Iterator[bytes], encoding: str | None, notice: Notice) -> I
                     found = data[:4].hex(" ")
                     reason = f"the bytes {found} are not {name} text: save the file as UTF-8, or give its --encoding"
                     raise TextError(reason) from error
-                name, sure = _single_byte_encoding(error.object), True
+                name = _single_byte_encoding(error.object)
+                sure = True
                 decoder = codecs.getincrementaldecoder(name)()
                 sample = re.split(r"[\r\n]", good)[-1] + re.split(r"[\r\n]", data[:80].decode(name, "replace"))[0]
                 notice(f"the file is not UTF-8, and is read as {name}: {sample!r}. If this is wrong, give --encoding")

@@ -98,7 +98,8 @@ def checked(view: View, *, fields: str, sort: str, wanted: str) -> tuple[tuple[C
 def run_batch(reach: Reach, output: "Output", *, delay_s: float, updates: int, timeout_ms: int) -> int:
     """Print `updates` updates, or print until the command is interrupted if `updates` is 0. End if the output is not
     read."""
-    before, seen = take_sample(reach, timeout_ms=timeout_ms), 0
+    before = take_sample(reach, timeout_ms=timeout_ms)
+    seen = 0
     while (not updates or seen < updates) and not unread():
         time.sleep(delay_s)
         after = take_sample(reach, timeout_ms=timeout_ms)
@@ -106,7 +107,8 @@ def run_batch(reach: Reach, output: "Output", *, delay_s: float, updates: int, t
             click.echo(f"no node answers{why_unasked(after.answers.values())}", err=True)
             return EXIT_UNREACHABLE
         output.show(before, after)
-        before, seen = after, seen + 1
+        before = after
+        seen = seen + 1
     return EXIT_FINE
 
 

@@ -250,7 +250,8 @@ class Board(Struct, frozen=True):
     def gateways_text(self) -> str:
         """The Redis gateways of all nodes, to append to the first line of each view; "" if there are none."""
         gateways = [row.gateway for row in self.nodes if row.gateway is not None]
-        up, per_s = sum(one.state == "up" for one in gateways), sum(one.commands_per_s for one in gateways)
+        up = sum(one.state == "up" for one in gateways)
+        per_s = sum(one.commands_per_s for one in gateways)
         return f"   redis {up}/{len(gateways)} up, {per_s:,.0f} commands/s" if gateways else ""
 
 
@@ -287,7 +288,8 @@ def worker_rows(before: ClusterSample, after: ClusterSample, last: Board | None 
     for key, worker in after.workers().items():
         known = old.get(key)
         if known is None or known.pid != worker.pid or known.stats == worker.stats:
-            row, was = _worker_row(key[0], worker, worker.stats, 1.0), shown.get(key)
+            row = _worker_row(key[0], worker, worker.stats, 1.0)
+            was = shown.get(key)
             row = _with_rates_of(was, row) if was is not None and was.pid == row.pid else row
         else:
             seconds = (after.at_s - worker.age_ms / 1000) - (before.at_s - known.age_ms / 1000)
@@ -326,7 +328,8 @@ def _worker_row(store_id: int, worker: WorkerStatus, old: WorkerStats, seconds: 
         gained: int = getattr(new, name) - getattr(old, name)
         return round(max(0, gained) / seconds, 1)
 
-    syncs, synced_us = new.wal_syncs - old.wal_syncs, new.wal_sync_us_total - old.wal_sync_us_total
+    syncs = new.wal_syncs - old.wal_syncs
+    synced_us = new.wal_sync_us_total - old.wal_sync_us_total
     return WorkerRow(
         store_id=store_id,
         worker_id=worker.worker_id,
@@ -371,8 +374,10 @@ def txn_rows(
     before: ClusterSample, after: ClusterSample, workers: Iterable[WorkerRow], seconds: float
 ) -> tuple[TxnRow, ...]:
     """One row for each node that answers. Without a summary of the node, outcomes and durations are 0."""
-    statuses, old_statuses = after.statuses(), before.statuses()
-    summaries, old_summaries = after.summaries(), before.summaries()
+    statuses = after.statuses()
+    old_statuses = before.statuses()
+    summaries = after.summaries()
+    old_summaries = before.summaries()
     rows = []
     for store_id, node in sorted(statuses.items()):
         own = [row for row in workers if row.store_id == store_id]
@@ -393,8 +398,10 @@ def _txn_row(store_id: int, own: list[WorkerRow], summary: NodeSummary, old: Nod
         gained = summary.txns.get(outcome, 0) - old.txns.get(outcome, 0)
         return round(max(0, gained) / seconds, 1) if seconds else 0.0
 
-    leased, indexed = sum(row.lease_reads_per_s for row in own), sum(row.index_reads_per_s for row in own)
-    writes, entries = sum(row.writes_per_s for row in own), sum(row.proposals_per_s for row in own)
+    leased = sum(row.lease_reads_per_s for row in own)
+    indexed = sum(row.index_reads_per_s for row in own)
+    writes = sum(row.writes_per_s for row in own)
+    entries = sum(row.proposals_per_s for row in own)
     return TxnRow(
         store_id=store_id,
         reads_per_s=round(sum(row.reads_per_s for row in own), 1),
@@ -425,7 +432,8 @@ def _txn_row(store_id: int, own: list[WorkerRow], summary: NodeSummary, old: Nod
 
 def region_rows(before: ClusterSample, after: ClusterSample, seconds: float) -> tuple[RegionRow, ...]:
     """One row for each region in key order, including regions that the directory does not list yet."""
-    old, new = before.replicas(), after.replicas()
+    old = before.replicas()
+    new = after.replicas()
     hints = {route.region.id: route.leader_store for route in after.routes}
     known: dict[int, Region] = {route.region.id: route.region for route in after.routes}
     for (region_id, _store), status in new.items():
@@ -486,7 +494,8 @@ def _region_row(
     live = {store: status for store, status in own if status is not None and status.role != "down"}
     leader = next((store for store, status in sorted(live.items()) if status.role == "leader"), 0)
     status = live.get(leader)
-    lag, gained = 0, 0
+    lag = 0
+    gained = 0
     if status is not None:
         lag = max(0, max(status.commit - other.applied for other in live.values()))
         known = old.get((region.id, leader))

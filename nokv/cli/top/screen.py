@@ -183,7 +183,8 @@ class Top(App[None]):
     def _take_in(self, sample: ClusterSample, took_s: float) -> None:
         if not self.query(DataTable):
             return  # the application is about to end, and its widgets do not exist any more
-        before, self._sample = self._sample, sample
+        before = self._sample
+        self._sample = sample
         self._problem = "" if sample.statuses() else f"no node answers{why_unasked(sample.answers.values())}"
         self._show_health(sample.health())
         if before is not None and sample.statuses():
@@ -230,7 +231,8 @@ class Top(App[None]):
         if self.board is not None:
             workers = self.board.workers
             down = sum(row.state != "up" for row in workers)
-            reads, writes = sum(r.reads_per_s for r in workers), sum(r.writes_per_s for r in workers)
+            reads = sum(r.reads_per_s for r in workers)
+            writes = sum(r.writes_per_s for r in workers)
             silent = sum(node.state == "DOWN" for node in self.board.nodes)
             parts.append(f"{len(self.board.nodes)} nodes" + (f" ({silent} DOWN)" if silent else ""))
             parts.append(f"{len(workers)} workers" + (f" ({down} not up)" if down else ""))
@@ -255,7 +257,9 @@ class Top(App[None]):
     def _show_table(self, rows: list[Row]) -> None:
         table: DataTable[Text] = self.query_one(DataTable)
         chosen = self._key_of(self.chosen()) if self._rows else None
-        wanted, sort, width = self.columns[self.view.name], self.sorts[self.view.name], self.size.width - MARGIN_CHARS
+        wanted = self.columns[self.view.name]
+        sort = self.sorts[self.view.name]
+        width = self.size.width - MARGIN_CHARS
         widths = fitted(wanted, rows, width if wanted is self.view.columns else math.inf, raw=self.raw)
         spark = self.view.name in ("workers", "regions") and sum(widths.values()) + SPARK_CHARS < width
         self._hidden = [column.name for column in wanted if column not in widths]

@@ -167,7 +167,8 @@ class AsyncClient:
         self._random = random if random is not None else Random()
         self._trace_ids = TraceIds(self._random)
         self._sender = sender = RequestSender(self.config, dial, self._random)
-        self._net, self._session = sender.net, sender.session
+        self._net = sender.net
+        self._session = sender.session
 
         # Each part gets the sender, and the earlier parts that it calls.
         self._oracle = oracle = AsyncOracle(sender)
@@ -279,9 +280,11 @@ class AsyncClient:
         """
         key = checked_key(key)
         if max_staleness is None:
-            mode, staleness_ms = checked_read_mode(read_mode), 0
+            mode = checked_read_mode(read_mode)
+            staleness_ms = 0
         else:
-            mode, staleness_ms = ReadMode.FOLLOWER, checked_staleness(max_staleness, read_mode)
+            mode = ReadMode.FOLLOWER
+            staleness_ms = checked_staleness(max_staleness, read_mode)
         async with self._begin("get") as ctx:
             value = await self._reads.get_newest(ctx, key, mode, staleness_ms)
         return default if value is None else value
@@ -660,7 +663,8 @@ class AsyncClient:
         return now + (self.config.txn_timeout if timeout is None else timeout)
 
     def _commit_unknown(self, write: Write) -> AsyncCommitUnknownError:
-        start_ts, primary = write.progress.start_ts, write.mutations[0].key
+        start_ts = write.progress.start_ts
+        primary = write.mutations[0].key
         text = f"transaction {start_ts} may be committed: the commit was sent, but not answered in time"
         return AsyncCommitUnknownError(text, start_ts=start_ts, primary=primary, client=self)
 
@@ -881,7 +885,8 @@ class AsyncClient:
 
     async def _learn_limits(self, keys: Iterable[BytesLike], values: Iterable[BytesLike]) -> None:
         """Ask for the limits if a write exceeds the known ones, because the limits of the cluster may be higher."""
-        limits, sizes = self._session.limits, [len(as_bytes("value", value)) for value in values]
+        limits = self._session.limits
+        sizes = [len(as_bytes("value", value)) for value in values]
         if not self._session.knows_limits:
             if sum(sizes) > limits.value_bytes_max:
                 await self.connect()

@@ -132,7 +132,8 @@ class AsyncLoader:
 
     async def _write_some(self, ctx: CallContext) -> None:
         """Commit at least one of the remaining writes, after dividing those without an effect by region."""
-        sender, writes = self._parts.sender, []
+        sender = self._parts.sender
+        writes = []
         keys_max = min(BATCH_KEYS_MAX, sender.session.limits.txn_keys_max)
         for write in self._writes:
             if write.progress.outcome is Outcome.UNKNOWN:

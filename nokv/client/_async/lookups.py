@@ -81,9 +81,11 @@ class Lookups:
     def miss_lease(self, stable: Condition, primary: bytes, ts: Ts) -> None:
         """Record a commit at `ts` that has to check a stable key. If that happens often, the worker of the primary is
         asked for its lease in the background. A transaction that only inserts has no lookup that would do so."""
-        key, now = stable.key, self._sender.net.now()
+        key = stable.key
+        now = self._sender.net.now()
         if self.leased_until(stable) <= ts and self._may_combine(2):
-            last_s, self._missed_s[key] = self._missed_s.get(key, -math.inf), now
+            last_s = self._missed_s.get(key, -math.inf)
+            self._missed_s[key] = now
             if now - last_s < OFTEN_S:
                 self._wanted_leases[key] = primary + b"\0"  # the primary is locked
                 self._leases_task.wake()
@@ -134,8 +136,10 @@ class Lookups:
         self, ctx: CallContext, pending: Callable[[], tuple[SharedLookup, ...]], on_refusal: OnRefusal
     ) -> Mapping[bytes, Found | None]:
         """Give their results to the lookups that two steps without a repetition answer."""
-        calls, sent = pending(), list[SharedLookup]()
-        first, unanswered = calls[0].query, dict.fromkeys([call.query.range.start for call in calls])
+        calls = pending()
+        sent = list[SharedLookup]()
+        first = calls[0].query
+        unanswered = dict.fromkeys([call.query.range.start for call in calls])
 
         def build(region: Region) -> bytes:
             self._is_spread[first.stable] = first.stable < region.start or region.end.startswith(first.stable)
@@ -156,7 +160,8 @@ class Lookups:
             whole = Found(reply.ts, [], reply.values, dict(reply.expiries))
             pages = {call: pairs_of(page) for call, page in zip(sent, reply.pages, strict=False)}  # older nodes: none
             whole.pairs.extend(chain.from_iterable(pages.values()))
-            missing, ctx.read_ts = missing_keys(first, whole), reply.ts
+            missing = missing_keys(first, whole)
+            ctx.read_ts = reply.ts
             if missing:
                 await self._ask_workers_once(ctx, missing, whole)
             for (call, pairs), page in zip(pages.items(), reply.pages, strict=True):
@@ -166,7 +171,8 @@ class Lookups:
 
     async def _first_step(self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts) -> tuple[Found, bool]:
         """The beginning of the result, and whether it is known to be complete."""
-        is_new, is_wide = ts in (NEW, LATEST), self._may_combine(len(query.keys))
+        is_new = ts in (NEW, LATEST)
+        is_wide = self._may_combine(len(query.keys))
         needs_first = not cursor.done or (is_new and is_wide and query.keys)
         has_first = needs_first or ((is_new or query.stable) and self._are_together(query))
         if has_first and self._sender.older_nodes.allows(_LOOKUP):
@@ -193,7 +199,8 @@ class Lookups:
     async def _ask_leader(
         self, ctx: CallContext, query: Query, cursor: Cursor, ts: Ts, is_wide: bool
     ) -> tuple[Found, bool]:
-        requested, has_keys = query.range, False
+        requested = query.range
+        has_keys = False
         limits = self._sender.session.limits
 
         def build(region: Region) -> bytes:
@@ -236,14 +243,16 @@ class Lookups:
         Raises:
             UnsupportedError, NokvError: the latter as RequestSender.call.
         """
-        replies, is_retry = list[LookupReply](), False
+        replies = list[LookupReply]()
+        is_retry = False
         ctx.read_ts = NEW if found.ts == LATEST else found.ts
         while keys:
             exchanges = await self._ask_workers_once(ctx, keys, found, b"" if is_retry else stable, by_region=is_retry)
             replies += [one.result for one in exchanges if isinstance(one.result, LookupReply)]
             failed = [one for one in exchanges if isinstance(one.result, ErrorDetail)]
             await self._sender.recover(ctx, failed, self._reads.resolve_lock)
-            keys, is_retry = [key for key in keys if key not in found.values], True
+            keys = [key for key in keys if key not in found.values]
+            is_retry = True
         return replies
 
     async def _ask_workers_once(
@@ -254,7 +263,9 @@ class Lookups:
         for route, part in await self._sender.group_by_region(ctx, [key for key in keys if key != stable]):
             group = not by_region and self._groups.get(route.region.id)
             shares.setdefault((route.leader_store, group) if group else route.region.id, (route, []))[1].extend(part)
-        requests, ts, leased = [], ctx.read_ts or LATEST, stable
+        requests = []
+        ts = ctx.read_ts or LATEST
+        leased = stable
         for route, part in shares.values():
             body = LookupRequest(route.region.epoch, (*part, leased) if leased else (*part,), ts, stable=leased)
             requests.append(RegionRequest(Kind.KV_LOOKUP, route, body))

@@ -77,13 +77,15 @@ class ProtectedTimestamps(SnapshotHold):
 
     async def _hold(self, ts: Ts, purpose: str = "") -> bool:
         """Hold the safe point at `ts`; 0 releases it. Returns whether that succeeded."""
-        request, ctx = self._request(ts, purpose), self._sender.context("hold", REQUEST_S)
+        request = self._request(ts, purpose)
+        ctx = self._sender.context("hold", REQUEST_S)
         try:
             await self._sender.call_control(ctx, Kind.HOLD_SAFE_POINT, encode_body(request), _decode)
         except NokvError as error:
             self._record_failure(ts, error)
             return False
-        self._held, self._renew_at = ts, ctx.started + request.ttl_ms / 3000
+        self._held = ts
+        self._renew_at = ctx.started + request.ttl_ms / 3000
         return True
 
     async def _close(self, _timeout_s: float) -> None:

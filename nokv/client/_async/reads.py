@@ -163,7 +163,8 @@ class Reads:
                 for route, group in groups
             ]
             answers = await self.sender.ask_leaders(ctx, requests)
-            missing, delay_s = [], 0.0
+            missing = []
+            delay_s = 0.0
             for (route, group), (_, store_id, answer) in zip(groups, answers, strict=True):
                 if answer[0] == Kind.OK:
                     reply = ctx.decode(_decode_batch, answer[1])

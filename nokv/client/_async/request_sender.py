@@ -118,7 +118,10 @@ class RequestSender:
         Raises:
             NokvError: a retry cannot help, or the deadline has passed.
         """
-        net, cache, timeout, is_retry = self.net, self.cache, self._attempt_timeout, False
+        net = self.net
+        cache = self.cache
+        timeout = self._attempt_timeout
+        is_retry = False
         while True:
             route, store_id, endpoint = await self.find_leader(ctx, locate, at)
             if is_retry and renew_timestamp is not None:
@@ -172,7 +175,8 @@ class RequestSender:
         """
         exchanges = []
         for request, store_id, answer in await self.ask_leaders(ctx, requests, due, on_send):
-            code, ctx.region = answer[0], request.route.region.id
+            code = answer[0]
+            ctx.region = request.route.region.id
             if code in (_OK, _ERROR):
                 result = ctx.decode(DECODERS[request.kind] if code == _OK else decode_error, answer[1])
                 ctx.met_leader |= not is_temporary(result)
@@ -192,7 +196,10 @@ class RequestSender:
     ) -> list[tuple[RegionRequest, StoreId, Answer]]:
         """Send requests once, and wait until `due` (0: for the time of an attempt). Raises as `find_leader`."""
         leaders = [await self._leader_for(ctx, request.route) for request in requests]
-        timeout, sent, frames, store_ids = self._attempt_timeout, self.net.now(), [], []
+        timeout = self._attempt_timeout
+        sent = self.net.now()
+        frames = []
+        store_ids = []
         is_measured = not due and (ctx.timeouts or timeout.extended_s)
         due = due or timeout.due(ctx, sent)
         for request, (store_id, endpoint) in zip(requests, leaders, strict=True):
@@ -249,12 +256,15 @@ class RequestSender:
         """Ask the nodes for the limits, which an operator may have changed since the client has connected. The limits
         stay as they are if no node answers at once. The leader of group 0 is asked first, because it knows the newest
         limits and is known to run."""
-        now, session = self.net.now(), self.session
+        now = self.net.now()
+        session = self.session
         if now < session.limits_due:
             return
         session.limits_due = now + LIMITS_S
         ctx = ctx or CallContext("limits", now, now + LIMITS_S, self.random)
-        deadline, body, control = min(ctx.deadline, now + LIMITS_S), session.hello(), self.cache.control()
+        deadline = min(ctx.deadline, now + LIMITS_S)
+        body = session.hello()
+        control = self.cache.control()
         leader = None if control is None else control.leader_store
         for store in sorted(self.cache.stores(), key=lambda store: store.id != leader):
             if (now := self.net.now()) >= deadline:

@@ -140,4 +140,5 @@ class RouteLoader:
                 continue
             if not start or reads == PAGED_READS_MAX or tiling_fault([route.region for route in regions]) is None:
                 return RoutesReply(page.cluster_id, page.stores, tuple(regions), labels=page.labels)
-            regions, reads = [], reads + 1
+            regions = []
+            reads = reads + 1

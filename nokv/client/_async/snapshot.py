@@ -42,11 +42,13 @@ class AsyncSnapshot:
     ) -> None:
         if not isinstance(purpose, str) or not purpose.isprintable():
             raise UsageError(f"the purpose of a snapshot must be printable text, not {purpose!r:.80}")
-        self._begin, self._hooks = begin, hooks
+        self._begin = begin
+        self._hooks = hooks
         self._reads = reads
         self._lookups = lookups
         self._oracle = reads.oracle
-        self._protected, self._purpose = holds, purpose
+        self._protected = holds
+        self._purpose = purpose
         self._at = None if at is None else checked_moment(at)
         self._ts: Ts | None = None
         self._is_issued = False
@@ -76,9 +78,11 @@ class AsyncSnapshot:
             NokvError: the oracle does not answer.
         """
         async with self._begin("snapshot") as ctx:
-            given, now = self._ts or self._at, await self._oracle.get_timestamp(ctx)
+            given = self._ts or self._at
+            now = await self._oracle.get_timestamp(ctx)
             self._ts = now if given is None else snapshot_ts(given, origin=self._oracle.origin, now=now)
-            self._origin, self._is_issued = self._oracle.origin, True
+            self._origin = self._oracle.origin
+            self._is_issued = True
             self._protected.protect(self, self._ts, self._purpose, old=given is not None)
         return self
 
@@ -97,7 +101,8 @@ class AsyncSnapshot:
         Raises:
             NokvError: the request has failed.
         """
-        ts, key = self._entered_ts(), checked_key(key)
+        ts = self._entered_ts()
+        key = checked_key(key)
         with self._begin("get") as ctx:
             await self._refuse_future(ctx)
             value = await self._reads.get(ctx, key, ts)

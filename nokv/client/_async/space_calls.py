@@ -90,7 +90,9 @@ class _BoundedScan(AsyncIterator[KV]):
     """The pairs of several ranges that are within bounds, from one snapshot. It can continue after an error."""
 
     def __init__(self, target: Any, bounds: Bounds, ranges: list[KeyRange], options: Mapping[str, Any]) -> None:
-        self._target, self._bounds, self._options = target, bounds, options
+        self._target = target
+        self._bounds = bounds
+        self._options = options
         self._ranges = ranges if options["reverse"] else ranges[::-1]
         self._snapshot: AsyncSnapshot | None = None
         self._pairs: AsyncIterator[KV] | None = None
@@ -104,7 +106,8 @@ class _BoundedScan(AsyncIterator[KV]):
             async for pair in self._pairs:
                 if self._bounds.has(pair.key):
                     return pair
-            self._pairs, self._ranges = None, self._ranges[:-1]
+            self._pairs = None
+            self._ranges = self._ranges[:-1]
         if self._snapshot is not None:
             await self._snapshot.__aexit__(None, None, None)
         raise StopAsyncIteration
@@ -452,7 +455,8 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
             UsageError: this is a space on a transaction or a snapshot.
             NokvError: the request has failed.
         """
-        store, removed = self._store(), 0
+        store = self._store()
+        removed = 0
         if self._bounds(start, end) is None:
             return await store.delete_range(*self._range(start, end, prefix))
         pairs = self._stored_pairs(start, end, prefix, keys_only=True)
@@ -548,7 +552,8 @@ class AsyncSpaceCalls(AsyncView, SpaceEncoding[K, V]):
         target: AsyncReadable = self._target
         options: dict[str, Any] = {"limit": limit, "reverse": reverse, "keys_only": keys_only, "page": page}
         if isolation is not None:
-            target, options["isolation"] = self._txn("isolation"), isolation
+            target = self._txn("isolation")
+            options["isolation"] = isolation
         bounds = self._bounds(start, end)
         if limit is not None and limit > 0 and (bounds or errors != "strict"):
             options.update(limit=None, page=min(page, max(limit, BATCH_KEYS) if bounds else limit))

@@ -53,7 +53,8 @@ class _BatchCommit(OnePhaseCommit):
         self, parts: CommitParts, ctx: CallContext, pending: Callable[[], Sequence[Write]], on_refusal: OnRefusal
     ) -> None:
         super().__init__(parts, ctx, Write([write.mutations[0] for write in pending()]))
-        self._pending, self._on_refusal = pending, on_refusal
+        self._pending = pending
+        self._on_refusal = on_refusal
 
     def _build(self, region: Region) -> bytes:
         last = {}  # an earlier write of a key shares the outcome of the write that replaces it

@@ -276,7 +276,8 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
         """Send the waiting calls, grouped by region."""
         calls = [call for call in self._waiting if not call.waiter.done()]  # without cancelled ones
         self._waiting.clear()
-        self._flush_scheduled, self._wait_timer = False, None
+        self._flush_scheduled = False
+        self._wait_timer = None
         self._round = _Round(self._net.now(), len(calls))
         for call in calls:
             call.round = self._round
@@ -288,11 +289,13 @@ class AsyncCoalescer(Forkable, Generic[T, R]):
             groups.setdefault(shared, []).append(call)
         _send_separately(groups.pop(None, ()))
         for group in groups.values():
-            first, weight = 0, 0.0
+            first = 0
+            weight = 0.0
             for at, call in enumerate(group):
                 if weight and weight + call.weight > 1:
                     self._start(group[first:at])
-                    first, weight = at, 0.0
+                    first = at
+                    weight = 0.0
                 weight += call.weight
             self._start(group[first:])
 

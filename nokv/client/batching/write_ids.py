@@ -65,7 +65,8 @@ class WriteIds(Forkable):
 
     def take(self, age_s_max: float = AGE_S_MAX) -> Ts:
         """An unused timestamp that was fetched in advance, or 0."""
-        block, session = self._block, self._session
+        block = self._block
+        session = self._session
         if block.generation is not self._generation or block.handshakes != session.handshakes:
             return Ts(0)
         age_s_max = min(age_s_max, session.limits.gc_lifetime_ms / 1000 * LIFETIME_SHARE)
@@ -82,7 +83,8 @@ class WriteIds(Forkable):
 
     def fill(self, block: Block, reply: TsoReply, used: int) -> None:
         """Continue with the timestamps of a reply, except for the first `used` ones."""
-        first, step = reply.first, reply.step
+        first = reply.first
+        step = reply.step
         block.unused.extend(range(first + used * step, first + reply.count * step, step))
         self._block = block
 

@@ -176,8 +176,10 @@ class AsyncNet(Forkable):
         """
         if unbounded:
             return await self._exchange_one((endpoint, kind, region.id, build(region), due, trace))
-        link, is_full = self._links.by_address.get(endpoint.address), self._inflight >= self._max_inflight
-        began, slot_due = self.now(), max(due, slot_due)
+        link = self._links.by_address.get(endpoint.address)
+        is_full = self._inflight >= self._max_inflight
+        began = self.now()
+        slot_due = max(due, slot_due)
         if not is_full:
             self._inflight += 1
         elif not await self._wait_for_slot(slot_due):
@@ -343,7 +345,8 @@ class AsyncNet(Forkable):
         self._timer = self.loop.call_at(due, self._expire)
 
     def _expire(self) -> None:
-        self._timer, self._timer_due = None, math.inf
+        self._timer = None
+        self._timer_due = math.inf
         now = next_due = self.now()
         try:
             earliest = self._links.expire(now)

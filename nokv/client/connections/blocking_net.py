@@ -240,7 +240,8 @@ class BlockingNet(Forkable):
             try:
                 slot = self._slots.get_nowait()
             except Empty:
-                began, slot_due = time.monotonic(), max(due, slot_due)
+                began = time.monotonic()
+                slot_due = max(due, slot_due)
                 slot = self._slots.get(timeout=max(0.0, slot_due - began))
                 if renew_timestamp is not None and time.monotonic() > began + EXPIRY_TS_AGE_S_MAX:
                     renew_timestamp()
@@ -267,7 +268,8 @@ class BlockingNet(Forkable):
             loop, links = self._new_connections(thread)
         answers: list[Any] = [None] * len(requests)
         try:
-            now, wake_at = time.monotonic(), math.inf
+            now = time.monotonic()
+            wake_at = math.inf
             for at, request in enumerate(requests):
                 links.start(request, partial(setitem, answers, at), now)
                 if request[4] < wake_at:

@@ -251,7 +251,8 @@ class Link:
         while self.outbox and self.state is _READY:
             assert self._connection is not None
             # The frames leave the outbox first, so that they count as sent if a signal handler raises.
-            frames, self.outbox = self.outbox, {}
+            frames = self.outbox
+            self.outbox = {}
             if len(frames) > 1:
                 frames, self.outbox = _first_message(frames, self._session.limits.message_frames_max)
             if not self._connection.send(b"".join(frames.values())):
@@ -264,7 +265,8 @@ class Link:
         """See Listener. Late answers are dropped. Bytes that are not frames end the link."""
         if self._session.lost_nodes and self._session.is_lost(*self._node):
             self._end(LinkState.REFUSED, _lost_node(self._node[0]))
-        at, size = 0, len(message)
+        at = 0
+        size = len(message)
         while size - at >= HEADER_BYTES:
             magic, version, kind, _, body_bytes, _, request_id, _ = HEADER.unpack_from(message, at)
             start = at + HEADER_BYTES
@@ -321,8 +323,10 @@ class Link:
         if self.refusal is not None:
             return
         self.checked = None
-        self.state, self.refusal = state, refusal
-        ended, self.pending = self.pending, {}
+        self.state = state
+        self.refusal = refusal
+        ended = self.pending
+        self.pending = {}
         for request_id, (deliver, _due) in ended.items():
             deliver((UNSENT if self.outbox.pop(request_id, None) else LOST_ANSWER, str(refusal).encode()))
         if self._connection is not None:

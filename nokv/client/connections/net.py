@@ -117,8 +117,10 @@ class Links:
 
     def connect(self, endpoint: Endpoint) -> Link:
         """The link to a node, or a new link. During the pause after a failure, this is the link that has ended."""
-        address, now = endpoint.address, self._clock()
-        link, pause = self.by_address.get(address), self._pauses.get(address)
+        address = endpoint.address
+        now = self._clock()
+        link = self.by_address.get(address)
+        pause = self._pauses.get(address)
         if link is not None and link.refusal is None:
             link.check_node(endpoint, now)
             if now >= link.replace_at:

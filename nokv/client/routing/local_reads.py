@@ -38,7 +38,8 @@ class LocalReads:
         """The store to ask first. `number` chooses among equally good ones."""
         if not self._zone:
             return self._cache.follower(route, number)
-        leader, local = route.leader_store, self._cache.in_zone(route, self._zone)
+        leader = route.leader_store
+        local = self._cache.in_zone(route, self._zone)
         ranks = {
             peer.store_id: (
                 now < self._avoided_until.get(peer.store_id, 0.0),

@@ -200,9 +200,10 @@ class RegionCache(Forkable):
         listed = {store.id for store in reply.stores}
         with self._changing() as table:
             # A cluster that was founded again has lower versions, and no old store may be left to refuse these routes.
-            for route in tuple(table) if listed else ():
-                if listed.isdisjoint(peer.store_id for peer in route.region.peers):
-                    table.forget(route.region.id)
+            if listed:
+                for route in tuple(table):
+                    if listed.isdisjoint(peer.store_id for peer in route.region.peers):
+                        table.forget(route.region.id)
             table.learn(reply.regions)
             table.fill_gaps(reply.regions)
 
@@ -229,7 +230,8 @@ class RegionCache(Forkable):
                 table.forget_leader(route.region.id, store_id)
             elif self._control is not None:
                 # Ask this store last. Otherwise each new call could spend its time on stores that have left.
-                region, leader = self._control.region, self._control.leader_store
+                region = self._control.region
+                leader = self._control.leader_store
                 peers = tuple(sorted(region.peers, key=lambda peer: peer.store_id == store_id))
                 self._control = RegionRoute(replace(region, peers=peers), NO_STORE if leader == store_id else leader)
 

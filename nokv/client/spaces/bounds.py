@@ -21,7 +21,8 @@ class Bounds:
     """The keys with `start <= key < end` of the space with `prefix`. None is no bound."""
 
     def __init__(self, prefix: bytes, codec: Codec[Any], start: object, end: object) -> None:
-        self._prefix, self._codec = prefix, codec
+        self._prefix = prefix
+        self._codec = codec
         low, high = (None if bound is None else codec.encode(bound) for bound in (start, end))
         self._bytes = KeyRange(low or b"", high or b"")
         self._start: Any = None if low is None else codec.decode(low)
@@ -38,12 +39,15 @@ class Bounds:
 
     def ranges(self, low: bytes, high: bytes | None) -> list[KeyRange]:
         """The parts of a range of the space that a call must read, in ascending order."""
-        whole, prefix = KeyRange(low, high or b""), self._prefix
+        whole = KeyRange(low, high or b"")
+        prefix = self._prefix
         parts = (whole.within(prefix + one.start, one.end and prefix + one.end) for one in self._cover())
         return [part for part in parts if not part.is_empty]
 
     def _cover(self) -> list[KeyRange]:
-        codec, start, end = self._codec, self._start, self._end
+        codec = self._codec
+        start = self._start
+        end = self._end
         if type(codec) is Json and codec.kind is str:
             return _json_texts(start or "", end)
         if type(codec) is Msgpack and codec.kind is int:

@@ -218,7 +218,8 @@ class Tuple(Generic[T]):
         for codec in self._elements:
             width: int = getattr(codec, "width", 0)
             if width:
-                part, at = data[at : at + width], at + width
+                part = data[at : at + width]
+                at = at + width
             else:
                 part, at = unescaped(data, at)
             values.append(codec.decode(part))
@@ -273,14 +274,17 @@ class _Typed(Generic[T]):
         """A quick test of the given value, the read value and the bytes. If it fails, all parts are compared."""
         self._rules = rules = None if uses_pydantic(kind) else Conversions(kind)
         if rules is not None:
-            self._round_trip, self._decode = partial(self._checked, self._encode_untyped), encoding.Decoder(kind).decode
-            self._exact, self._lossless = rules.exact, rules.lossless
+            self._round_trip = partial(self._checked, self._encode_untyped)
+            self._decode = encoding.Decoder(kind).decode
+            self._exact = rules.exact
+            self._lossless = rules.lossless
             self._is_kept = self._quick_test(rules)
             return
         model = PydanticJson(kind)
         forms: list[Callable[[T], bytes]] = [model.own_form, model.input_form]
         self._decode = model.decode
-        self._exact, self._lossless = None, lossless_for_pydantic
+        self._exact = None
+        self._lossless = lossless_for_pydantic
         self._is_kept = lambda value, read, _data: not strict and is_same_flat_model(value, read)
         if encoding is msgspec.msgpack:  # by way of JSON, because strict models accept dates and tuples only from JSON
             forms = [partial(_as_msgpack, form) for form in forms]
@@ -305,10 +309,12 @@ class _Typed(Generic[T]):
 
     def _quick_test(self, rules: Conversions) -> Callable[[T, T, bytes], bool]:
         """The cheapest test that sees every loss in a type of msgspec. ops/bench/codec_costs.py measures it."""
-        is_plain, encode = _is_plain(self.kind), self._encode_untyped
+        is_plain = _is_plain(self.kind)
+        encode = self._encode_untyped
         if self.strict:
             return lambda value, read, _data: is_plain and read == value
-        has_floats, has_texts = rules.has_floats, rules.has_texts and isinstance(self, Json)
+        has_floats = rules.has_floats
+        has_texts = rules.has_texts and isinstance(self, Json)
         if is_plain:
             return lambda value, read, _data: (
                 not (has_floats or has_texts) or read == value or not (has_floats or has_bytes(value))

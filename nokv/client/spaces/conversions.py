@@ -93,7 +93,8 @@ class Conversions:
         return self._declares(inspect.AnyType)
 
     def _declares(self, wanted: type[inspect.Type]) -> bool:
-        seen, waiting = set[int](), list[object]([self._type])
+        seen = set[int]()
+        waiting = list[object]([self._type])
         while waiting:
             if isinstance(one := waiting.pop(), wanted):
                 return True
@@ -173,7 +174,8 @@ def _is_declared(kind: inspect.Type, path: Path) -> bool:
         return any(_is_declared(member, path) for member in kind.types)
     if not path:
         return not isinstance(kind, inspect.AnyType) and getattr(kind, "cls", None) is not object
-    step, inner = path[0], []
+    step = path[0]
+    inner = []
     match kind:
         case inspect.CollectionType():
             inner = [kind.item_type]

@@ -75,7 +75,9 @@ class SpaceEncoding(Generic[K, V]):
         on_error = codec_error_handler(errors)
 
         def decode(change: Change[bytes, bytes]) -> Change[K | None, V] | None:
-            raw, value, previous = change.key, change.value, change.previous
+            raw = change.key
+            value = change.value
+            previous = change.previous
             if change.kind == "progress":
                 return Change(change.kind, None, None, change.commit_ts)
             if bounds is not None and not bounds.has(raw):

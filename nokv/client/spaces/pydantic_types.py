@@ -92,7 +92,8 @@ class PydanticJson(Generic[T]):
     def _input_serializer(self) -> Any:
         """pydantic prefers the serializers that the classes already have. New versions have an option against that,
         and older versions obey the entry "serialization" that `_input_schema` adds to each class."""
-        build, schema = import_module("pydantic_core").SchemaSerializer, _input_schema(self._adapter.core_schema, {})
+        build = import_module("pydantic_core").SchemaSerializer
+        schema = _input_schema(self._adapter.core_schema, {})
         config = {"ser_json_bytes": "base64"}  # for bytes in `Any`, so that the codec's comparison names their field
         try:
             return build(schema, config, _use_prebuilt=False)

@@ -41,7 +41,8 @@ class Difference(NamedTuple):
     read: object
 
     def __str__(self) -> str:
-        given, read = type(self.given).__name__, type(self.read).__name__
+        given = type(self.given).__name__
+        read = type(self.read).__name__
         if self.read is _MISSING:
             fault = "it would be lost"
         elif self.given is _MISSING:
@@ -68,7 +69,8 @@ def difference(given: Any, read: Any, convert: Convert | None = None, path: Path
         return None
     kind: type = type(given)
     parts_of = _parts_reader(kind)
-    given_parts, read_parts = parts_of(given), parts_of(read) if type(read) is kind else parts(read)
+    given_parts = parts_of(given)
+    read_parts = parts_of(read) if type(read) is kind else parts(read)
     if given_parts is None or read_parts is None:
         return None if _is_same(given, read, convert, path) else Difference(path, given, read)
     is_comparable = type(read) is kind or _is_same_container(given, read)

@@ -200,7 +200,8 @@ class CommitMachine:
         find = self._mutations.__getitem__
         chunks = [(route, chunk) for route, keys in groups for chunk in chunks_of(map(find, keys), *self._chunk_max)]
         if self.phase in _LOCKING:
-            ttl_ms, are_updates = self.lock_ttl_ms(now_s), chunks[0][1][0].op is kv.MutationOp.UPDATE
+            ttl_ms = self.lock_ttl_ms(now_s)
+            are_updates = chunks[0][1][0].op is kv.MutationOp.UPDATE
             return [self._prewrite(*chunk, ttl_ms) for chunk in (chunks[:1] if are_updates else chunks)]
         if self.phase in _SECONDARIES:
             return [self._finish(*chunk) for chunk in chunks]
@@ -227,7 +228,8 @@ class CommitMachine:
 
     def _prewrite(self, route: RegionRoute, chunk: list[kv.Mutation], ttl_ms: int) -> RegionRequest:
         kind = Kind.KV_PREWRITE_UPDATES if chunk[0].op is kv.MutationOp.UPDATE else Kind.KV_PREWRITE
-        start_ts, assigns = self.write.snapshot_ts, self.phase is Phase.PREWRITE_OTHERS
+        start_ts = self.write.snapshot_ts
+        assigns = self.phase is Phase.PREWRITE_OTHERS
         # A reader that meets the lock can push min_commit_ts above its read timestamp instead of waiting. Each push
         # makes a commit refresh its reads again, so it must be able to close its primary.
         min_commit_ts = 0 if self.write.reads.spans and not self._can_close else start_ts + 1
@@ -256,7 +258,8 @@ class CommitMachine:
 
     def set_timestamp(self, ts: Ts) -> None:
         """End TIMESTAMP with a new timestamp of the oracle."""
-        write, reads = self.write, self.write.reads
+        write = self.write
+        reads = self.write.reads
         self.commit_ts = max(self.commit_ts, ts)  # a read in the future can push min_commit_ts above `ts`
         if self.failure is not None:
             reads = reads.with_keys(write.conflicting_keys)
@@ -350,7 +353,8 @@ class CommitMachine:
     def _commit_refused(self, detail: ErrorDetail) -> None:
         if isinstance(detail, errors.CommitTsTooLow):
             # min_commit_ts never falls, so duplicates with this timestamp are refused as well.
-            self.commit_ts, self._was_pushed = detail.min_commit_ts, True
+            self.commit_ts = detail.min_commit_ts
+            self._was_pushed = True
             self._move(Event.OUTDATED)
         elif isinstance(detail, errors.RolledBack | errors.LockNotFound | errors.KeyIsLocked):
             # Neither our lock nor a commit record exists: the lock expired, and another client rolled it back for good.

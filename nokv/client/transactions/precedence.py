@@ -65,7 +65,8 @@ class Precedence:
         Only a *strict* reservation refuses a repeated request. Its holder may be waiting for a lock of this commit.
         """
         key = reserved_key(answer) if isinstance(answer, ServerIsBusy) else b""
-        is_strict, self._was_reserved = self._was_reserved, bool(key)
+        is_strict = self._was_reserved
+        self._was_reserved = bool(key)
         if key in self._updates:  # no conflict: a holder that meets a live lock admits this commit
             return is_strict and self.write.yields and not self.write.has_only_updates and bool(self._locked)
         return bool(key) and (self.write.yields or (is_strict and not self._updates.isdisjoint(self._locked)))

@@ -58,7 +58,8 @@ class ScannedRange:
 
     def read(self) -> KeyRange | None:
         """The keys that the results depend on."""
-        wanted, reached = self._wanted, self.reached
+        wanted = self._wanted
+        reached = self.reached
         if reached is None:
             return None if wanted.is_empty else wanted
         if not reached:
@@ -95,7 +96,9 @@ class ReadSet:
             self._drop()
 
     def _drop(self) -> None:
-        self.dropped, self.keys, self.scans = len(self), {}, []
+        self.dropped = len(self)
+        self.keys = {}
+        self.scans = []
 
     def covered(self, keys: Iterable[bytes]) -> list[bytes]:
         """The keys that were read, or may have been read."""
@@ -134,7 +137,8 @@ def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
     Raises:
         LimitError: the transaction has read too many keys and ranges.
     """
-    count, keys = 0, set[bytes]()
+    count = 0
+    keys = set[bytes]()
     scans: list[ScannedRange] = []
     for one in sets:
         count += len(one)

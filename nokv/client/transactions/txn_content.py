@@ -65,7 +65,8 @@ class ViewContent:
         for key, value in found.values.items():
             size_bytes += 100 + len(key) + len(value or b"")
         if self._known_bytes + size_bytes > KNOWN_BYTES_MAX:
-            self._known, self._known_bytes = {}, 0
+            self._known = {}
+            self._known_bytes = 0
         if size_bytes <= KNOWN_BYTES_MAX:
             self._known_bytes += size_bytes
             for key, value in found.values.items():
@@ -177,11 +178,14 @@ class TxnContent:
     @contextmanager
     def reading_with(self, earlier: WriteBuffer) -> Iterator[None]:
         """A block whose reads of ranges see an `earlier` copy of `writes`. They depend on no current assumption."""
-        assumptions, self.assumptions, self._earlier = self.assumptions, [], earlier
+        assumptions = self.assumptions
+        self.assumptions = []
+        self._earlier = earlier
         try:
             yield
         finally:
-            self.assumptions, self._earlier = assumptions + self.assumptions, None
+            self.assumptions = assumptions + self.assumptions
+            self._earlier = None
 
     def make_serializable(self) -> None:
         """Raise the isolation level to "serializable", also for the reads so far.

@@ -73,7 +73,8 @@ class Progress(Struct, gc=False):
 
     def decide(self, commit_ts: Ts) -> None:
         """Record the final outcome of the attempt. 0: it is rolled back."""
-        self.commit_ts, self.outcome = commit_ts, Outcome.COMMITTED if commit_ts else Outcome.NOT_APPLIED
+        self.commit_ts = commit_ts
+        self.outcome = Outcome.COMMITTED if commit_ts else Outcome.NOT_APPLIED
 
 
 class Fence(Protocol):
@@ -154,7 +155,8 @@ class Write(Struct, frozen=True):
     @property
     def expiry_delay_ms(self) -> int | None:
         """How much later than their expiry times the committed values expire. None: the write names no such time."""
-        commit_ts, ttl_ts = self.progress.commit_ts, self.progress.ttl_ts
+        commit_ts = self.progress.commit_ts
+        ttl_ts = self.progress.ttl_ts
         return physical_ms(commit_ts) - physical_ms(ttl_ts or commit_ts) if self.names_expiry else None
 
     @property
@@ -241,7 +243,9 @@ def joined(writes: Iterable[Write], region: Region) -> tuple[Write, list[Write]]
 
     It leaves out a write that begins in another region, or that could depend on an included write.
     """
-    members, parts, named = [], [], set[bytes]()
+    members = []
+    parts = []
+    named = set[bytes]()
     for write in writes:
         keys = {one.key for one in write.mutations} | {one.key for one in write.conditions}
         is_simple = not (write.updates or any(one.end is not None for one in write.conditions))
@@ -269,7 +273,8 @@ def chunks_of(
         size_bytes = len(mutation.key) + len(mutation.value)
         if chunk and (len(chunk) == keys_max or chunk_bytes + size_bytes > bytes_max):
             yield chunk
-            chunk, chunk_bytes = [], 0
+            chunk = []
+            chunk_bytes = 0
         chunk.append(mutation)
         chunk_bytes += size_bytes
     yield chunk
@@ -292,7 +297,8 @@ class PendingWrite:
     """The mutations of `client.write_if`, and the progress of their commit."""
 
     def __init__(self, *mutations: Mutation) -> None:
-        self.mutations, self.progress = mutations, Progress()
+        self.mutations = mutations
+        self.progress = Progress()
 
 
 def check_size(mutations: Sequence[Mutation], limits: Limits) -> None:

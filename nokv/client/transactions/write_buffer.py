@@ -78,7 +78,8 @@ class WriteBuffer:
         Raises:
             LimitError: as for `write`.
         """
-        count, size_bytes = len(self._by_key), self.size_bytes
+        count = len(self._by_key)
+        size_bytes = self.size_bytes
         for mutation in mutations:
             old = self._by_key.get(mutation.key)
             count += old is None
@@ -98,7 +99,8 @@ class WriteBuffer:
         try:
             yield
         except BaseException:
-            (self._by_key, self.size_bytes), self._in_order = before, None
+            (self._by_key, self.size_bytes) = before
+            self._in_order = None
             raise
 
     def discard(self, keys: Iterable[bytes]) -> None:

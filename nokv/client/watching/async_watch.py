@@ -88,14 +88,16 @@ class ChangeSource:
             feed = self._feed
             if feed is None or not feed.has(self.position) or self.position >= feed.end:
                 feed = self._join()
-            now, before = net.now(), self.position
+            now = net.now()
+            before = self.position
             commits, self.position = feed.after(before)
             if commits:
                 self._told_at = now
                 return commits
             advanced = self.position > before
             if advanced and (self._is_asked or (self._progress and now >= self._told_at + PROGRESS_S / 2)):
-                self._told_at, self._is_asked = now, False
+                self._told_at = now
+                self._is_asked = False
                 return [Commit(self.position, (Change("progress", b"", None, self.position),))]
             if now >= due:
                 raise TimeoutError(NO_CHANGE)

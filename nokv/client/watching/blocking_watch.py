@@ -180,6 +180,7 @@ class BlockingWatches(Forkable):
         return watch.__enter__() if since is None else watch
 
     def _close(self, _timeout_s: float) -> None:
-        background, self.background = self.background, None
+        background = self.background
+        self.background = None
         if background is not None:
             background.stop()

@@ -70,7 +70,8 @@ class Delivery(Generic[T]):
             CodecError: a change cannot be decoded. The next call continues with the other changes, also of its batch
                 unless batches are "whole".
         """
-        commits, decode = self._commits, self._decode
+        commits = self._commits
+        decode = self._decode
         while commits:
             changes = commits[0].changes
             found: Any

@@ -210,21 +210,24 @@ class Feed:
             self._window = await self._read()
         window = self._window
         changes = window.take()
-        until, self._is_behind = window.taken_ts, window.is_shortened or not window.is_done
+        until = window.taken_ts
+        self._is_behind = window.is_shortened or not window.is_done
         if window.is_done:
             self._window = None
         expired = self._expired(changes, until)
         values = await self._values_of(expired) if self._previous else {}
         self._add(_commits(changes, expired, values), until)
         self._is_busy = len(changes) > 1
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for waiter, _idle_s in waiting.values():
             settle(waiter, None)
         await asyncio.sleep(0)  # lets watches call `wait` again before the feed ends
 
     async def _read(self) -> Window:
         """Wait until there may be changes after `end`, and read them."""
-        reader, end = self._reader, Ts(self.end)
+        reader = self._reader
+        end = Ts(self.end)
         if self._expiries is None:
             self._expiries = Expiries(await self._persist(lambda: reader.expiring(end)), end)
         if not self._is_behind:
@@ -233,7 +236,8 @@ class Feed:
             if not self._is_busy or reader.has_new_leader or self._net.now() >= self._waited_at + WAIT_AGAIN_S:
                 self._idle_s = min((idle_s for _waiter, idle_s in self._waiting.values()), default=0.0)
                 await self._persist(lambda: reader.wait_for_change(end, self._pause_s()))
-                self._waited_at, self._idle_s = self._net.now(), 0.0
+                self._waited_at = self._net.now()
+                self._idle_s = 0.0
         began = self._net.now()
         window = await self._persist(lambda: reader.window(end, bytes_max=WINDOW_BYTES_MAX))
         self._read_at = began
@@ -281,7 +285,8 @@ class Feed:
 
     def _expired(self, changes: list[KeyChange], until: Ts) -> list[Expiry]:
         """The values that have expired up to `until`. `changes`: all changes of this time, in commit order."""
-        expiries, expired = self._expiries, list[Expiry]()
+        expiries = self._expiries
+        expired = list[Expiry]()
         assert expiries is not None
         for change in changes:
             if change.expire_ms or expiries.next_ms is not None:
@@ -294,7 +299,8 @@ class Feed:
         found: dict[Expiry, bytes] = {}
         at = 0
         while at < len(expired):
-            ts, keys = Ts(expired[at].ts - 1), dict[bytes, Expiry]()
+            ts = Ts(expired[at].ts - 1)
+            keys = dict[bytes, Expiry]()
             while at < len(expired) and expired[at].commit_ts <= ts and expired[at].key not in keys:
                 keys[expired[at].key] = expired[at]
                 at += 1
@@ -319,7 +325,8 @@ class Feed:
             size_bytes -= self._commits[drop].size_bytes
             drop += 1
         if drop:
-            self.begin, self._size_bytes = self._commits[drop - 1].ts, size_bytes
+            self.begin = self._commits[drop - 1].ts
+            self._size_bytes = size_bytes
             del self._commits[:drop]
 
 

@@ -171,18 +171,21 @@ class RangeReader:
             keys.add(key)
             if key not in self._waits:
                 self._waits[key] = self._sender.net.loop.create_task(self._wait_in(part, after, seconds))
-        self._asked, self.has_new_leader = keys, False
+        self._asked = keys
+        self.has_new_leader = False
         for key in self._waits.keys() - keys:
             self._waits.pop(key).cancel()
 
     async def _wait_in(self, part: _Part, after: Ts, seconds: float) -> bool:
         """Wait in one region. Returns whether there may be a change."""
         route, _, keys = part
-        net, region = self._sender.net, route.region
+        net = self._sender.net
+        region = route.region
         began = net.now()
         request = AwaitChangeRequest(region.epoch, keys.start, keys.end, after, round(seconds * 1000))
         due = began + seconds + ANSWER_SLACK_S
-        ctx, asked = self.context(), RegionRequest(Kind.KV_AWAIT_CHANGE, route, request)
+        ctx = self.context()
+        asked = RegionRequest(Kind.KV_AWAIT_CHANGE, route, request)
         ((_, store_id, answer),) = await self._sender.ask_leaders(ctx, [asked], due)
         if answer[0] != Kind.OK:
             learn(self._cache, route=route, store_id=store_id, answer=answer)
@@ -252,7 +255,9 @@ class RangeReader:
 
     async def _read(self, part: KeyRange, window: Window, recorders: Mapping[RegionId, int]) -> None:
         """Read the changes of a part of the range, in any number of regions."""
-        start, start_ts, page_end = part.start, Ts(0), b""
+        start = part.start
+        start_ts = Ts(0)
+        page_end = b""
 
         def build(region: Region) -> bytes:
             nonlocal page_end
@@ -274,7 +279,8 @@ class RangeReader:
             if route is None or (route.region.id, route.region.epoch, route.leader_store) not in self._asked:
                 self.has_new_leader = True
             if reply.more:
-                start, start_ts = reply.resume, reply.resume_ts
+                start = reply.resume
+                start_ts = reply.resume_ts
             elif page_end == part.end:
                 return
             else:

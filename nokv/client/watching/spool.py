@@ -70,7 +70,9 @@ class Spool:
         """Store changes that are in commit order."""
         if self._file is None:
             self._file = io.BytesIO() if self._in_memory else tempfile.TemporaryFile(prefix="nokv-watch-")  # noqa: SIM115
-        file, first, size_bytes = self._file, 0, 0
+        file = self._file
+        first = 0
+        size_bytes = 0
         offset = file.seek(0, io.SEEK_END)
         for end, change in enumerate(run, start=1):
             size_bytes += size_of(change)
@@ -78,7 +80,9 @@ class Spool:
                 length = file.write(_encode(run[first:end]))
                 heappush(self._chunks, _Chunk(run[first].commit_ts, offset, length, size_bytes))
                 self._size_bytes += size_bytes
-                first, offset, size_bytes = end, offset + length, 0
+                first = end
+                offset = offset + length
+                size_bytes = 0
         file.flush()
 
     def take(self) -> tuple[list[KeyChange], int]:
@@ -92,11 +96,14 @@ class Spool:
         assert self._file is not None
         size_bytes = 0
         for chunk in sorted(self._chunks):
-            size_bytes, until = size_bytes + chunk.size_bytes, chunk.first_ts
+            size_bytes = size_bytes + chunk.size_bytes
+            until = chunk.first_ts
             if size_bytes >= self._size_bytes // 2:
                 break
         kept = sorted((chunk for chunk in self._chunks if chunk.first_ts <= until), key=attrgetter("offset"))
-        self._chunks, self._size_bytes, offset = [], 0, 0
+        self._chunks = []
+        self._size_bytes = 0
+        offset = 0
         for chunk in kept:  # move the chunks to the start of the file
             data = self._read(chunk)
             self._file.seek(offset)
@@ -112,7 +119,10 @@ class Spool:
 
     def close(self) -> None:
         """Drop all changes and the file."""
-        file, self._file, self._chunks, self._size_bytes = self._file, None, [], 0
+        file = self._file
+        self._file = None
+        self._chunks = []
+        self._size_bytes = 0
         if file is not None:
             with suppress(OSError):  # closing writes what a full disk has refused before
                 file.close()

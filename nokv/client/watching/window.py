@@ -61,8 +61,10 @@ class Window:
     def take(self, *, whole: bool = True) -> list[KeyChange]:
         """The next changes, about `bytes_max` or one larger commit. They are in commit order, and those of one commit
         are in the order of their keys. Without `whole`, they may end with a part of the commit above `taken_ts`."""
-        spool, changes = self._spool, self._changes
-        first_ts, size_bytes = spool.next_ts, 0
+        spool = self._spool
+        changes = self._changes
+        first_ts = spool.next_ts
+        size_bytes = 0
         while spool.next_ts <= self.until and (size_bytes < self._bytes_max or (whole and spool.next_ts == first_ts)):
             chunk, chunk_bytes = spool.take()
             changes += chunk
@@ -86,7 +88,8 @@ class Window:
     def _spill(self) -> None:
         self._changes.sort(key=_commit_ts)
         self._spool.add(self._changes)
-        self._changes, self._size_bytes = [], 0
+        self._changes = []
+        self._size_bytes = 0
 
 
 _key: Final = attrgetter("key")

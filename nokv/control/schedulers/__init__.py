@@ -93,7 +93,8 @@ def configured_on(name: str, settings: ScheduleSection) -> bool:
 
 def needs_attention(loads: Iterable[RegionLoad], settings: ScheduleSection) -> bool:
     """Whether a replica is so busy or large that the schedulers must look at it without delay."""
-    cool, most_per_s = cool_us_per_s(settings), settings.split_requests_per_s or inf
+    cool = cool_us_per_s(settings)
+    most_per_s = settings.split_requests_per_s or inf
     return any(
         load.cost_us_per_s >= cool or is_large(load, settings) or load.reads_per_s + load.writes_per_s > most_per_s
         for load in loads

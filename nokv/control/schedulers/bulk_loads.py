@@ -136,7 +136,8 @@ class _Placement:
         return None
 
     def _to_other_stores(self, region: RegionView) -> tuple[Step, ...]:
-        held, stores = self._store_bytes, self._view.stores
+        held = self._store_bytes
+        stores = self._view.stores
         if not may_change_stores(region, self._view, self._settings):
             return ()
         others = (store for store in stores.values() if store.id not in region.stores)

@@ -97,15 +97,16 @@ def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: 
         best: tuple[float, RegionView, StoreId] | None = None
         for region in settled:
             yield
-            for target in set(_may_lead(region, spread)) - {source} if region.leader == source else ():
-                if target in full or target not in costs or not accepts_leaders(view.stores[target]):
-                    continue
-                gap = costs[source] - costs[target]
-                more = _leading_costs(region, target, view)
-                gain = min(more, gap - more)
-                is_worth_it = gap >= MIN_GAP * costs[source] and gain >= MIN_GAIN * costs[source]
-                if is_worth_it and (best is None or gain > best[0]):
-                    best = gain, region, target
+            if region.leader == source:
+                for target in set(_may_lead(region, spread)) - {source}:
+                    if target in full or target not in costs or not accepts_leaders(view.stores[target]):
+                        continue
+                    gap = costs[source] - costs[target]
+                    more = _leading_costs(region, target, view)
+                    gain = min(more, gap - more)
+                    is_worth_it = gap >= MIN_GAP * costs[source] and gain >= MIN_GAIN * costs[source]
+                    if is_worth_it and (best is None or gain > best[0]):
+                        best = gain, region, target
         if best is not None:
             _gain, region, target = best
             why = f"store {source} uses {format_cores(costs[source])}, store {target} {format_cores(costs[target])}"

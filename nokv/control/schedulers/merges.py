@@ -57,7 +57,8 @@ def merge_small(view: ClusterView, settings: ScheduleSection) -> Work[list[Opera
     if not pairs:
         return []
     copies_left = COPIES_MAX // 2 - pending_copies(view)
-    spread, taken = spread_of(view, settings), set[RegionId]()
+    spread = spread_of(view, settings)
+    taken = set[RegionId]()
     plans: list[OperationPlan] = []
     for left, right in pairs:
         yield
@@ -95,7 +96,8 @@ def merging_soon(view: ClusterView, settings: ScheduleSection) -> Work[set[Regio
     waste, and delay their merge."""
     if not settings.merge_small:
         return set()
-    waiting, waited_ms = set[RegionId](), min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
+    waiting = set[RegionId]()
+    waited_ms = min(settings.merge_after_s * 2000, MERGE_WAIT_MS_MAX)
     for left, right in (yield from unneeded_borders(view, settings)):
         yield
         if min(left.epoch_age_ms, right.epoch_age_ms) < waited_ms:
@@ -139,7 +141,8 @@ def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView, sp
     stores = [view.stores.get(id_) for id_ in (*source.stores, *target.stores)]
     if any(one is None or not is_fresh(one) or (one.leaving and one.disk_full) for one in stores):
         return None
-    gone, new = sorted(set(source.stores) - set(target.stores)), sorted(set(target.stores) - set(source.stores))
+    gone = sorted(set(source.stores) - set(target.stores))
+    new = sorted(set(target.stores) - set(source.stores))
     if not (_can_follow(source, target) if gone or new else not merge_fault(source.description, target.description)):
         return None
     if not all(accepts_replicas(view.stores[id_]) and has_room(view.stores[id_], source) for id_ in new):
@@ -148,7 +151,8 @@ def _steps_to_join(source: RegionView, target: RegionView, view: ClusterView, sp
     for gone_id, new_id in _moves(set(source.stores), set(target.stores), spread):
         steps += (AddLearner(new_id), Replace(new_id, gone_id))
     for store_id in sorted(target.stores):
-        here, there = worker_of(source.id, store_id, view), worker_of(target.id, store_id, view)
+        here = worker_of(source.id, store_id, view)
+        there = worker_of(target.id, store_id, view)
         if there is None or (here is None and store_id not in new):
             return None
         if here != there:

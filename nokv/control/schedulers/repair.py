@@ -57,7 +57,9 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
     if not impaired:
         return []
     room = COPIES_MAX - pending_copies(view)
-    weights, stores, spread = (yield from view.replica_bytes()), dict(view.stores), spread_of(view, settings)
+    weights = yield from view.replica_bytes()
+    stores = dict(view.stores)
+    spread = spread_of(view, settings)
     plans: list[OperationPlan] = []
     for region in impaired:
         yield

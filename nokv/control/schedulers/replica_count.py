@@ -47,7 +47,9 @@ def add_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[Oper
     if not (regions := (yield from underreplicated_regions(view, settings))):
         return []
     room = COPIES_MAX - pending_copies(view)
-    weights, stores, spread = (yield from view.replica_bytes()), dict(view.stores), spread_of(view, settings)
+    weights = yield from view.replica_bytes()
+    stores = dict(view.stores)
+    spread = spread_of(view, settings)
     plans: list[OperationPlan] = []
     for region in regions:
         yield

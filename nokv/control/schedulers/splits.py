@@ -64,7 +64,8 @@ def split_by_size(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
     for region in (yield from ranked(large, lambda region: (-region.size_bytes, region.id))):
         yield
         assert region.load is not None
-        key, (size_bytes, keys) = region.load.middle_key, region.live
+        key = region.load.middle_key
+        (size_bytes, keys) = region.live
         is_on_trial = structure_cut_by(key) in view.on_trial
         if _cuts(region, key) and may_split(region, view) and is_large(region.load, settings, is_on_trial=is_on_trial):
             limits = size_limits(settings, of_structure=cuts_structure(region.load))
@@ -85,7 +86,8 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
     ready = view.overloaded - view.unmeasured
     if not ready or not (settings.balance_workers or settings.balance_leaders) or is_upgrading(view, settings):
         return []
-    loads, taken = WorkerLoads(view, settings), set[RegionId]()
+    loads = WorkerLoads(view, settings)
+    taken = set[RegionId]()
     plans: list[OperationPlan] = []
     for source in filter(ready.__contains__, loads.overloaded()):
         if len(plans) >= BATCH:
@@ -96,7 +98,8 @@ def split_by_load(view: ClusterView, settings: ScheduleSection) -> Work[list[Ope
         shifts = _shifts_of_parts(source, view, loads, taken, settings)
         shift = max(shifts, key=lambda one: (loads.gain(one) / one.effort, -one.region.id), default=None)
         if shift is not None:
-            ours, theirs = format_cores(loads.costs[source]), format_cores(loads.costs[shift.target])
+            ours = format_cores(loads.costs[source])
+            theirs = format_cores(loads.costs[shift.target])
             why = f"{source.describe()} uses {ours}, {shift.target.describe()} {theirs}"
             step = SplitAt(_load_keys(shift.region))
             plans.append(OperationPlan(OperationKind.SPLIT, shift.region.id, (step,), "split-by-load", why))
@@ -119,7 +122,8 @@ def _shifts_of_parts(
     source: Worker, view: ClusterView, loads: WorkerLoads, taken: set[RegionId], settings: ScheduleSection
 ) -> Iterator[Shift]:
     """The shifts that would relieve a worker if one of its regions were split."""
-    busy, cost = settings.worker_busy_min * US_PER_S, loads.costs[source]
+    busy = settings.worker_busy_min * US_PER_S
+    cost = loads.costs[source]
     for region, load in loads.replicas(source):
         if region.id in taken or not _load_keys(region) or region.peak_us_per_s < SPLIT_COST_MIN * busy:
             continue
@@ -163,7 +167,8 @@ def _load_keys(region: RegionView) -> tuple[bytes, ...]:
     """The keys at which a region is split for its load: the ends of its hot partition, or else its key for the load."""
     if region.load is None:
         return ()
-    partition, key = partition_of(region.load.hot_partition), region.load.load_key
+    partition = partition_of(region.load.hot_partition)
+    key = region.load.load_key
     ends = () if partition is None else tuple(end for end in (partition.start, partition.end) if _cuts(region, end))
     return ends or ((key,) if _cuts(region, key) else ())
 
@@ -177,7 +182,8 @@ def _has_busier_part(region: RegionView, view: ClusterView) -> bool:
     calls = defaultdict[Worker, float](float)
     for part in view.between(cut[0].start, cut[0].end):
         if part.load is not None:
-            worker, keys = Worker(part.leader, part.load.worker_id), _load_keys(part)
+            worker = Worker(part.leader, part.load.worker_id)
+            keys = _load_keys(part)
             if worker in view.unmeasured or (keys and view.unsplittable.isdisjoint(structures_cut_by(keys[0]))):
                 calls[worker] += part.requests_per_s
     own = calls[Worker(region.leader, region.load.worker_id)]
@@ -188,14 +194,16 @@ def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: Worke
     """Whether the structure at the region's key for the load may be cut. True for ordinary keys."""
     if region.load is None or not (cut := structures_cut_by(_load_keys(region)[0])):
         return True
-    structure, percent = cut[-1], region.load.multi_key_percent
+    structure = cut[-1]
+    percent = region.load.multi_key_percent
     if structure.kind is StructureKind.QUEUE or not view.unsplittable.isdisjoint(cut):
         return False
     if not structure.lies_in(region.description):
         return True  # the calls cross a border already
     if structure.kind is StructureKind.TABLE:
         percent = min(percent, region.load.multi_partition_percent)
-    is_table, cost = cut[0].kind is StructureKind.TABLE, loads.costs[source]
+    is_table = cut[0].kind is StructureKind.TABLE
+    cost = loads.costs[source]
     busy_factor, cost_factor = TABLE_CUT if is_table else OTHER_CUT
     replicas = (store.loads[region.id] for store in view.stores.values() if region.id in store.loads)
     added = sum(load.cost_us_per_s for load in replicas) * (cost_factor - 1) * percent / 100

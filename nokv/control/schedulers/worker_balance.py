@@ -87,7 +87,8 @@ def _by_load(view: ClusterView, settings: ScheduleSection, loads: WorkerLoads) -
         if shift is None:
             ready -= {source}
             continue
-        ours, theirs = format_cores(loads.costs[source]), format_cores(loads.costs[shift.target])
+        ours = format_cores(loads.costs[source])
+        theirs = format_cores(loads.costs[shift.target])
         why = f"{source.describe()} uses {ours}, {shift.target.describe()} {theirs}"
         plans.append(OperationPlan(shift.kind, shift.region.id, shift.steps, "balance-workers", why))
         loads.apply(shift)
@@ -115,7 +116,8 @@ def _by_bytes(
             return None
         if load.worker_id in held:
             held[load.worker_id] += max(0, region.size_bytes)
-    source, target = max(held, key=held.__getitem__), min(held, key=held.__getitem__)
+    source = max(held, key=held.__getitem__)
+    target = min(held, key=held.__getitem__)
     if held[source] - held[target] < GAP_BYTES_MIN or 0 <= store.free_bytes < sum(held.values()) + ROOM_BYTES:
         return None
     best: tuple[int, ...] = ()

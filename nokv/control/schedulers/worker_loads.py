@@ -178,8 +178,10 @@ class WorkerLoads:
             follower = self._view.stores[store_id].loads.get(region.id)
             if follower is None or Worker(store_id, follower.worker_id) not in self.costs:
                 continue
-            more, transfer = cost - share * follower.cost_us_per_s, TransferLeader(store_id)
-            present, idlest = Worker(store_id, follower.worker_id), self._idlest(store_id)
+            more = cost - share * follower.cost_us_per_s
+            transfer = TransferLeader(store_id)
+            present = Worker(store_id, follower.worker_id)
+            idlest = self._idlest(store_id)
             yield Shift(region, source, present, more, more, OperationKind.TRANSFER_LEADER, (transfer,), 0)
             if idlest != present and may_change_worker(region, self._view.stores[store_id]):
                 steps = (MoveToWorker(store_id, idlest.id), transfer)
@@ -211,7 +213,8 @@ class WorkerLoads:
 
     def _evens_stores(self, cost: float, source: StoreId, target: StoreId) -> bool:
         """Whether the mean worker of `target` is less busy with `cost` than that of `source` is now."""
-        ours, theirs = self._workers[source], self._workers[target]
+        ours = self._workers[source]
+        theirs = self._workers[target]
         after = (sum(self.costs[worker] for worker in theirs) + cost) / len(theirs)
         return after < sum(self.costs[worker] for worker in ours) / len(ours)
 

@@ -49,7 +49,8 @@ def spread_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[O
     if not regions:
         return []
     room = min(BATCH, COPIES_MAX - pending_copies(view))
-    weights, stores = (yield from view.replica_bytes()), dict(view.stores)
+    weights = yield from view.replica_bytes()
+    stores = dict(view.stores)
     plans: list[OperationPlan] = []
     for region in regions:
         yield
@@ -91,7 +92,8 @@ def _best_move(
     region: RegionView, spread: Spread, stores: Mapping[StoreId, StoreView], weights: Mapping[StoreId, int]
 ) -> tuple[StoreId, StoreId] | None:
     """The move with the lowest cost, as (from, to): if possible of a follower, from a full store to an empty one."""
-    voters, taken = region.voters, region.stores
+    voters = region.voters
+    taken = region.stores
     targets = [
         id_ for id_, one in stores.items() if id_ not in taken and accepts_replicas(one) and has_room(one, region)
     ]

@@ -78,7 +78,8 @@ class Queues:
         return job.result
 
     def _start_arrived(self) -> None:
-        jobs, self._arrived = self._arrived, []
+        jobs = self._arrived
+        self._arrived = []
         unrelated: dict[tuple[str, bool], list[_Batch]] = {}
         for batch in self._form(jobs):
             if batch.is_small and all(job.access is not Access.SCRIPT for job in batch.jobs):
@@ -94,7 +95,8 @@ class Queues:
     def _form(self, jobs: Iterable[Job]) -> list[_Batch]:
         """Put each job into a new batch, or behind a batch that has one of its keys. That batch also gets the other
         keys of the job, so that later jobs cannot pass it for ever."""
-        owners, formed = self._owners, []
+        owners = self._owners
+        formed = []
         for job in jobs:
             found = list(filter(None, map(owners.get, job.queues)))
             if not found:
@@ -119,7 +121,8 @@ class Queues:
             for queue in batch.queues:
                 del self._owners[queue]
             waiting += batch.waiting
-            batch.queues, batch.waiting = [], []
+            batch.queues = []
+            batch.waiting = []
             if batch.is_large and not has_ended:
                 batch.queues = list({queue for job in batch.jobs for queue in job.queues if queue not in self._owners})
                 self._owners.update(dict.fromkeys(batch.queues, batch))
@@ -179,7 +182,8 @@ class Queues:
 async def _await_next_requests(batch: _Batch) -> None:
     """Keep the keys while the clients that have just got their replies send further requests. Otherwise the clients of
     a busy key would form two groups, with a commit for each (ops/bench/compare_redis.py)."""
-    expected, idle = min(BATCH_JOBS_MAX, len(batch.jobs) + len(batch.waiting)), 0
+    expected = min(BATCH_JOBS_MAX, len(batch.jobs) + len(batch.waiting))
+    idle = 0
     while (count := len(batch.waiting)) < expected and idle < REQUEST_ITERATIONS:
         await asyncio.sleep(0)
         idle = idle + 1 if len(batch.waiting) == count else 0

@@ -158,7 +158,8 @@ class Transactions:
     async def _transact(
         self, jobs: list[Job], keys: list[bytes], *, are_unrelated: bool, drains: bool, locks_reads: bool = False
     ) -> list[tuple[Job, list[Reply]]]:
-        session, db = jobs[0].session, self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
+        session = jobs[0].session
+        db = self._bulk_db if len(keys) > 2 * BATCH_KEYS_MAX else self._db
         results: list[tuple[Job, list[Reply]]] = []
         store: Keyspace
         access = jobs[0].access if [job.access for job in jobs].count(jobs[0].access) == len(jobs) else Access.UPDATE

@@ -32,7 +32,8 @@ class _Operation(NamedTuple):
 
     def apply(self, value: bytearray) -> int | None:
         """Returns the reply. REQUIRES: the value contains the bits that are written."""
-        size, stop = 1 << self.width, self.offset + self.width
+        size = 1 << self.width
+        stop = self.offset + self.width
         least = -size // 2 if self.is_signed else 0
         old = (_bits(value, self.offset, stop) - least) % size + least
         if self.name == b"GET":
@@ -45,7 +46,8 @@ class _Operation(NamedTuple):
             if self.overflow == b"FAIL":
                 return None
             new = (new - least) % size + least if self.overflow == b"WRAP" else min(max(new, least), least + size - 1)
-        first, end = self.offset // 8, (stop + 7) // 8
+        first = self.offset // 8
+        end = (stop + 7) // 8
         flipped = ((old ^ new) % size) << (-stop % 8)
         value[first:end] = (int.from_bytes(value[first:end]) ^ flipped).to_bytes(end - first)
         return new if self.name == b"INCRBY" else old
@@ -53,7 +55,8 @@ class _Operation(NamedTuple):
 
 def _bits(value: bytes | bytearray, start: int, stop: int) -> int:
     """The bits from `start` to before `stop` as a number. Bits beyond the value are 0."""
-    first, end = start // 8, (stop + 7) // 8
+    first = start // 8
+    end = (stop + 7) // 8
     return (int.from_bytes(value[first:end].ljust(end - first, b"\0")) >> (-stop % 8)) & ((1 << (stop - start)) - 1)
 
 
@@ -118,7 +121,9 @@ async def bitpos(call: Call, request: Request) -> Reply:
         return -bit
     if len(request) > 6:
         raise CommandError(SYNTAX_ERROR)
-    first, unit, has_end = number_in(request[3]) if len(request) > 3 else 0, _unit_in(request[5:]), len(request) > 4
+    first = number_in(request[3]) if len(request) > 3 else 0
+    unit = _unit_in(request[5:])
+    has_end = len(request) > 4
     start, stop = _bounds(value, first, number_in(request[4]) if has_end else -1, unit)
     matches = _bits(value, start, stop) ^ (0 if bit else (1 << (stop - start)) - 1)
     return -1 if not matches and (bit or has_end or start == stop) else stop - matches.bit_length()
@@ -144,7 +149,9 @@ async def bitop(call: Call, request: Request) -> Reply:
 async def bitfield(call: Call, request: Request) -> Reply:
     """BITFIELD and BITFIELD_RO."""
     operations: list[_Operation] = []
-    at, overflow, time_slice = 2, b"WRAP", call.session.share.time_slice()
+    at = 2
+    overflow = b"WRAP"
+    time_slice = call.session.share.time_slice()
     while at < len(request):
         name = request[at].upper()
         if name not in _BITFIELD_WORDS or (end := at + _BITFIELD_WORDS[name]) > len(request):
@@ -163,7 +170,8 @@ async def bitfield(call: Call, request: Request) -> Reply:
 
 def _operation_in(words: Sequence[bytes], overflow: bytes) -> _Operation:
     name, kind, position, *number = words
-    is_signed, width = kind[:1] == b"i", integer_of(kind[1:]) or 0
+    is_signed = kind[:1] == b"i"
+    width = integer_of(kind[1:]) or 0
     if kind[:1] not in (b"i", b"u") or not 1 <= width <= 63 + is_signed:
         raise CommandError(
             "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."

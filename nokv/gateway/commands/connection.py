@@ -124,7 +124,8 @@ async def function(_call: Call, request: Request) -> Reply:
         case [b"FLUSH", *_]:
             raise subcommand_syntax_error(request)
         case [b"LIST", *_]:
-            unused, words = {b"WITHCODE", b"LIBRARYNAME"}, iter(request[2:])
+            unused = {b"WITHCODE", b"LIBRARYNAME"}
+            words = iter(request[2:])
             for word in words:
                 if (option := word.upper()) not in unused:
                     raise CommandError(f"ERR Unknown argument {word[:128].decode(errors='replace')}")
@@ -189,7 +190,8 @@ def _unblock(session: SessionState, word: bytes, reason: bytes) -> int:
     """CLIENT UNBLOCK, for the connections of the same user."""
     if reason not in (b"TIMEOUT", b"ERROR"):
         raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-    other, login = session.sessions.get(number_in(word)), session.login
+    other = session.sessions.get(number_in(word))
+    login = session.login
     if other is None or other.unblock is None or (login.users.login_required and not login.is_same_user(other.login)):
         return 0
     other.unblock(NO_LIST if reason == b"TIMEOUT" else ErrorReply("UNBLOCKED client unblocked via CLIENT UNBLOCK"))
@@ -246,7 +248,8 @@ async def command(_call: Call, request: Request) -> Reply:
     """COMMAND: information about the supported commands."""
     if len(request) == 1:
         return list(_COMMAND_REPLIES.values())
-    subcommand, names = request[1].upper(), [word.upper() for word in request[2:]]
+    subcommand = request[1].upper()
+    names = [word.upper() for word in request[2:]]
     match subcommand, names:
         case b"COUNT", []:
             return len(COMMAND_INFO)
@@ -284,9 +287,13 @@ def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
 
 async def info(call: Call, request: Request) -> Reply:
     """INFO: all sections, or the requested ones. The counters of all connections need the right to monitor."""
-    session, identity = call.session, call.services.identity
-    metrics, process = session.metrics, psutil.Process()
-    rss, cpu, clients_max = process.memory_info().rss, os.times(), session.share.resources.connections.size
+    session = call.session
+    identity = call.services.identity
+    metrics = session.metrics
+    process = psutil.Process()
+    rss = process.memory_info().rss
+    cpu = os.times()
+    clients_max = session.share.resources.connections.size
     uptime_s = (call.now_ms - call.services.started_ms) // 1000
     sections: dict[str, dict[str, object]] = {
         "Server": {
@@ -349,7 +356,8 @@ async def role(call: Call, _request: Request) -> Reply:
 
 async def sentinel(call: Call, request: Request) -> Reply:
     """A gateway that reaches a quorum names itself as the master. Otherwise clients ask their next address."""
-    identity, is_up = call.services.identity, call.session.login.users.reaches_quorum
+    identity = call.services.identity
+    is_up = call.session.login.users.reaches_quorum
     if is_up and len(identity.sentinel_hosts) < SENTINEL_HOSTS_MAX:
         identity.sentinel_hosts.add(call.session.client_host)
     host, port = identity.address_for(call.session)

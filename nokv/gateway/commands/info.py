@@ -32,7 +32,8 @@ class KeySpec:
     def __init__(self, text: str) -> None:
         begin, self._form, *self.flags = text.split()
         keyword, _, position = begin.rpartition("@")
-        self._keyword, self._position = keyword.encode(), int(position)
+        self._keyword = keyword.encode()
+        self._position = int(position)
         self._last, self._step = map(int, self._form.split("/")) if "/" in self._form else (-1, 1)
         end = self._last + 1 + (self._position if self._last >= 0 else 0)
         self.fixed: Final = slice(self._position, end or None, self._step) if "/" in self._form else None
@@ -99,7 +100,8 @@ class Info:
     def reply(self) -> Reply:
         """The entry of this command in the reply to COMMAND INFO."""
         notes: dict[bytes, Reply] = {b"notes": _NOTES[self.name]} if self.name in _NOTES else {}
-        flags, categories = list(map(Status, self.flags)), [Status("@" + word) for word in self.categories]
+        flags = list(map(Status, self.flags))
+        categories = [Status("@" + word) for word in self.categories]
         specs = [notes | spec.reply() for spec in self.specs]
         return [self.name.lower(), self.words, flags, *self._keys, categories, self._tips, specs, []]
 

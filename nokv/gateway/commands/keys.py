@@ -110,7 +110,8 @@ async def ttl(call: Call, request: Request) -> Reply:
     -1: the key does not expire. -2: there is no such key."""
     if not (expire_ms := call.store.expire_ms(request[1])):
         return -2 if call.store.kind(request[1]) is None else -1
-    name, left_ms = request[0].upper(), expire_ms - call.store.now_ms
+    name = request[0].upper()
+    left_ms = expire_ms - call.store.now_ms
     time_ms = call.now_ms + left_ms if name.endswith(b"TIME") else max(0, left_ms)
     return time_ms if name.startswith(b"P") else (time_ms + 500) // 1000
 
@@ -131,7 +132,8 @@ async def expire(call: Call, request: Request) -> Reply:
 
 def _may_expire(tx: Keyspace, key: bytes, ttl_ms: int, conditions: frozenset[bytes]) -> bool:
     """Whether the conditions of EXPIRE hold. A key without an expiry counts as a key that expires after all others."""
-    current_ms, new_ms = tx.expire_ms(key), tx.now_ms + ttl_ms
+    current_ms = tx.expire_ms(key)
+    new_ms = tx.now_ms + ttl_ms
     return not (
         (b"NX" in conditions and current_ms)
         or (b"XX" in conditions and not current_ms)
@@ -155,7 +157,9 @@ async def memory(call: Call, request: Request) -> Reply:
     """MEMORY USAGE: the bytes of the stored keys and values. For a collection, they are estimated from samples."""
     if request[1].upper() == b"HELP":
         return [Status("MEMORY USAGE key [SAMPLES count]")]
-    name, samples, words = request[2], MEMORY_SAMPLES, iter(request[3:])
+    name = request[2]
+    samples = MEMORY_SAMPLES
+    words = iter(request[3:])
     for word in words:
         if word.upper() != b"SAMPLES" or (number := next(words, None)) is None or (samples := number_in(number)) < 0:
             raise CommandError(SYNTAX_ERROR)
@@ -189,7 +193,8 @@ async def dbsize(call: Call, _request: Request) -> Reply:
 
 async def keys(call: Call, request: Request) -> Reply:
     pattern = pattern_of(request[1])
-    names, size_bytes = [], 0
+    names = []
+    size_bytes = 0
     async for found in _keys_of(call, literal_prefix(request[1])):
         if pattern.fullmatch(name := call.database.name_of(found.name)):
             names.append(name)
@@ -210,14 +215,19 @@ async def scan(call: Call, request: Request) -> Reply:
     options = scan_options(request[2:])
     pattern = pattern_of(options.pattern)
     limit = min(SCAN_KEYS_MAX, options.count if options.pattern == b"*" else max(options.count, SCAN_KEYS_MIN))
-    cursor, count, names, last_key = 0, 0, [], b""
+    cursor = 0
+    count = 0
+    names = []
+    last_key = b""
     async with aclosing(_keys_of(call, literal_prefix(options.pattern), start=next_key, expected=limit + 1)) as listed:
         async for key, stored_name, kind, _expire_ms in listed:
             head = stored_name[: layout.HEAD_BYTES]  # a value that changes its form moves among the keys with this head
             if count >= limit and (head > last_key or count == limit + SCAN_EXTRA_KEYS_MAX):
                 cursor = await call.services.cursors.add(head if head > last_key else key, call.session.share.user)
                 break
-            count, last_key, name = count + 1, key, call.database.name_of(stored_name)
+            count = count + 1
+            last_key = key
+            name = call.database.name_of(stored_name)
             if pattern.fullmatch(name) and options.type in (None, str(kind).encode()):
                 names.append(name)
     call.session.share.hold(Buffer.REPLIES, sum(map(len, names)) + OBJECT_BYTES * len(names))
@@ -270,7 +280,9 @@ async def _keys_of(
     call: Call, prefix: bytes = b"", *, start: bytes = b"", limit: int | None = None, expected: int = PAGE_KEYS
 ) -> AsyncGenerator[Listed]:
     """The keys of the database with this prefix that the user may read, from the stored key `start` on."""
-    count, readable, wanted = 0, call.session.login.rights.read, call.database.prefix + prefix
+    count = 0
+    readable = call.session.login.rights.read
+    wanted = call.database.prefix + prefix
     for first, end in (part for whole in call.database.ranges(prefix) for part in readable.parts_of(*whole)):
         head = layout.HEAD_BYTES  # only this much of a long name decides where it is stored
         low, high = max(first[:head], start), (prefix_end(end[:head]) or None) if end and len(end) > head else end

@@ -66,12 +66,14 @@ def matches_of(first: bytes, second: bytes) -> Sequence[Match]:
     function chooses the same one as Redis."""
     rows = _growth(first, second)
     matches: list[Match] = []
-    i, j = len(first), len(second)
+    i = len(first)
+    j = len(second)
     while i and j:
         if first[i - 1] == second[j - 1]:
             end = i
             while i and j and first[i - 1] == second[j - 1]:
-                i, j = i - 1, j - 1
+                i = i - 1
+                j = j - 1
             matches.append(Match(i, j, end - i))
         elif rows[i][(j - 1) >> 3] >> ((j - 1) & 7) & 1:
             j -= 1

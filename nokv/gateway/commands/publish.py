@@ -20,7 +20,9 @@ _cached_pattern: Final = lru_cache(1024)(pattern_of)
 
 
 async def publish(call: Call, request: Request) -> Reply:
-    channels, channel, time_slice = call.services.channels, request[1], call.session.share.time_slice()
+    channels = call.services.channels
+    channel = request[1]
+    time_slice = call.session.share.time_slice()
     receivers = await channels.publish(call.store, channel, request[2], time_slice)
     for other in await channels.other_counts(COUNTS_PAUSE_S):
         receivers += other.channels.get(channel, 0)
@@ -32,7 +34,8 @@ async def publish(call: Call, request: Request) -> Reply:
 
 async def pubsub(call: Call, request: Request) -> Reply:
     """PUBSUB. It shows only what the user may read."""
-    local, readable = call.services.channels, call.session.login.rights.read
+    local = call.services.channels
+    readable = call.session.login.rights.read
     others = await local.other_counts(0)
     time_slice = call.session.share.time_slice()
     found: list[Reply] = []
@@ -63,13 +66,16 @@ async def answer_subscriber(session: SessionState, channels: Channels, request: 
     Raises:
         CommandError: the request is refused. NokvError: the gateway cannot begin to read messages.
     """
-    name, subscriber = request[0].upper(), session.subscriber
+    name = request[0].upper()
+    subscriber = session.subscriber
     if name not in SUBSCRIBING:
         _check_ping(request)
         await channels.catch_up(subscriber, session.timer.left_s())
         yield [b"pong", b"".join(request[1:])]
         return
-    is_pattern, adds, names = name.startswith(b"P"), b"UN" not in name, request[1:]
+    is_pattern = name.startswith(b"P")
+    adds = b"UN" not in name
+    names = request[1:]
     if adds:
         check_channel(max(names, key=len))
     else:

@@ -52,13 +52,14 @@ class ReadAhead:
                 self._add((await source.get_many(list(popped(source, [request] * count))[: 2 * count]))[:count])
 
     def _add(self, reply: Reply) -> None:
-        for one in reply if isinstance(reply, list | dict) else ():
-            if not isinstance(one, bytes):
-                self._add(one)
-            elif 0 < len(one) <= WORD_BYTES_MAX and one not in self._positions:
-                self._positions[one] = len(self._elements)
-                self._elements.append(one)
-                self._lengths.add(len(one))
+        if isinstance(reply, list | dict):
+            for one in reply:
+                if not isinstance(one, bytes):
+                    self._add(one)
+                elif 0 < len(one) <= WORD_BYTES_MAX and one not in self._positions:
+                    self._positions[one] = len(self._elements)
+                    self._elements.append(one)
+                    self._lengths.add(len(one))
 
     def after(self, request: Request) -> list[Request]:
         """The probable repetitions of a request that has needed the store."""
@@ -73,16 +74,18 @@ class ReadAhead:
 
     def _next_words(self, command: bytes, word: bytes) -> list[bytes]:
         words: list[bytes] = []
-        for start, end, at, is_number in self._parts(word) if len(word) <= WORD_BYTES_MAX else ():
-            before, after = word[:start], word[end:]
-            last, step = self._patterns.get(pattern := (command, before, after, is_number), (at, 0))
-            if at != last:  # a jump beyond the last prediction is no walk
-                step = at - last if abs(at - last) <= min(READ_AHEAD_FACTOR * (abs(step) + 1), PATTERNS_MAX) else 0
-            self._patterns[pattern] = at, step
-            if step and not words:
-                ahead = range(at, at + READ_AHEAD_FACTOR * step, 1 if step > 0 else -1)[1 : PAGE_PAIRS_MAX + 1]
-                known = (one for one in ahead if is_number or 0 <= one < len(self._elements))
-                words = [before + (b"%d" % one if is_number else self._elements[one]) + after for one in known]
+        if len(word) <= WORD_BYTES_MAX:
+            for start, end, at, is_number in self._parts(word):
+                before = word[:start]
+                after = word[end:]
+                last, step = self._patterns.get(pattern := (command, before, after, is_number), (at, 0))
+                if at != last:  # a jump beyond the last prediction is no walk
+                    step = at - last if abs(at - last) <= min(READ_AHEAD_FACTOR * (abs(step) + 1), PATTERNS_MAX) else 0
+                self._patterns[pattern] = at, step
+                if step and not words:
+                    ahead = range(at, at + READ_AHEAD_FACTOR * step, 1 if step > 0 else -1)[1 : PAGE_PAIRS_MAX + 1]
+                    known = (one for one in ahead if is_number or 0 <= one < len(self._elements))
+                    words = [before + (b"%d" % one if is_number else self._elements[one]) + after for one in known]
         return words
 
     def _parts(self, word: bytes) -> Iterator[tuple[int, int, int, bool]]:

@@ -127,12 +127,15 @@ class _Run:
         self._used_keys: Final[set[bytes]] = set()
 
     async def result(self, key_count: int) -> Reply:
-        call, session, words = self._call, self._call.session, self._request[3:]
+        call = self._call
+        session = self._call.session
+        words = self._request[3:]
         await call.store.start()
         await self._prefetch(set(words[:key_count]) - {b""})
         keys = list(map(call.database.name_of, words[:key_count]))
         inputs: list[Reply] = [keys, words[key_count:], call.services.cursors.random.getrandbits(31)]
-        store, left_s = call.store, session.timer.left_s()
+        store = call.store
+        left_s = session.timer.left_s()
         try:
             reply = await call.services.lua.run(
                 session.login.name, session.share, left_s, self._script, inputs, self._answer, store.used_keys
@@ -156,14 +159,16 @@ class _Run:
 
     async def _read_ahead(self, request: Request) -> None:
         """Read together what the next repetitions of a request will need."""
-        store, predicted = self._call.store, self._ahead.after(request)
+        store = self._call.store
+        predicted = self._ahead.after(request)
         with suppress(CommandError, nokv.UsageError, nokv.LimitError):  # the script may never use an invalid key
             permitted = list(filter(self._is_permitted, predicted))
             await store.load_ahead(key for one in permitted for key in COMMAND_INFO[one[0]].keys_of(one))
             await self._call.services.prefetch(store, permitted)
 
     async def _answer(self, question: bytes, words: Request) -> tuple[Reply, int]:
-        session, protocol = self._call.session, 3 if question == b"call3" else 2
+        session = self._call.session
+        protocol = 3 if question == b"call3" else 2
         if not session.timer.left_s():
             raise TimeoutError
         self._call.store.advance(1)
@@ -193,7 +198,8 @@ class _Run:
         return 1
 
     async def _execute(self, request: Request, sent_name: bytes) -> Reply:
-        call, name = self._call, request[0]
+        call = self._call
+        name = request[0]
         if (info := COMMAND_INFO.get(name)) is None or info.lacks_subcommand(request):
             raise CommandError("ERR Unknown Redis command called from script")
         if not info.accepts(request):
@@ -229,7 +235,8 @@ class _Run:
 
 
 def _has_block_option(request: Request) -> bool:
-    at, lengths = 1, {b"GROUP": 3, b"COUNT": 2, b"NOACK": 1}
+    at = 1
+    lengths = {b"GROUP": 3, b"COUNT": 2, b"NOACK": 1}
     while at + 1 < len(request) and (option := request[at].upper()) in lengths:
         if option == b"COUNT":
             number_in(request[at + 1])  # Redis reports the first invalid option
@@ -243,7 +250,8 @@ def _is_read_only(request: Request) -> bool:
 
 async def _load(call: Call, text: bytes) -> Script:
     """Compile a script and put it into the cache."""
-    session, loaded = call.session, Script(text)
+    session = call.session
+    loaded = Script(text)
     reply = await call.services.lua.run(session.login.name, session.share, session.timer.left_s(), loaded, [])
     if isinstance(reply, ErrorReply):
         raise CommandError(reply)
@@ -270,7 +278,8 @@ async def evaluate(call: Call, request: Request) -> Reply:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         call.session.login.check((b"GETDEL", request[3]), call.database)  # all of them read and write their key
         return await builtin.run(call, request[3], request[4:])
-    cache, user = call.services.scripts, call.session.login.name
+    cache = call.services.scripts
+    user = call.session.login.name
     found = cache.get(user, sha) or await (_load(call, request[1]) if has_text else cache.find(user, sha))
     if found is None:
         raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
@@ -281,7 +290,8 @@ async def evaluate(call: Call, request: Request) -> Reply:
 
 async def script(call: Call, request: Request) -> Reply:
     """SCRIPT and its subcommands."""
-    cache, user = call.services.scripts, call.session.login.name
+    cache = call.services.scripts
+    user = call.session.login.name
     match request[1].upper(), request[2:]:
         case b"EXISTS", [_, *_] as names:
             found: list[Reply] = []

@@ -36,7 +36,8 @@ class _Options:
 
 
 def _options_in(request: Request) -> _Options:
-    options, words = _Options(), list(request[:1:-1])
+    options = _Options()
+    words = list(request[:1:-1])
     while words:
         match word := words.pop().upper():
             case b"ASC" | b"DESC":
@@ -126,9 +127,12 @@ async def _look_up(call: Call, pattern: bytes, elements: Sequence[bytes]) -> Seq
     if pattern == b"#":
         return elements
     before, star, after = pattern.partition(b"*")
-    before, name = call.database.prefix + before, after.partition(b"->")[2]
+    before = call.database.prefix + before
+    name = after.partition(b"->")[2]
     after = after.partition(b"->")[0] if name else after
-    store, subkeys, found = call.store, [hashes.subkey_of(name)], dict[bytes, bytes | None]()
+    store = call.store
+    subkeys = [hashes.subkey_of(name)]
+    found = dict[bytes, bytes | None]()
     async for chunk in chunks(call, list(dict.fromkeys(elements)) if star else []):
         keys = {
             one: before + one + after for one in chunk if 0 < len(before) + len(one) + len(after) <= LONG_NAME_BYTES_MAX

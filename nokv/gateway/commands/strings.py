@@ -65,12 +65,15 @@ def overwrites(request: Request) -> bool:
 
 
 async def set_(call: Call, request: Request) -> Reply:
-    store, key, value = call.store, request[1], request[2]
+    store = call.store
+    key = request[1]
+    value = request[2]
     if len(request) == 3:
         store.put(key, value)
         return OK
     options = set_options(request[3:], call.now_ms)
-    old, exists = await store.get(key) if options.get else None, store.kind(key) is not None
+    old = await store.get(key) if options.get else None
+    exists = store.kind(key) is not None
     allowed = not exists if options.if_absent else exists or not options.if_present
     if allowed and options.keep_ttl:
         store.replace(key, value)
@@ -84,7 +87,8 @@ async def set_(call: Call, request: Request) -> Reply:
 
 async def setex(call: Call, request: Request) -> Reply:
     """SETEX and PSETEX."""
-    name, number = request[0].decode().lower(), number_in(request[2])
+    name = request[0].decode().lower()
+    number = number_in(request[2])
     if number <= 0:
         raise invalid_expiry(name)
     call.store.put(request[1], request[3], ttl_ms_of(number, 1 if name == "psetex" else 1000, name))
@@ -135,7 +139,8 @@ async def getex(call: Call, request: Request) -> Reply:
 
 async def add(call: Call, request: Request) -> Reply:
     """INCR, DECR, INCRBY and DECRBY."""
-    store, step = call.store, increment_of(request)
+    store = call.store
+    step = increment_of(request)
     old = await store.get(request[1])
     number = step + (0 if old is None else number_in(old))
     if not INTEGER_MIN <= number <= INTEGER_MAX:

@@ -47,7 +47,9 @@ def chunks_of(key: bytes, stored: bytes | None) -> dict[bytes, slice]:
     """The keys of the chunks of an element, with their parts of it. Empty if the stored value is no pointer."""
     if not stored or not stored.startswith(POINTER) or stored[:-8] != _pointer_head(key):
         return {}
-    prefix, size_bytes, step = _prefix(key), int.from_bytes(stored[-8:-4]), int.from_bytes(stored[-4:])
+    prefix = _prefix(key)
+    size_bytes = int.from_bytes(stored[-8:-4])
+    step = int.from_bytes(stored[-4:])
     subkey = key[len(prefix) :]
     first = prefix + _position(subkey) + b"." + blake2b(subkey, digest_size=DIGEST_BYTES).digest()
     offsets = range(0, size_bytes, step or 1)[: 1 << 16]  # a damaged pointer must not take all memory
@@ -86,7 +88,8 @@ class Chunks:
         """Turn changes of elements into changes of stored keys."""
         stored = await self._read(list(changes)) if had_chunks and changes else {}
         for key, value in list(changes.items()):
-            old_chunks, old = chunks_of(key, stored.get(key)), self._joined.get(key)
+            old_chunks = chunks_of(key, stored.get(key))
+            old = self._joined.get(key)
             changes.update(dict.fromkeys(old_chunks))
             if value is None or fits(len(value), limits):
                 continue

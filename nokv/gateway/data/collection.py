@@ -76,7 +76,8 @@ class Collection:
     def learn(self, keys: Iterable[bytes], values: dict[bytes, bytes | None]) -> None:
         """Keep the stored values of keys."""
         for key in keys:
-            subkey, value = key[len(self.prefix) :], values[key]
+            subkey = key[len(self.prefix) :]
+            value = values[key]
             self._is_stored[subkey] = value is not None
             if value is not None and subkey not in self.changes:
                 self._present[subkey] = value
@@ -156,7 +157,8 @@ class Collection:
             LimitError: the transaction is too large.
         """
         self._present.pop(subkey, None)
-        count, old = len(self.changes), self.changes.pop(subkey, None) or b""
+        count = len(self.changes)
+        old = self.changes.pop(subkey, None) or b""
         if self._is_stored.get(subkey, not self._was_scanned(subkey)):
             self.changes[subkey] = None
         self._store.count_write(0, -len(old), len(self.changes) - count)

@@ -48,13 +48,15 @@ class Guesses:
         """Record what a transaction has read and committed."""
         if len(mutations) > MUTATIONS_MAX:
             return
-        entries, streaks = self._entries, dict[bytes, _Streak]()
+        entries = self._entries
+        streaks = dict[bytes, _Streak]()
         values = read.values
         if is_large := len(mutations) > ELEMENTS_MAX:
             values = {key: value for key, value in values.items() if key.endswith(MARK) or MARK not in key}
             mutations = [one for one in mutations if one.key in values]
         for key, value in values.items():
-            name, entry = key.partition(MARK)[0], self._valid(key)
+            name = key.partition(MARK)[0]
+            entry = self._valid(key)
             if entry and entry[1] != value:
                 streaks[name] = _Streak(HITS_NEEDED_AFTER_MISS)
             elif key == name + MARK and name not in streaks:
@@ -81,5 +83,6 @@ class Guesses:
             entries.popitem(last=False)
 
     def _valid(self, key: bytes) -> tuple[_Streak, bytes | None] | None:
-        entry, metadata = self._entries.get(key), self._entries.get(key.partition(MARK)[0] + MARK)
+        entry = self._entries.get(key)
+        metadata = self._entries.get(key.partition(MARK)[0] + MARK)
         return entry if entry and metadata and entry[0] is metadata[0] else None

@@ -39,14 +39,16 @@ class KeyCounts:
     async def _count(self) -> None:
         fields: dict[str, object] = {}
         try:
-            now_ms, last_s = physical_ms(Ts(await self._db.now())), monotonic()
+            now_ms = physical_ms(Ts(await self._db.now()))
+            last_s = monotonic()
             for number in range(DATABASES):
                 keys = expires = sum_ms = 0
                 for start, end in Database(number).ranges():
                     async for found in stored_names(self._db, start, end, now_ms):
                         keys += found.kind is not None
                         if found.kind is not None and found.expire_ms:
-                            expires, sum_ms = expires + 1, sum_ms + found.expire_ms - now_ms
+                            expires = expires + 1
+                            sum_ms = sum_ms + found.expire_ms - now_ms
                         last_s = await self._pace(last_s)
                 last_s = await self._pace(last_s)
                 if keys:

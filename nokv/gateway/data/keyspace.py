@@ -230,7 +230,8 @@ class Keyspace:
 
     async def _lookup(self, query: Query) -> Found:
         """Guess, or else read from the snapshot and check the earlier guesses in the same request."""
-        assumed, is_small = self._assumed, len(self.first_reads.values) + len(query.keys) <= GUESSED_KEYS_MAX
+        assumed = self._assumed
+        is_small = len(self.first_reads.values) + len(query.keys) <= GUESSED_KEYS_MAX
         if self._guesses and is_small and not query.limit and (values := self._guesses.of(query.keys)):
             found = Found(Ts(0), [], values, {})
             assumed |= {key: one if one is None or MARK in key else WithExpiry(one, 0) for key, one in values.items()}
@@ -238,7 +239,8 @@ class Keyspace:
             if assumed:
                 query = query._replace(keys=list(dict.fromkeys((*query.keys, *assumed))))
             found = await self.tx.lookup(query, isolation="snapshot")
-            self.now_ms, self._guesses = physical_ms(found.ts) or self.now_ms, None
+            self.now_ms = physical_ms(found.ts) or self.now_ms
+            self._guesses = None
             for key in list(assumed):
                 if not Condition(key, assumed.pop(key)).holds_for(found.values[key], found.expiries.get(key) or 0):
                     raise ConditionError(key)
@@ -286,7 +288,8 @@ class Keyspace:
     def set_expiry(self, name: bytes, ttl_ms: int | None, *, is_time: bool = False) -> None:
         """Let an existing value expire `ttl_ms` after `now_ms` (`is_time`) or the commit. None: never. 0 or less
         deletes the value."""
-        value, expire_ms = self._slots[name].live, 0 if ttl_ms is None else self.now_ms + ttl_ms
+        value = self._slots[name].live
+        expire_ms = 0 if ttl_ms is None else self.now_ms + ttl_ms
         if ttl_ms is not None and ttl_ms <= 0:
             self.delete(name)
         elif isinstance(value, Collection):
@@ -337,7 +340,8 @@ class Keyspace:
         self._set(name, value, self.expire_ms(name), self._slots[name].change or _Expiry.KEPT)
 
     def _set(self, name: bytes, value: bytes | None, expire_ms: int, origin: _Expiry) -> None:
-        slot, size_bytes = self._slots[name], len(value or b"")
+        slot = self._slots[name]
+        size_bytes = len(value or b"")
         if self.limits.data_format < LARGE_ENTRIES_FORMAT and expire_ms - self.now_ms > VALUE_TTL_MS_MAX:
             self.has_met_limit = True
             raise CommandError(f"ERR invalid expire time: more than 34 years {NEEDS_FORMAT}")
@@ -346,7 +350,9 @@ class Keyspace:
             self.count_write(0, -sum(len(one or b"") for one in old.changes.values()), -len(old.changes))
         old_bytes = len(old) if slot.change is not None and isinstance(old, bytes) else 0
         self.count_write(size_bytes, size_bytes - old_bytes, slot.change is None)
-        slot.value, slot.expire_ms, slot.change = value, expire_ms, origin
+        slot.value = value
+        slot.expire_ms = expire_ms
+        slot.change = origin
 
     # ---- collections ------------------------------------------------------------------------------------------------
 
@@ -429,16 +435,20 @@ class Keyspace:
 
         `locks_reads`: lock the names that were only read, because the cluster has no serializable commits (format 1).
         """
-        tx, only_read, time_slice = self.tx, list[bytes](), self._share.time_slice()
+        tx = self.tx
+        only_read = list[bytes]()
+        time_slice = self._share.time_slice()
         if (steps := self.read_keys + self._written_keys + (self._written_bytes >> 10)) >= PROGRESS_STEPS:
             self._progress(steps * COMMIT_KEY_S)
         while self._unused:
             del self._slots[self._unused.pop()]
-        protected, self._guesses = self._expect_assumed() if self._assumed else (), None
+        protected = self._expect_assumed() if self._assumed else ()
+        self._guesses = None
         for at, (name, slot) in enumerate(self._slots.items()):
             if at > PAGE_KEYS and time_slice.is_over:
                 await time_slice.pause()
-            value, size_bytes = slot.live, tx.size_bytes
+            value = slot.live
+            size_bytes = tx.size_bytes
             if isinstance(value, bytes):
                 if slot.change and not self._fits(name, len(value), slot.expire_ms):
                     value = await self._box(name, slot, value)
@@ -480,7 +490,8 @@ class Keyspace:
         """Turn a string into a collection. It keeps the generation of a former box, and so its unchanged chunks."""
         if self._is_blind:  # the expiry needs the oracle's time, and a failed condition would waste a large commit
             raise ConditionError(name)
-        metadata, old = self._new_metadata(name, Kind.STRING), slot.metadata
+        metadata = self._new_metadata(name, Kind.STRING)
+        old = slot.metadata
         if old and old.kind is Kind.STRING and not old.has_expired(self.now_ms):
             metadata = old if old.placeholder or not metadata.placeholder else metadata
         slot.value = box = Collection(self, name, metadata)
@@ -508,7 +519,9 @@ class Keyspace:
             await self.tx.put_until(name, value, slot.expire_ms, kept=slot.change is _Expiry.KEPT)
 
     async def _write_collection(self, collection: Collection) -> None:
-        stored, expire_ms, sweep_ms = collection.stored, collection.expire_ms, collection.stored.sweep_ms
+        stored = collection.stored
+        expire_ms = collection.expire_ms
+        sweep_ms = collection.stored.sweep_ms
         if not collection.is_changed:
             return
         sweep = Sweep(stored.stem(name := collection.name), stored.generation)
@@ -536,7 +549,8 @@ class Keyspace:
                 splitter = self._chunks or chunks.Chunks(self._read_values)
                 await splitter.split(page, self.limits, had_chunks=collection.stored.has_chunks)
             await self.tx.write_many(page)
-        for start, end in chunks.with_chunks(collection.discarded) if metadata.has_chunks else collection.discarded:
+        discarded = chunks.with_chunks(collection.discarded) if metadata.has_chunks else collection.discarded
+        for start, end in discarded:
             self._plan(Sweep(metadata.stem(collection.name), metadata.generation, start, end), self.now_ms)
 
     async def _drop_stored(self, name: bytes, slot: _Slot) -> None:
@@ -552,7 +566,8 @@ class Keyspace:
             return
         if metadata.length <= SMALL_LENGTH_MAX and self._small_drops < SMALL_DROPS_MAX:
             self._small_drops += 1
-            prefix, limit = sweep.name + MARK + metadata.generation, 4 * SMALL_LENGTH_MAX
+            prefix = sweep.name + MARK + metadata.generation
+            limit = 4 * SMALL_LENGTH_MAX
             elements = self.tx.scan(prefix, prefix + END, limit=limit, keys_only=True, isolation="snapshot")
             if len(keys := [pair.key async for pair in elements]) < limit:
                 await self.tx.delete_many(keys)

@@ -99,7 +99,8 @@ class Metadata(Struct, array_like=True, frozen=True):
     def record(self) -> bytes:
         """The stored form. The fields of format 5 are inside the state of a Kind.STRING. So a gateway of version 0.4
         keeps them, and replies WRONGTYPE instead of returning pointers to chunks."""
-        kind, state = self.kind, self.state
+        kind = self.kind
+        state = self.state
         if self.rest or self.has_chunks or kind is Kind.STRING:
             kind, state = Kind.STRING, encode((kind, state, self.rest, self.has_chunks))
         return encode((kind, self.generation, self.version, self.length, state, self.expire_ms, self.sweep_ms))

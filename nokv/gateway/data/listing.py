@@ -59,7 +59,8 @@ async def stored_names(
         if len(keys) < limit:
             return
         name, mark, _rest = parts[-1]
-        start, limit = name + (MARK + END if mark else b"\0"), min(4 * limit, PAGE_KEYS)
+        start = name + (MARK + END if mark else b"\0")
+        limit = min(4 * limit, PAGE_KEYS)
 
 
 async def _plan_overdue_sweeps(db: AsyncClient, records: Mapping[bytes, bytes], now_ms: int) -> None:

@@ -68,9 +68,11 @@ async def sweep(db: AsyncClient) -> None:
     Raises:
         NokvError: the cluster has failed. The remaining sweeps stay due.
     """
-    now_ms, start = physical_ms(Ts(await db.now())), SWEEPS
+    now_ms = physical_ms(Ts(await db.now()))
+    start = SWEEPS
     step_keys = min(STEP_KEYS, db.limits.txn_keys_max, db.limits.txn_bytes_max // KEY_BYTES_MAX)
-    count, end = max(1, step_keys // SWEEP_KEYS_MIN), sweeps_at(now_ms + 1)
+    count = max(1, step_keys // SWEEP_KEYS_MIN)
+    end = sweeps_at(now_ms + 1)
     with nokv.low_priority():
         while due := [pair.key async for pair in db.scan(start, end, limit=count, keys_only=True)]:
             await _carry_out(db, due, now_ms, step_keys)
@@ -121,7 +123,8 @@ async def _spared(tx: AsyncTxn, planned: Sweep, now_ms: int) -> list[tuple[bytes
     """The ranges that a sweep must not delete. None: it is invalid, or postponed because its collection lives on."""
     if len(planned.generation) != GENERATION_BYTES:
         return None  # no gateway has written it, and its range could include any collection
-    name, record = planned.name, await tx.get(planned.name + MARK)
+    name = planned.name
+    record = await tx.get(planned.name + MARK)
     if not record or (metadata := decode_metadata(record)).generation != planned.generation:
         return []
     if planned.end != END:

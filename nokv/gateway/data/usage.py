@@ -52,7 +52,8 @@ async def checked_collections(snapshot: AsyncSnapshot) -> AsyncIterator[tuple[by
 
 
 async def _is_complete(snapshot: AsyncSnapshot, collection: Collection) -> bool:
-    ranges, missing = await used_ranges(collection), collection.length
+    ranges = await used_ranges(collection)
+    missing = collection.length
     if collection.kind in (Kind.SET, Kind.ZSET):
         missing *= 2
     if collection.kind is Kind.ZSET:
@@ -62,7 +63,8 @@ async def _is_complete(snapshot: AsyncSnapshot, collection: Collection) -> bool:
     if collection.kind is Kind.STREAM:
         groups = await Group.all_of(stream := Stream(collection))
         missing += stream.state.groups + sum(group.state.consumers + group.state.pending for group in groups)
-    prefix, keys_only = collection.prefix, not collection.stored.has_chunks
+    prefix = collection.prefix
+    keys_only = not collection.stored.has_chunks
     for start, end in ranges:
         async for key, value in snapshot.scan(prefix + start, before_chunks(prefix + end), keys_only=keys_only):
             missing -= 1

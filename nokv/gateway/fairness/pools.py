@@ -54,5 +54,6 @@ class Holding:
         elif not pool.take(owner, amount):
             pool.add(self._owner, self.amount)
             return False
-        self._owner, self.amount = owner, amount
+        self._owner = owner
+        self.amount = amount
         return True

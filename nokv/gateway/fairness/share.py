@@ -101,10 +101,12 @@ class Resources:
         """
         now_s = monotonic()
         if user != self._last_user:
-            self._last_user, self._user_changed_s = user, now_s
+            self._last_user = user
+            self._user_changed_s = now_s
         due_s = now_s + left_s - EXECUTION_S
         if demand.keys != self._last_keys:
-            self._last_keys, self._keys_changed_s = demand.keys, now_s
+            self._last_keys = demand.keys
+            self._keys_changed_s = now_s
         if not demand.is_large:
             self._small_command_s = now_s
         self._user_commands[user] += 1

@@ -72,7 +72,8 @@ class Turns:
 
     def _give_turn(self) -> None:
         self._timer = None
-        left_s, self._earned_s = min(TURN_S_MAX, TURN_S_MIN + self._earned_s), 0.0
+        left_s = min(TURN_S_MAX, TURN_S_MIN + self._earned_s)
+        self._earned_s = 0.0
         while self._waiting:
             user, queue = self._waiting.popitem(last=False)
             cost_s, turn = queue.popleft()

@@ -41,7 +41,8 @@ class Window:
 
         def leave() -> None:
             nonlocal keys
-            self._keys, keys = self._keys - keys, 0
+            self._keys = self._keys - keys
+            keys = 0
             self._changed.set()
 
         timer = asyncio.get_running_loop().call_later(STALLED_S + keys * STALLED_S_PER_KEY, leave)

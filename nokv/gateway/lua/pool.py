@@ -109,7 +109,8 @@ class _Process:
             async with asyncio.timeout(wait_s):
                 await self._exchange(b"")
             self._is_new = False
-        loop, limit_s = asyncio.get_running_loop(), self._cpu_s() + SCRIPT_MS_MAX / 1000
+        loop = asyncio.get_running_loop()
+        limit_s = self._cpu_s() + SCRIPT_MS_MAX / 1000
         timer: asyncio.TimerHandle
 
         def check() -> None:
@@ -130,7 +131,8 @@ class _Process:
     async def _converse(self, script: Script, reply: Reply, answer: Answer | None, share: Share) -> Reply:
         protocol = 2
         while True:
-            message, time_slice = bytearray(), share.time_slice()
+            message = bytearray()
+            time_slice = share.time_slice()
             for part in encode_parts([reply], protocol):
                 message += part
                 if len(message) > MEMORY_BYTES_MAX:
@@ -154,7 +156,8 @@ class _Process:
                 reply, protocol = await answer(name, words)
 
     async def _exchange(self, message: bytes) -> Any:
-        loop, received = asyncio.get_running_loop(), bytearray()
+        loop = asyncio.get_running_loop()
+        received = bytearray()
         with suppress(ConnectionError):  # the child may have sent the reason before it ended
             await loop.sock_sendall(self._socket, message)
         await asyncio.sleep(0)  # receiving does not yield if the child is fast

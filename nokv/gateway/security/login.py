@@ -96,7 +96,8 @@ class Login:
             else:
                 self._shared.refusals.add(f"login refused: wrong password for user {name}", self._address, user=name)
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
-        self._name, self._password_hash = name, password_hash
+        self._name = name
+        self._password_hash = password_hash
 
     def reserve_rate(self, keys: int, now_ms: int, left_s: float) -> float:
         """Count commands on this many keys towards the rates of the user's roles. Returns the seconds until their turn.
@@ -152,7 +153,8 @@ class Login:
         """
         if not isinstance(reply, ErrorReply) or self.rights.read.is_everything:
             return reply
-        code, is_unknown = reply.partition(" ")[0], reply.endswith(MAY_BE_APPLIED)
+        code = reply.partition(" ")[0]
+        is_unknown = reply.endswith(MAY_BE_APPLIED)
         if is_unknown or isinstance(reply, ClusterError):
             return type(reply)(f"{code} {_CAUSES[code]}{MAY_BE_APPLIED if is_unknown else ''}")
         return reply

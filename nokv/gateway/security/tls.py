@@ -77,10 +77,12 @@ class Tls:
 
     def refresh(self) -> None:
         """Read the files if they have changed, and log certificates that have expired. This blocks."""
-        stamp, now = _stamp_of(self.files), self._clock()
+        stamp = _stamp_of(self.files)
+        now = self._clock()
         is_changed = stamp != self._stamp
         if is_changed:
-            self._stamp, self._waiting = stamp, None
+            self._stamp = stamp
+            self._waiting = None
             try:
                 self._waiting = _read(self.files)
             except TlsFileError as error:
@@ -88,7 +90,8 @@ class Tls:
         if self._waiting is not None:
             fault = self._waiting.own.fault(now)
             if not fault or self._used.own.fault(now):
-                self._used, self._waiting = self._waiting, None
+                self._used = self._waiting
+                self._waiting = None
                 log.info("TLS uses the changed files for new connections")
             elif is_changed:
                 log.error("TLS continues with the previous files: %s", fault)

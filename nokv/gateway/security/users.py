@@ -120,7 +120,8 @@ class Users:
             for user in policy.users
             if user.password_hash
         }
-        was_required, self.login_required = self.login_required, policy.enabled or self._always_required
+        was_required = self.login_required
+        self.login_required = policy.enabled or self._always_required
         if self.login_required != was_required:
             log.info("connections %s AUTH", "need" if self.login_required else "no longer need")
         if own is not None and not rights_of(policy, own).gateway:
@@ -133,7 +134,8 @@ class Users:
 
     def _updated_rates(self, policy: AccessPolicy) -> dict[str, TokenBucket]:
         """The buckets of the roles. A new bucket would be full, so the existing ones stay."""
-        old, self._rates = self._rates, {}
+        old = self._rates
+        self._rates = {}
         for role in policy.roles:
             if role.max_rate:
                 bucket = self._rates[role.name] = old.get(role.name) or TokenBucket(role.max_rate)

@@ -34,7 +34,8 @@ class Bounds(Struct, array_like=True):
         elif self.gap is None and self.low < self.high and self.removals >= SLACK_KEYS:
             start, end = (self.high, subkey) if self.pops_high else (after, self.low)
             self.gap = (start, end) if start < end else None
-        self.low, self.high = min(self.low, subkey), max(self.high, after)
+        self.low = min(self.low, subkey)
+        self.high = max(self.high, after)
 
     async def removed(self, collection: Collection, subkeys: Sequence[bytes]) -> None:
         """Record removals at any position."""
@@ -48,12 +49,14 @@ class Bounds(Struct, array_like=True):
 
     async def popped(self, collection: Collection, count: int, *, reverse: bool) -> None:
         """Record removals at one end, and move that bound to the next element."""
-        self.removals, self.pops_high = self.removals + count, reverse
+        self.removals = self.removals + count
+        self.pops_high = reverse
         await self._tighten(collection, reverse=reverse)
 
     async def _tighten(self, collection: Collection, *, reverse: bool) -> None:
         if not (found := await self.scan(collection, b"", END, 1, reverse=reverse)):
-            self.low, self.high = END, b""
+            self.low = END
+            self.high = b""
         elif reverse:
             self.high = found[0][0] + b"\0"
         else:
@@ -67,6 +70,7 @@ class Bounds(Struct, array_like=True):
         """Like `Collection.scan`, without the ranges that are known to be empty."""
         parts = [(self.low, self.high)] if self.gap is None else [(self.low, self.gap[0]), (self.gap[1], self.high)]
         found: list[tuple[bytes, bytes]] = []
-        for low, high in reversed(parts) if reverse else parts:
+        ordered = reversed(parts) if reverse else parts
+        for low, high in ordered:
             found += await collection.scan(max(start, low), min(end, high), limit=limit - len(found), reverse=reverse)
         return found

@@ -71,7 +71,8 @@ def element_scan_options(arguments: Sequence[bytes]) -> ScanOptions:
 
 def draw_arguments(request: Request, option: bytes) -> tuple[int, bool]:
     """The count of HRANDFIELD or ZRANDMEMBER, and whether the request has its only option. Raises CommandError."""
-    count, has_option = signed_count_in(request[2]) if len(request) > 2 else 1, len(request) > 3
+    count = signed_count_in(request[2]) if len(request) > 2 else 1
+    has_option = len(request) > 3
     if len(request) > 4 or (has_option and request[3].upper() != option):
         raise CommandError(SYNTAX_ERROR)
     if has_option and abs(count) > INTEGER_MAX // 2:
@@ -85,9 +86,11 @@ def multi_pop_arguments(request: Request, ends: tuple[bytes, bytes]) -> tuple[Se
     key_count = count_in(number, 1, NO_KEYS)
     if key_count >= len(words) or (end := words[key_count].upper()) not in ends:
         raise CommandError(SYNTAX_ERROR)
-    options, count = words[key_count + 1 :], 1
+    options = words[key_count + 1 :]
+    count = 1
     if len(options) >= 2 and options[0].upper() == b"COUNT":
-        count, options = count_in(options[1], 1, "ERR count should be greater than 0"), options[2:]
+        count = count_in(options[1], 1, "ERR count should be greater than 0")
+        options = options[2:]
     if options:
         raise CommandError(SYNTAX_ERROR)
     return words[:key_count], end, count

@@ -122,9 +122,11 @@ async def hscan(call: Call, request: Request) -> Reply:
     if (fields := call.store.find(request[1], Kind.HASH)) is None:
         return [b"0", []]
     options = element_scan_options(request[3:])
-    pattern, start = pattern_of(options.pattern), FIELD + cursor.to_bytes(CURSOR_BYTES)
+    pattern = pattern_of(options.pattern)
+    start = FIELD + cursor.to_bytes(CURSOR_BYTES)
     count = fields.length if fields.length <= SMALL_LENGTH_MAX else options.count
-    pairs, next_cursor = await fields.scan(start, limit=count + 1), 0
+    pairs = await fields.scan(start, limit=count + 1)
+    next_cursor = 0
     if len(pairs) > count:  # a cursor cannot point between fields whose digests begin alike
         next_cursor = max(cursor + 1, int.from_bytes(pairs[-1][0][len(FIELD) : len(start)]))
         pairs = await fields.scan(start, (int.from_bytes(start) + next_cursor - cursor).to_bytes(len(start)))
@@ -180,7 +182,8 @@ async def hdel(call: Call, request: Request) -> Reply:
 
 
 async def hincrby(call: Call, request: Request) -> Reply:
-    step, old = number_in(request[3]), await hget(call, request)
+    step = number_in(request[3])
+    old = await hget(call, request)
     if (number := 0 if old is None else integer_of(old)) is None:
         raise CommandError("ERR hash value is not an integer")
     if not INTEGER_MIN <= number + step <= INTEGER_MAX:

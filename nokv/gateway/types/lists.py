@@ -60,10 +60,12 @@ def _new_run(length: int) -> _Run:
 def _runs(items: Collection, start: int, stop: int) -> list[_Run]:
     """The parts of runs that have the indexes from `start` to before `stop`."""
     parts = []
-    for prefix, first, length, may_grow in _decode(items.state) if items.state else ():
-        if (low := max(start, 0)) < (high := min(stop, length)):
-            parts.append(_Run(prefix, first + low, high - low, may_grow))
-        start, stop = start - length, stop - length
+    if items.state:
+        for prefix, first, length, may_grow in _decode(items.state):
+            if (low := max(start, 0)) < (high := min(stop, length)):
+                parts.append(_Run(prefix, first + low, high - low, may_grow))
+            start = start - length
+            stop = stop - length
     return parts
 
 
@@ -77,7 +79,8 @@ def _may_split(items: Collection, count: int) -> bool:
 
 def _grow(items: Collection, count: int, *, left: bool) -> None:
     """Add indexes at an end, which the caller must write."""
-    runs, end = _runs(items, 0, items.length), 0 if left else -1
+    runs = _runs(items, 0, items.length)
+    end = 0 if left else -1
     if runs and (run := runs[end]).may_grow:
         runs[end] = _Run(run.prefix, run.first - count if left else run.first, run.length + count)
     else:
@@ -150,7 +153,8 @@ async def extend(call: Call, items: Collection, values: Sequence[bytes], *, left
 
 
 async def _take(call: Call, items: Collection, count: int, *, left: bool) -> list[bytes]:
-    runs, end = _decode(items.state), 0 if left else -1
+    runs = _decode(items.state)
+    end = 0 if left else -1
     if count == 1 < (run := runs[end]).length:  # the usual pop (ops/bench/compare_redis.py)
         value = await items.get(subkey := run.subkey(0 if left else run.length - 1))
         assert value is not None, "the list lacks an element"
@@ -208,7 +212,9 @@ async def pop(call: Call, request: Request) -> Reply:
 async def pop_first(call: Call, request: Request) -> Reply:
     """BLPOP, BRPOP, LMPOP and BLMPOP, which pop from the first key that has a list."""
     if is_single := (name := request[0].upper()) in (b"BLPOP", b"BRPOP"):
-        keys, end, count = request[1:-1], b"LEFT" if name == b"BLPOP" else b"RIGHT", 1
+        keys = request[1:-1]
+        end = b"LEFT" if name == b"BLPOP" else b"RIGHT"
+        count = 1
     else:
         keys, end, count = multi_pop_arguments(request, ENDS)
     timeout_s = None if name == b"LMPOP" else timeout_in(request[-1 if is_single else 1])
@@ -295,7 +301,8 @@ async def lpos(call: Call, request: Request) -> Reply:
     rank, count, compared = _lpos_options(request[3:])
     found: list[int] = []
     if (items := call.store.find(request[1], Kind.LIST)) is not None:
-        skipped, wanted = abs(rank) - 1, 1 if count is None else count or items.length
+        skipped = abs(rank) - 1
+        wanted = 1 if count is None else count or items.length
         indexes = _from_end(items, left=rank > 0)[: compared or None]
         found = (await _search(call, items, indexes, request[2], skipped + wanted))[skipped:]
     return next(iter(found), None) if count is None else found
@@ -303,7 +310,9 @@ async def lpos(call: Call, request: Request) -> Reply:
 
 def _lpos_options(arguments: Sequence[bytes]) -> tuple[int, int | None, int]:
     """RANK, COUNT and MAXLEN."""
-    rank, count, compared = 1, None, 0
+    rank = 1
+    count = None
+    compared = 0
     for option, number in zip(map(bytes.upper, arguments[::2]), arguments[1::2], strict=False):
         if option == b"COUNT":
             count = count_in(number, 0, "ERR COUNT can't be negative")
@@ -348,7 +357,8 @@ async def lrem(call: Call, request: Request) -> Reply:
     if not (removed := set(await _search(call, items, _from_end(items, left=count >= 0), request[3], abs(count)))):
         return 0
     parts = [range(low + 1, high) for low, high in pairwise([-1, *sorted(removed), items.length])]
-    unmoved, parts = max(parts, key=len), list(filter(None, parts))
+    unmoved = max(parts, key=len)
+    parts = list(filter(None, parts))
     if items.length - len(removed) - len(unmoved) > MOVES_MAX and _may_split(items, len(parts) - 1):
         async for [index] in chunks(call, list(removed), 1):
             items.delete(*_subkeys(items, [index]))
@@ -358,7 +368,8 @@ async def lrem(call: Call, request: Request) -> Reply:
         [value for index, value in enumerate(await read(items, side), side.start) if index not in removed]
         for side in (range(unmoved.start), range(unmoved.stop, items.length))
     ]
-    start, stop = unmoved.start - len(before), unmoved.stop + len(after)
+    start = unmoved.start - len(before)
+    stop = unmoved.stop + len(after)
     await _write(call, items, range(start, unmoved.start), before)
     await _write(call, items, range(unmoved.stop, stop), after)
     await _trim(call, items, start, stop)
@@ -382,10 +393,11 @@ def _popped(items: Collection, requests: Sequence[Request], *, only_source: bool
 
 
 def _indexed(items: Collection, requests: Sequence[Request]) -> Iterator[bytes]:
-    for request in requests if items.kind is Kind.LIST else ():
-        with suppress(CommandError):
-            if len(indexes := _between(items, number_in(request[2]), number_in(request[-1]))) <= PAGE_PAIRS_MAX:
-                yield from _subkeys(items, indexes)
+    if items.kind is Kind.LIST:
+        for request in requests:
+            with suppress(CommandError):
+                if len(indexes := _between(items, number_in(request[2]), number_in(request[-1]))) <= PAGE_PAIRS_MAX:
+                    yield from _subkeys(items, indexes)
 
 
 def _searched(items: Collection, requests: Sequence[Request]) -> Iterator[bytes]:

@@ -48,7 +48,8 @@ def _last_slots(collection: Collection, count: int) -> list[bytes]:
 
 def _drawn_slots(collection: Collection, count: int) -> list[bytes]:
     """The slots from which the next pops take their members."""
-    drawn, length = int.from_bytes(collection.state), collection.length
+    drawn = int.from_bytes(collection.state)
+    length = collection.length
     seeds = (collection.stored.generation + (drawn + at).to_bytes(8) for at in range(min(count, length)))
     return [_slot(int.from_bytes(blake2b(seed).digest()) % (length - at)) for at, seed in enumerate(seeds)]
 
@@ -184,8 +185,10 @@ async def sscan(call: Call, request: Request) -> Reply:
     cursor = cursor_in(request[2])
     if (collection := call.store.find(request[1], Kind.SET)) is None:
         return [b"0", []]
-    options, length = element_scan_options(request[3:]), collection.length
-    pattern, stop = pattern_of(options.pattern), min(cursor or length, length)
+    options = element_scan_options(request[3:])
+    length = collection.length
+    pattern = pattern_of(options.pattern)
+    stop = min(cursor or length, length)
     start = 0 if length <= SMALL_LENGTH_MAX else max(0, stop - options.count)
     found = _in_order(await _read(collection, map(_slot, range(start, stop))))
     return [b"%d" % start, [one async for chunk in chunks(call, found) for one in chunk if pattern.fullmatch(one)]]
@@ -230,7 +233,8 @@ async def _union(call: Call, keys: Sequence[bytes]) -> list[bytes]:
 
 
 async def _difference(call: Call, keys: Sequence[bytes]) -> list[bytes]:
-    others, found = _existing(call, keys[1:]), await _union(call, keys[:1])
+    others = _existing(call, keys[1:])
+    found = await _union(call, keys[:1])
     for other in others:
         if other.length <= len(found):
             excluded = set(await members(other))
@@ -252,7 +256,8 @@ async def combine(call: Call, request: Request) -> Reply:
 
 
 async def sintercard(call: Call, request: Request) -> Reply:
-    end, limit = 2 + count_in(request[1], 1, NO_KEYS), 0
+    end = 2 + count_in(request[1], 1, NO_KEYS)
+    limit = 0
     if end > len(request):
         raise CommandError("ERR Number of keys can't be greater than number of args")
     for at in range(end, len(request), 2):
@@ -281,7 +286,8 @@ def _moved(collection: Collection, requests: Sequence[Request]) -> list[bytes]:
 def _popped(collection: Collection, requests: Sequence[Request]) -> Iterator[bytes]:
     if collection.kind is Kind.SET:
         count = sum(min(integer_of(one[2]) or 0, PAGE_PAIRS_MAX) if len(one) > 2 else 1 for one in requests)
-        moved, last_slots = dict[bytes, bytes](), _last_slots(collection, count)
+        moved = dict[bytes, bytes]()
+        last_slots = _last_slots(collection, count)
         for slot, last in zip(_drawn_slots(collection, count), reversed(last_slots), strict=True):
             yield moved.get(slot, slot)  # scripts read ahead in this order
             moved[slot] = moved.get(last, last)

@@ -41,7 +41,8 @@ async def execute_blocking(
         ConnectionError: the client has disconnected, or the gateway stops.
         LimitError: the user may not hold the memory for that many keys.
     """
-    now, timeout_s = asyncio.get_running_loop().time, _timeout_s_of(request)
+    now = asyncio.get_running_loop().time
+    timeout_s = _timeout_s_of(request)
     if timeout_s is None:
         return await execute(request)
 
@@ -66,7 +67,8 @@ async def execute_blocking(
 
     handovers = waiters.handovers
     handovers.end(session.id)
-    began_s, ended = now(), asyncio.Event()
+    began_s = now()
+    ended = asyncio.Event()
     with session.presence.blocked(ended.set):
         backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
         reply = await attempt(request)
@@ -161,7 +163,8 @@ def _timeout_s_of(request: Request) -> float | None:
 
 def _option(request: Request, name: bytes) -> bytes:
     """The first argument of an option of XREAD or XREADGROUP. Empty if the option is missing."""
-    at, found = 1, b""
+    at = 1
+    found = b""
     while at + 1 < len(request) and (option := request[at].upper()) in _OPTION_WORDS:
         if option == name:
             found = request[at + 1]

@@ -81,7 +81,8 @@ class Changes:
         """Record the content of a followed name at a timestamp, unless a later one is known."""
         followed = self.followed[name]
         if ts > followed.ts:
-            followed.ts, followed.content = ts, content
+            followed.ts = ts
+            followed.content = content
             self._on_change(name)
 
     async def close(self) -> None:
@@ -136,11 +137,13 @@ class Changes:
                 self._polled.move_to_end(name)
             try:
                 async with self._db.snapshot() as snapshot:
-                    records, ts = await snapshot.get_many([stored_keys(name)[1] for name in names]), snapshot.ts
+                    records = await snapshot.get_many([stored_keys(name)[1] for name in names])
+                    ts = snapshot.ts
             except NokvError:
                 continue
             for name in filter(self._polled.__contains__, names):
-                followed, record = self.followed[name], records.get(stored_keys(name)[1])
+                followed = self.followed[name]
+                record = records.get(stored_keys(name)[1])
                 if record != followed.polled and ts > followed.ts:
                     followed.polled = record
                     self.learn(name, ts, _content_of(record))

@@ -115,8 +115,10 @@ class Channels:
         self.subscribers: Final[dict[Topic, set[Subscriber]]] = {}
         self._patterns: Final[dict[Topic, re.Pattern[bytes]]] = {}
         self._notes: Final = Notes(db)
-        self._changed, self._reading = asyncio.Event(), asyncio.Lock()
-        self._others, self._read_s = list[Counts](), float("-inf")
+        self._changed = asyncio.Event()
+        self._reading = asyncio.Lock()
+        self._others = list[Counts]()
+        self._read_s = float("-inf")
         self._published_ts = self._delivered_ts = 0
         self._delivered: Final = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -128,7 +130,8 @@ class Channels:
         """Add a message to a transaction. Returns the number of its receivers on this gateway."""
         check_channel(channel)
         ttl_s = MESSAGE_TTL_S - store.now_ms % 1000 / 1000  # each distinct expiry time costs the watches a read
-        key, record = self._prefix + next(self._numbers).to_bytes(8), encode((channel, message))
+        key = self._prefix + next(self._numbers).to_bytes(8)
+        record = encode((channel, message))
         store.count_write(len(record))
         store.write_record(key, record[: (step := store.limits.value_bytes_max)], ttl_s)
         for at in range(step, len(record), step - len(CONTINUED)):
@@ -274,7 +277,8 @@ class Channels:
         if not self.subscribers:
             return
         first = next(iter(next(iter(self.subscribers.values()))))
-        users, time_slice = first.login.users, first.share.time_slice()
+        users = first.login.users
+        time_slice = first.share.time_slice()
         while users.login_required and users.is_outdated:
             await asyncio.sleep(RIGHTS_PAUSE_S)
         for topic in await self._topics_of(channel, time_slice):

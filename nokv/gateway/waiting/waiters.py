@@ -86,7 +86,8 @@ class Waiters:
             if waiter not in queue.waiters:
                 queue.waiters[waiter] = None
                 waiter.keys.append(key)
-            queue.empty_ts, queue.served = max(queue.empty_ts, read_ts), 0
+            queue.empty_ts = max(queue.empty_ts, read_ts)
+            queue.served = 0
             self._wake(key, waiter.want, queue)
 
     def remove(self, waiter: Waiter, *, was_served: bool) -> None:

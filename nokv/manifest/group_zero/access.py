@@ -99,7 +99,8 @@ class AccessDriver:
         if records.revision == self._callers.policy.revision:
             return
         self._callers = Callers(policy_of(records))
-        before, self._last_change = self._last_change, last_change_of(records)
+        before = self._last_change
+        self._last_change = last_change_of(records)
         if self._last_change != before:
             log.info("%s (revision %d)", self._last_change.text, self.revision)
 
@@ -148,7 +149,8 @@ class AccessDriver:
         if not request.any_store and not self._replica.serves_reads:
             is_new = self._replica.leads
             return errors.ServerIsBusy("the control plane has a new leader") if is_new else self._replica.not_leader()
-        caller, policy = self.caller(address), self._callers.policy
+        caller = self.caller(address)
+        policy = self._callers.policy
         if not caller.rights.gateway:
             users = tuple(replace(user, password_hash="") for user in policy.users if user.name == caller.user)
             roles = tuple(role for role in policy.roles if any(role.name in user.roles for user in users))
@@ -159,7 +161,8 @@ class AccessDriver:
 
     def changes(self, address: bytes, change: AccessChange) -> dict[str, bytes | None] | errors.ErrorDetail:
         """The changes of the cluster records for a client's request, or its refusal."""
-        caller, records = self.caller(address), self._state.records
+        caller = self.caller(address)
+        records = self._state.records
         if not caller.rights.admin:  # the router may not know the last change yet
             return denial(f"{caller.title} may not do this without the right admin")
         try:
@@ -188,7 +191,8 @@ class AccessDriver:
         """The sender must keep its rights. This proves that the key of an administrator was entered correctly."""
         if not self._has_curve:
             raise PolicyError("change", "the nodes have no CURVE keys, so they cannot recognise users")
-        (key, is_node), policy = self._key(address), self._callers.policy
+        (key, is_node) = self._key(address)
+        policy = self._callers.policy
         user = policy.owner_of(key)
         if not is_node and (user is None or not rights_of(policy, user).admin):
             reason = f"the key {key} belongs to no administrator and would lose access: use the key of an administrator"
@@ -196,7 +200,8 @@ class AccessDriver:
 
     def _check_disabling(self, address: bytes) -> None:
         """Somebody must be able to enable the rights again. A node always accepts its own key."""
-        policy, is_allowed = self._callers.policy, self._is_allowed_client
+        policy = self._callers.policy
+        is_allowed = self._is_allowed_client
         if is_allowed is None or self._key(address)[1]:
             return
         if not any(is_allowed(key) for user in policy.users if rights_of(policy, user).admin for key in user.keys):
@@ -232,7 +237,8 @@ class AccessDriver:
 
     def routes(self, address: bytes, start: bytes, limit: int) -> tuple[tuple[RegionRoute, ...], bool]:
         """Like `Directory.routes`, with the borders that the client may see."""
-        directory, rights = self._state.directory, self.caller(address).rights
+        directory = self._state.directory
+        rights = self.caller(address).rights
         if rights.read.is_everything:
             return directory.routes(start, limit)
         shown = shown_routes(directory.all_routes(), rights)

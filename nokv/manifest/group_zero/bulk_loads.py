@@ -88,7 +88,8 @@ class BulkLoads:
 
     def _unfilled(self, user: Caller, settings: ScheduleSection) -> int:
         """The number that OF_USER_MAX limits. Regions that an administrator has split off do not count."""
-        bytes_max, keys_max = settings.split_bytes * EMPTY_SHARE, settings.split_keys * EMPTY_SHARE
+        bytes_max = settings.split_bytes * EMPTY_SHARE
+        keys_max = settings.split_keys * EMPTY_SHARE
         empty = (one for one in self._regions if one.size_bytes <= bytes_max and one.keys <= keys_max)
         starts = filter(user.rights.write.has, (one.description.start for one in empty if one.automatic_start))
         return len({*starts, *(key for key, name in self._users.items() if name == user.user)})

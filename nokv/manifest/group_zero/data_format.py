@@ -81,7 +81,8 @@ class FormatDriver:
             return errors.FormatTooLow(data_format, obstacles.outdated, obstacles.silent, obstacles.holding)
         if obstacles.starting:
             return errors.ServerIsBusy(f"store {obstacles.starting[0]} has not reported its data format yet", RETRY_MS)
-        self._wanted, self._released = max(self._wanted, data_format), released
+        self._wanted = max(self._wanted, data_format)
+        self._released = released
         return errors.ServerIsBusy(f"the data format is being raised to {data_format}", RETRY_MS)
 
     def observe(self, other: NodeFormats) -> None:
@@ -95,7 +96,8 @@ class FormatDriver:
         if self._wanted and not self._can_raise(now_ms):
             self._wanted = self._released = 0
         self._follow_leader(self._wanted, self._released)
-        before, self._announced = self._announced, (self._directory, self._cluster, self._wanted, self._released)
+        before = self._announced
+        self._announced = (self._directory, self._cluster, self._wanted, self._released)
         return self._announced != before
 
     def command(self) -> RaiseFormat | None:
@@ -117,7 +119,8 @@ class FormatDriver:
         return is_missing and not self._obstacles(self._wanted, self._released, now_ms)
 
     def _obstacles(self, data_format: int, released: int, now_ms: int) -> Obstacles:
-        stores, by_operator = self._stores(), data_format <= released
+        stores = self._stores()
+        by_operator = data_format <= released
         return obstacles_to(
             data_format, stores, self._heartbeats, by_operator=by_operator, since_ms=self._since_ms, now_ms=now_ms
         )

@@ -104,7 +104,8 @@ class Grants:
 
     def _serve(self, request: GrantRequest, local: bytes, effects: Effects, now_ms: int) -> None:
         """Pass the request to the replica as if a client had sent it. `send` finds the reply by its address."""
-        replica, until_ms = self._replica, now_ms + GRANT_TIMEOUT_MS
+        replica = self._replica
+        until_ms = now_ms + GRANT_TIMEOUT_MS
         self._next_id += 1
         if isinstance(request, control.PeerTsoRequest):
             if request.term == NO_TERM:
@@ -186,7 +187,8 @@ class Relays:
     def relay(self, request: GrantRequest) -> GrantRequest:
         """Return the request with this process as its sender. A new relay number replaces the term, because the answer
         echoes that field."""
-        store_id, region_id = request.store_id, request.region_id
+        store_id = request.store_id
+        region_id = request.region_id
         self._next_number += 1
         number = Term(self._next_number)
         if isinstance(request, region_changes.PeerIdsRequest):

@@ -81,7 +81,8 @@ class OracleDriver:
         If the log accepts no more proposals, windows and other commands take turns (see ManifestCore.before_propose).
         Otherwise one kind could starve the other.
         """
-        replica, oracle = self._replica, self._oracle
+        replica = self._replica
+        oracle = self._oracle
         self.has_deferred_window = False
         if not replica.serves_reads:
             oracle.stop()

@@ -77,7 +77,8 @@ class SafePointDriver:
         return [step for step in steps if step is not None]
 
     def _push(self, effects: Effects, safe_point: SafePoint, of_roles: dict[str, Ts], now_ms: int) -> None:
-        self._pushed, self._next_push_ms = safe_point, now_ms + PUSH_MS
+        self._pushed = safe_point
+        self._next_push_ms = now_ms + PUSH_MS
         body = encode_body(control.SafePoints(safe_point.ts, safe_point.collect_ts, self._incarnation, of_roles))
         for worker in range(self._workers):
             effects.local.append((worker_address(worker), encode(Kind.SAFE_POINTS, 0, 0, body)))
@@ -119,6 +120,7 @@ class SafePointDriver:
         """Values for the status."""
         safe_point = self._state.safe_point
         behind = self.schedule.uncleared_regions(safe_point, self._state.directory) if self._oracle.leading else 0
-        holders, lifetime_ms = len(safe_point.holders), self.schedule.lifetime_ms
+        holders = len(safe_point.holders)
+        lifetime_ms = self.schedule.lifetime_ms
         oldest = tuple(sorted(safe_point.holders, key=lambda hold: hold.ts)[:HOLDS_SHOWN_MAX])
         return GcStats(safe_point.ts, safe_point.collect_ts, holders, safe_point.held_ts, behind, lifetime_ms, oldest)

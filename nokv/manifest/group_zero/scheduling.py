@@ -177,7 +177,9 @@ class SchedulerDriver:
         """Run the schedulers if it is time, and send the requests that are due."""
         self.learners.forget_ended(self._state.directory.get, now_ms)
         if not self._replica.serves_reads:
-            self._queue, self._pass, self.missing = None, None, ()
+            self._queue = None
+            self._pass = None
+            self.missing = ()
             return
         if self._queue is None or self._term != self._replica.term:
             self._begin(now_ms)
@@ -233,7 +235,8 @@ class SchedulerDriver:
         """Plan and advance operations between the regular passes, while a bulk load waits for its regions."""
         if not self._bulk_loads.begin_pass(now_ms, interval_ms_min=INTERVAL_MS_PER_REGION * len(self._state.directory)):
             return
-        view, settings = (yield from self._view(now_ms)), with_switches(self._applied_settings, self._enabled)
+        view = yield from self._view(now_ms)
+        settings = with_switches(self._applied_settings, self._enabled)
         for plan in (yield from self._bulk_loads.plan((yield from queue.expected_view(view)), settings)):
             if queue.offer(plan, now_ms) is not None:
                 self._plan_counts[plan.scheduler] += 1
@@ -271,7 +274,8 @@ class SchedulerDriver:
         counts = (count for heartbeat in fresh for count in (len(heartbeat.loads), len(heartbeat.node.workers)))
         changes = self._state.directory.changes
         same = self._changes.unchanged("cluster", changes, self._term, self._applied_settings, *counts)
-        labels, self._seen_labels = self._seen_labels, [one.labels for one in fresh]
+        labels = self._seen_labels
+        self._seen_labels = [one.labels for one in fresh]
         same &= labels == self._seen_labels
         new = [one.loads for one in fresh if not self._changes.unchanged(one.store.id, one.loads)]
         if not same or now_ms >= self._skip_until_ms or queue.pending() or len(fresh) < len(stores):
@@ -285,8 +289,10 @@ class SchedulerDriver:
         return are_up and not (yield from select(new, lambda loads: needs_attention(loads, settings)))
 
     def _begin(self, now_ms: int) -> None:
-        settings, term = self.settings, self._replica.term
-        self._applied_settings, self._pass = settings, None
+        settings = self.settings
+        term = self._replica.term
+        self._applied_settings = settings
+        self._pass = None
         self._queue = OperationQueue(
             queue_max=settings.queue_max,
             burst=settings.burst,
@@ -294,7 +300,9 @@ class SchedulerDriver:
             first_id=(term << TERM_SHIFT) + 1,
         )
         self._queue.observers.append(self._operation_ended)
-        self._term, self._since_ms, self._next_check_ms = term, now_ms, now_ms
+        self._term = term
+        self._since_ms = now_ms
+        self._next_check_ms = now_ms
         self._next_handover_ms = now_ms + STEADY_MS
         self._enabled = {name: configured_on(name, settings) for name in SCHEDULERS}
         self._plan_counts = dict.fromkeys(SCHEDULERS, 0)
@@ -312,8 +320,11 @@ class SchedulerDriver:
     def _apply_settings(self, queue: OperationQueue, now_ms: int) -> None:
         """Use new settings. If an administrator has switched a scheduler on or off, that choice stays until the
         scheduler's own setting changes."""
-        before, settings = self._applied_settings, self.settings
-        self._applied_settings, self._next_check_ms, self._pass = settings, now_ms, None
+        before = self._applied_settings
+        settings = self.settings
+        self._applied_settings = settings
+        self._next_check_ms = now_ms
+        self._pass = None
         queue.set_limits(queue_max=settings.queue_max, burst=settings.burst, cooldown_ms=settings.cooldown_ms)
         for name in SCHEDULERS:
             on = configured_on(name, settings)
@@ -321,7 +332,9 @@ class SchedulerDriver:
                 self._switch(queue, name, now_ms, on=on)
 
     def _switch(self, queue: OperationQueue, name: str, now_ms: int, *, on: bool) -> None:
-        self._enabled[name], self._skip_until_ms, self._pass = on, now_ms, None
+        self._enabled[name] = on
+        self._skip_until_ms = now_ms
+        self._pass = None
         if not on:
             own = [one.id for one in queue.pending() if one.plan.scheduler == name]
             queue.cancel(own, "its scheduler was switched off", now_ms)
@@ -332,8 +345,9 @@ class SchedulerDriver:
         for step in operation.plan.steps:
             if isinstance(step, TransferLeader):
                 region = self._state.directory.get(operation.plan.region_id)
-                for peer in () if region is None else region.peers:
-                    self._last_move_ms[peer.store_id] = operation.ended_ms
+                if region is not None:
+                    for peer in region.peers:
+                        self._last_move_ms[peer.store_id] = operation.ended_ms
             else:
                 self._record_copies(operation, step)
 
@@ -342,7 +356,8 @@ class SchedulerDriver:
 
         If a step that promotes several replicas times out, only the stores without a replica count as failed.
         """
-        store_ids, now_ms = new_voters(step), operation.ended_ms
+        store_ids = new_voters(step)
+        now_ms = operation.ended_ms
         if operation.state is OperationState.DONE:
             for store_id in store_ids:
                 self._copy_timeout_ms.pop(store_id, None)
@@ -355,8 +370,10 @@ class SchedulerDriver:
     # ---- the picture ------------------------------------------------------------------------------------------------
 
     def _view(self, now_ms: int) -> Work[ClusterView]:
-        listed, before_split = list(self._state.directory), self._regions_before_split()
-        stores, regions = {}, {}
+        listed = list(self._state.directory)
+        before_split = self._regions_before_split()
+        stores = {}
+        regions = {}
         for info in sorted(self._state.stores(), key=lambda info: info.id):
             yield
             stores[info.id] = self._store_view(info, now_ms)
@@ -384,17 +401,20 @@ class SchedulerDriver:
         other, and in between a split that has succeeded would look impossible."""
         found: dict[RegionId, Region] = {}
         directory = self._state.directory
-        for operation in () if self._queue is None else self._queue.pending():
-            for step in operation.plan.steps:
-                if isinstance(step, SplitAt) and any(directory.at(key) is None for key in step.keys):
-                    routes, _more = directory.routes(step.keys[0], 1)
-                    found |= {route.region.id: route.region for route in routes}
+        if self._queue is not None:
+            for operation in self._queue.pending():
+                for step in operation.plan.steps:
+                    if isinstance(step, SplitAt) and any(directory.at(key) is None for key in step.keys):
+                        routes, _more = directory.routes(step.keys[0], 1)
+                        found |= {route.region.id: route.region for route in routes}
         return found
 
     def _store_view(self, info: StoreInfo, now_ms: int) -> StoreView:
-        seen, record = self._heartbeats.store(info.id), self._state.store_record(info.id)
+        seen = self._heartbeats.store(info.id)
+        record = self._state.store_record(info.id)
         leaving = record is not None and (record.state is not StoreState.UP or record.disk_reverted)
-        moved_ms, timeout_ms = self._last_move_ms.get(info.id), self._copy_timeout_ms.get(info.id)
+        moved_ms = self._last_move_ms.get(info.id)
+        timeout_ms = self._copy_timeout_ms.get(info.id)
         copy_timeout_age_ms = INFINITE_MS if timeout_ms is None else now_ms - timeout_ms
         if seen is None:
             silent_ms = now_ms - self._since_ms
@@ -470,7 +490,9 @@ class SchedulerDriver:
         if frame.kind == Kind.OPERATION_STEP:
             return self._serve_step(decode_step(frame.body), effects, now_ms)
         outcome = decode_outcome(frame.body)
-        queue, id_, at = self._queue, outcome.number >> STEP_SHIFT, outcome.number & ((1 << STEP_SHIFT) - 1)
+        queue = self._queue
+        id_ = outcome.number >> STEP_SHIFT
+        at = outcome.number & ((1 << STEP_SHIFT) - 1)
         operation = None if queue is None else queue.running(id_)
         if queue is None or operation is None or operation.step_index != at:
             return True  # the outcome belongs to an earlier step or an earlier leader

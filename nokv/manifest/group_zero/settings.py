@@ -28,7 +28,8 @@ class SettingsDriver:
         """`origins` returns where the node's own values come from."""
         self._state: Final = state
         self._read_origins: Final = origins
-        self._own, self._origins = own, origins()
+        self._own = own
+        self._origins = origins()
         self._records = state.records
         self._cluster = settings_in(state.records)
         self.current = effective(own, self._origins, self._cluster)

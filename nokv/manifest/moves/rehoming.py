@@ -215,7 +215,8 @@ class Rehoming:
     # ---- moves -----------------------------------------------------------------------------------------------------
 
     def _move(self, source_id: WorkerId, target_id: WorkerId, region_ids: Sequence[RegionId]) -> None:
-        source, target = self._parts[source_id], self._parts[target_id]
+        source = self._parts[source_id]
+        target = self._parts[target_id]
         copied: list[Region] = []
         for region_id in region_ids:
             region = stored_region(source.engine, region_id)
@@ -238,11 +239,14 @@ class Rehoming:
     def _copy(self, source: Part, target: Part, region: Region) -> None:
         """Make a complete and durable copy of a replica. The copy is not active yet."""
         log = begin_copy(target.engine, target.wal, region)
-        records, size_bytes, sizes = 0, 0, SizeMap(target.engine)
+        records = 0
+        size_bytes = 0
+        sizes = SizeMap(target.engine)
         with source.engine.checking_scans():
             for family, key, value in replica_records(source.engine, region):
                 target.engine.put(family, key, value)
-                records, size_bytes = records + 1, size_bytes + len(key) + len(value)
+                records = records + 1
+                size_bytes = size_bytes + len(key) + len(value)
                 if target.engine.dirty_bytes() >= self._checkpoint_bytes:
                     sizes.cut_large(Budget(sys.maxsize))
                     target.engine.checkpoint()
@@ -321,7 +325,8 @@ def _pending(log: RaftLog, reader: Reader) -> list[bool]:
     """For each entry that is not applied yet and splits or merges regions, whether it is a split."""
     found: list[bool] = []
     applied, _term = stored_applied(reader, log.region_id)
-    index, end = LogIndex(max(applied + 1, log.first_index())), LogIndex(log.last_index() + 1)
+    index = LogIndex(max(applied + 1, log.first_index()))
+    end = LogIndex(log.last_index() + 1)
     while index < end:
         entries = log.entries(index, end, LOG_BYTES)
         found += [_is_split(entry) for entry in entries if _is_admin(entry)]

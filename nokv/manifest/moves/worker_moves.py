@@ -114,7 +114,8 @@ class WorkerMoves:
         if not 0 <= request.worker_id < self._workers:
             reason = f"there is no worker {request.worker_id}: this node has workers 0 to {self._workers - 1}"
             return errors.InvalidArgument("worker_id", reason)
-        move, region_id = self._current, request.region_id
+        move = self._current
+        region_id = request.region_id
         if region_id in self._busy:
             self._busy[region_id] = self._busy[region_id][0], now_ms + BUSY_RETRY_MS
         if move is not None and move.region_id == region_id:
@@ -219,7 +220,9 @@ class WorkerMoves:
         if move.deciding:
             return
         if report.worker_id == move.source and not report.is_target:
-            move.confirmed, move.reported_ms, move.bytes = True, now_ms, max(move.bytes, report.bytes)
+            move.confirmed = True
+            move.reported_ms = now_ms
+            move.bytes = max(move.bytes, report.bytes)
             if report.stage is MoveStage.FAILED:
                 self._cancel(move, report.reason, effects, now_ms, temporary=report.temporary)
             elif report.stage is MoveStage.STOPPED and not move.stopped_ms:

@@ -49,7 +49,9 @@ class _Entry:
     def use(self, info: StoreInfo, now_ms: int) -> None:
         """Use another address from now on."""
         if info != self.info:
-            self.info, self.since_ms, self.confirmed_ms = info, now_ms, 0
+            self.info = info
+            self.since_ms = now_ms
+            self.confirmed_ms = 0
 
     def is_tried(self, now_ms: int) -> bool:
         """Whether the address in use has been tried long enough without success."""
@@ -77,7 +79,8 @@ class Addresses:
         if 0 < start.count < entry.start.count:
             return False
         is_news = store != (entry.announced or self._members.get(store.id))
-        entry.announced, entry.start = store, start
+        entry.announced = store
+        entry.start = start
         if receives_ours:
             entry.confirmed_ms = now_ms
         if is_news:
@@ -91,14 +94,17 @@ class Addresses:
             entry = self._entry(at.store, now_ms)
             if at.start.count < entry.start.count:
                 continue
-            is_newer, is_first = at.start.count > entry.start.count, entry.hinted is None and entry.announced is None
-            entry.hinted, entry.start = at.store, at.start
+            is_newer = at.start.count > entry.start.count
+            is_first = entry.hinted is None and entry.announced is None
+            entry.hinted = at.store
+            entry.start = at.start
             if is_newer or (is_first and not entry.confirmed_ms):
                 entry.use(at.store, now_ms)
 
     def choose(self, members: Sequence[StoreInfo], now_ms: int) -> tuple[StoreInfo, ...]:
         """The members with the addresses to use now."""
-        before, self._members = self._members, {store.id: store for store in members}
+        before = self._members
+        self._members = {store.id: store for store in members}
         return tuple(self._choose(store, before.get(store.id), now_ms) for store in members)
 
     def _choose(self, member: StoreInfo, before: StoreInfo | None, now_ms: int) -> StoreInfo:

@@ -106,7 +106,8 @@ class Founders:
         """
         if self.is_foreign(heartbeat, now_ms):
             return False
-        store_id, report = heartbeat.store.id, heartbeat.founding
+        store_id = heartbeat.store.id
+        report = heartbeat.founding
         if report.is_founded:
             self._founded_seen_ms[store_id] = now_ms
         else:
@@ -117,7 +118,8 @@ class Founders:
 
     def is_foreign(self, heartbeat: StoreHeartbeat, now_ms: int) -> bool:
         """Whether a heartbeat comes from a store that has joined another history. Raises as `observe`."""
-        store, report = heartbeat.store, heartbeat.founding
+        store = heartbeat.store
+        report = heartbeat.founding
         if report.nonces is None:
             return store.id in self._foreign
         if report.nonces.get(self._own, self._nonce) == self._nonce:
@@ -177,12 +179,14 @@ class Founders:
 
     def checkpointed(self, now_ms: int) -> bool:
         """Handle the end of a checkpoint. Returns whether the report has changed."""
-        saved, self._unsaved = self._unsaved, None
+        saved = self._unsaved
+        self._unsaved = None
         if saved is None:
             return False
         self._pinned = saved.nonces or {}
         if saved.is_founded:
-            self.is_waiting, self._young_until_ms = False, now_ms + YOUNG_MS
+            self.is_waiting = False
+            self._young_until_ms = now_ms + YOUNG_MS
             log.info("the cluster is founded")
         return True
 

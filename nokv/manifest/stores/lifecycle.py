@@ -125,7 +125,8 @@ class StoreLifecycle:
         return {store_id: one.heartbeat.node.formats.highest for store_id, one in seen.items() if one is not None}
 
     def _decommission(self, request: DecommissionRequest, now_ms: int) -> ChangeStore | errors.ErrorDetail:
-        store_id, record = request.store_id, self._state.store_record(request.store_id)
+        store_id = request.store_id
+        record = self._state.store_record(request.store_id)
         if request.cancel:
             return ChangeStore(store_id, StoreEvent.CANCEL)
         if record is not None and record.state is StoreState.UP and not request.forced:
@@ -133,7 +134,8 @@ class StoreLifecycle:
             alive = frozenset(other for other in others if self._is_alive(other, now_ms))
             receivers = frozenset(other for other in alive if self._state_of(other) is StoreState.UP)
             leaving = frozenset(other for other in others if self._state_of(other) is not StoreState.UP)
-            directory, group_zero = tuple(self._state.directory), self._replica.region
+            directory = tuple(self._state.directory)
+            group_zero = self._replica.region
             context = DecommissionContext(receivers, alive, leaving)
             refused = decommission_fault(store_id, directory, group_zero, context)
             if refused is not None and not self._only_surplus_is_lost(refused, len(receivers)):
@@ -151,7 +153,8 @@ class StoreLifecycle:
     ) -> ReadmitReply | errors.NotLeader | errors.StoreRefused:
         """Whether a store whose disk was rolled back may start again: only when no Raft group relies on its old votes
         any more."""
-        store_id, record = request.store_id, self._state.store_record(request.store_id)
+        store_id = request.store_id
+        record = self._state.store_record(request.store_id)
         if not self._replica.leads:
             return self._replica.not_leader()
         if record is None or record.nonce != request.nonce or self._state.store(store_id) is None:
@@ -225,7 +228,8 @@ class StoreLifecycle:
 
     def _waiting_reason(self, store_id: StoreId, here: list[Region], now_ms: int) -> str:
         """What a leaving store waits for, "" for other stores."""
-        state, record = self._state_of(store_id), self._state.store_record(store_id)
+        state = self._state_of(store_id)
+        record = self._state.store_record(store_id)
         if record is not None and record.disk_reverted:
             return f"the disk was rolled back: {self._replicas_in_use(store_id) or 'the node may start again'}"
         if state not in (StoreState.LEAVING, StoreState.OFFLINE):
@@ -254,7 +258,8 @@ class StoreLifecycle:
         """The command that updates the registry if a heartbeat contains another address, a new run, or the first
         nonce."""
         store_id = heartbeat.store.id
-        known, record = self._state.store(store_id), self._state.store_record(store_id) or StoreRecord()
+        known = self._state.store(store_id)
+        record = self._state.store_record(store_id) or StoreRecord()
         is_new_run = heartbeat.start.count > 0 and heartbeat.start != record.start
         is_back = (
             record.disk_reverted and heartbeat.start.count > 0
@@ -301,7 +306,8 @@ class StoreLifecycle:
         other store can take it."""
         if not self._replica.leads:
             return None
-        members, degraded = self._members(now_ms), self._heartbeats.degraded_disks()
+        members = self._members(now_ms)
+        degraded = self._heartbeats.degraded_disks()
         return successor(members, degraded) or self._successor_of_surplus(members, degraded, now_ms)
 
     def _successor_of_surplus(

@@ -82,15 +82,19 @@ class StoreMembership:
         self._extra_stores = extra_stores
         processes = self._processes
         stores = self._addresses.choose(self._state.stores() or self._first, now_ms)
-        removed_store_keys, nonces = self._state.removed_store_keys(), self._founders.nonces()
+        removed_store_keys = self._state.removed_store_keys()
+        nonces = self._founders.nonces()
         if (stores, removed_store_keys, nonces) != (processes.stores, processes.removed_store_keys, processes.nonces):
-            processes.removed_store_keys, processes.nonces = removed_store_keys, nonces
+            processes.removed_store_keys = removed_store_keys
+            processes.nonces = nonces
             processes.push_stores(stores, effects)
             changed = True
         self._runs.update_registry(self._state.runs(), now_ms)
-        runs, copied_runs = self._runs.accepted(), tuple(run.at.start.token for run in self._runs.refused(now_ms))
+        runs = self._runs.accepted()
+        copied_runs = tuple(run.at.start.token for run in self._runs.refused(now_ms))
         if (runs, copied_runs) != (processes.runs, processes.copied_runs):
-            processes.runs, processes.copied_runs = runs, copied_runs
+            processes.runs = runs
+            processes.copied_runs = copied_runs
             processes.push_routing(effects)
         return changed
 
@@ -118,7 +122,8 @@ class StoreMembership:
     def received_from_refused(self, heartbeat: StoreHeartbeat, effects: Effects, now_ms: int) -> bool:
         """Handle a heartbeat of a store whose other messages the router refuses, because it has left or has lost its
         data."""
-        store_id, record = heartbeat.store.id, self._state.store_record(heartbeat.store.id)
+        store_id = heartbeat.store.id
+        record = self._state.store_record(heartbeat.store.id)
         if record is None:
             self._founders.is_foreign(heartbeat, now_ms)  # the id may belong to a store that has joined since
             return False
@@ -137,7 +142,8 @@ class StoreMembership:
         for number, run in enumerate(self._runs.refused(now_ms), 1):
             if not (leads or run.is_outdated):
                 continue
-            store, token = run.at.store, run.at.start.token
+            store = run.at.store
+            token = run.at.start.token
             alias = StoreId(store.id + number * ALIAS_STEP)
             opened |= alias not in self._extra_stores
             self._extra_stores[alias] = (structs.replace(store, id=alias), now_ms + EXTRA_STORE_MS)

@@ -91,7 +91,8 @@ def decode_lock(raw: bytes) -> LockRecord:
         raise InconsistentDataError(f"lock record {raw[:64].hex()} is cut short")
     kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes = _LOCK.unpack_from(raw)
     primary_end = _LOCK.size + primary_bytes
-    inline, expires = flags & _INLINE, flags & _EXPIRES
+    inline = flags & _INLINE
+    expires = flags & _EXPIRES
     value_at = primary_end + (_U64.size if expires else 0)
     known = kind < len(_KINDS) and not flags & ~(_CLOSED | (_PUT_LOCK_BITS if kind == _PUT else 0))
     if not known or len(raw) < value_at or (not inline and len(raw) > value_at):
@@ -99,9 +100,11 @@ def decode_lock(raw: bytes) -> LockRecord:
     value_ttl_ms = int.from_bytes(raw[primary_end:value_at]) if expires else 0
     if flags & (_EXPIRES | _FIXED) and not value_ttl_ms:
         raise InconsistentDataError(f"lock record {raw[:64].hex()} lacks the lifetime of its value")
-    primary, value = raw[_LOCK.size : primary_end], raw[value_at:] if inline else None
+    primary = raw[_LOCK.size : primary_end]
+    value = raw[value_at:] if inline else None
     value_ttl_ms, expire_ms = (0, value_ttl_ms) if flags & _FIXED else (value_ttl_ms, 0)
-    raised, is_update = bool(flags & _RAISED), bool(flags & _UPDATE)
+    raised = bool(flags & _RAISED)
+    is_update = bool(flags & _UPDATE)
     return LockRecord(
         _KINDS[kind],
         primary,
@@ -157,14 +160,17 @@ def decode_commit(raw: bytes) -> CommitRecord:
     if len(raw) < _COMMIT_BYTES:
         raise InconsistentDataError(f"commit record {raw[:64].hex()} is cut short")
     head, start_ts = _COMMIT.unpack_from(raw)
-    kind, inline, raised = head & _KIND_MASK, head & _INLINE, bool(head & _RAISED)
+    kind = head & _KIND_MASK
+    inline = head & _INLINE
+    raised = bool(head & _RAISED)
     expires = head & _EXPIRES
     tail = raw[_COMMIT_BYTES:]
     if head & ~_HEAD_BITS or kind >= len(_KINDS) or ((inline or expires) and kind != _PUT):
         raise InconsistentDataError(f"commit record {raw[:64].hex()} has an unknown header")
     expire_ms = 0
     if expires:
-        expire_ms, tail = int.from_bytes(tail[: _U64.size]), tail[_U64.size :]
+        expire_ms = int.from_bytes(tail[: _U64.size])
+        tail = tail[_U64.size :]
         if not expire_ms or len(raw) < _COMMIT_BYTES + _U64.size:
             raise InconsistentDataError(f"commit record {raw[:64].hex()} lacks its expiry")
     if inline:
@@ -246,7 +252,8 @@ def decode_txn_record(raw: bytes) -> TxnRecord:
     Raises:
         CorruptionError: no encoder wrote these bytes.
     """
-    tag, size = (raw[0] if raw else 0), len(raw)
+    tag = raw[0] if raw else 0
+    size = len(raw)
     if tag == TxnRecordTag.VALUE:
         return TxnRecord(TxnRecordTag.VALUE, NO_TS, raw[1:])
     if tag == TxnRecordTag.ROLLED_BACK and size == 1:

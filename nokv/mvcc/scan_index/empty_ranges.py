@@ -59,7 +59,8 @@ class Page:
         if self._gaps:
             return False
         if self._since > ts and self._since_falls:
-            self._since, self._since_falls = max(one.since for one in self.ranges), False
+            self._since = max(one.since for one in self.ranges)
+            self._since_falls = False
         return self._since <= ts
 
     def replace(self, at: int, old: int, new: Sequence[EmptyRange]) -> None:
@@ -80,7 +81,9 @@ class Page:
 
     def _gaps_between(self, first: int, last: int) -> int:
         """The number of gaps between consecutive ranges from `first` to `last`."""
-        ranges, starts, gaps = self.ranges, self.starts, 0
+        ranges = self.ranges
+        starts = self.starts
+        gaps = 0
         for at in range(max(first, 0), min(last, len(starts) - 1)):
             if ranges[at].end != starts[at + 1]:
                 gaps += 1
@@ -167,7 +170,8 @@ class EmptyRanges:
                     if one.since > ts or (reached and one.start != reached):
                         return reached
                     reached = one.end
-            at, within = at + 1, 0
+            at = at + 1
+            within = 0
         return reached
 
     def skip_down(self, key: bytes, ts: Ts) -> bytes:
@@ -192,7 +196,8 @@ class EmptyRanges:
                     if one.since > ts or (reached and one.end != reached):
                         return reached
                     reached = one.start
-            at, within = at - 1, 0
+            at = at - 1
+            within = 0
         return reached
 
     # ---- changes ---------------------------------------------------------------------------------------------------
@@ -200,7 +205,9 @@ class EmptyRanges:
     def add(self, added: EmptyRange) -> None:
         """Add a range that overlaps no other one."""
         if not self.pages:
-            self.pages, self._firsts, self._count = [self._page([added])], [added.start], 1
+            self.pages = [self._page([added])]
+            self._firsts = [added.start]
+            self._count = 1
             return
         at = max(bisect_right(self._firsts, added.start) - 1, 0)
         self._replace(at, bisect_right(self.pages[at].starts, added.start), 0, (added,))
@@ -239,7 +246,8 @@ class EmptyRanges:
         fewest keys are removed."""
         if self._count < self._ranges_max:
             return
-        kept, room = list(self), self._ranges_max // 2
+        kept = list(self)
+        room = self._ranges_max // 2
         old = sorted(one.since for one in kept)[len(kept) // 2]
         while len(kept) > room:
             merged = _merged(kept, old)

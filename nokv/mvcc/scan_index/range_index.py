@@ -130,7 +130,8 @@ class RangeIndex:
     def before_checkpoint(self) -> None:
         """Store the changed pages, and the number of the transaction to which they belong."""
         self.process_pending()
-        engine, ranges = self._engine, self.ranges
+        engine = self._engine
+        ranges = self.ranges
         for number in ranges.dropped:
             engine.delete(_META, empty_ranges_key(number))
         ranges.dropped.clear()
@@ -194,7 +195,8 @@ class RangeIndex:
 
     def process_pending(self) -> None:
         """Process the keys that were deleted or got a value that expires since the last call."""
-        died, self._pending = sorted(set(self._pending)), []
+        died = sorted(set(self._pending))
+        self._pending = []
         reached = b""
         for key in died:
             if key < reached:
@@ -217,7 +219,8 @@ class RangeIndex:
     def removed(self, keys: Sequence[bytes]) -> None:
         """Update the index after adjacent commit records were removed. A range may have no keys left. Only the first
         and the last key may have other versions, and so a value."""
-        at, last = 0, len(keys) - 1
+        at = 0
+        last = len(keys) - 1
         while at <= last:
             key = keys[at][:-TS_BYTES]
             found, following = self.ranges.around(key)

@@ -58,7 +58,8 @@ def changes(
     REQUIRES: validate(request) found nothing.
     """
     low, high = encode_bounds(start, end)
-    after_ts, ts = request.after_ts, request.ts
+    after_ts = request.after_ts
+    ts = request.ts
     locks = Locks(reader, low, high, ts, reverse=False)
     if after_ts == ts:
         return _fence(locks, limits)
@@ -178,7 +179,8 @@ class _Page:
         replaced = self._replaced(encoded, commit_ts) if is_delete or self._previous else None
         if is_delete and replaced is None:
             return
-        key, value = decode_key(encoded), read_value(self._reader, encoded, record)
+        key = decode_key(encoded)
+        value = read_value(self._reader, encoded, record)
         previous = read_value(self._reader, encoded, replaced) if self._previous and replaced is not None else None
         self.changes.append(KeyChange(key, commit_ts, value, record.expire_ms, previous))
         self._size += len(key) + len(value or b"") + len(previous or b"")
@@ -198,12 +200,17 @@ def _search(reader: Reader, low: bytes, high: bytes, after_ts: Ts) -> Iterator[t
     position: bytes | None = low
     cost = 0
     while position is not None:
-        current, steps, start, position = b"", 0, position, None
+        current = b""
+        steps = 0
+        start = position
+        position = None
         for stored, _raw in reader.scan(_WRITE, start, high):
             encoded = stored[:-TS_BYTES]
-            steps, cost = steps + 1, cost + 1
+            steps = steps + 1
+            cost = cost + 1
             if encoded != current:
-                current, steps = encoded, 0
+                current = encoded
+                steps = 0
                 if stored[-TS_BYTES:] < after or cost >= _SEARCHED_MAX:  # later timestamps sort first
                     yield encoded, cost
                     cost = 0

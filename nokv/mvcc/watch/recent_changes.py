@@ -84,7 +84,8 @@ class RecentChanges:
     def take_new(self) -> list[Entry]:
         """The commits since the last call, in any order."""
         self._process_added()
-        new, self._unseen = self._unseen, []
+        new = self._unseen
+        self._unseen = []
         return new
 
     def commits(self, low: bytes, high: bytes, after_ts: Ts) -> list[Entry] | None:
@@ -117,7 +118,8 @@ class RecentChanges:
         return self._by_key
 
     def _process_added(self) -> None:
-        added, entries = self._added, self._entries
+        added = self._added
+        entries = self._entries
         if not added:
             return
         self._unseen += added
@@ -136,7 +138,8 @@ class RecentChanges:
             forgotten = len(entries) - self.entries_max // 2
             self._forgotten_ts = max(self._forgotten_ts, entries[forgotten - 1][0])
             del entries[:forgotten]
-            self._by_key, self._unsorted = [], []
+            self._by_key = []
+            self._unsorted = []
 
 
 class _RecordingEngine:

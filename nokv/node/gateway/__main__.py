@@ -65,7 +65,8 @@ async def _report(run_dir: str, metrics: GatewayMetrics, address: str) -> None:
     own = psutil.Process()
     with closing(writer):
         while True:
-            cpu_us, rss_bytes = time.process_time_ns() // 1000, own.memory_info().rss
+            cpu_us = time.process_time_ns() // 1000
+            rss_bytes = own.memory_info().rss
             load = RedisMetrics(metrics.active, metrics.commands.total())
             writer.write(ProcessStatus(os.getpid(), clocks.boot_ms(), clocks.wall_ms(), cpu_us, rss_bytes, 0, load))
             await asyncio.sleep(STATUS_S)

@@ -191,7 +191,8 @@ class GatewayService:
             raise ProcessRefused(str(error), EXIT_CONFIG) from error
 
     def _page_of(self, settings: RedisSection, *, insecure_bind: bool) -> HttpServer:
-        host, tokens = _place(settings.metrics_addr)[0], None
+        host = _place(settings.metrics_addr)[0]
+        tokens = None
         if path := settings.metrics_token_file:
             try:
                 read_tokens(path)
@@ -200,7 +201,8 @@ class GatewayService:
             tokens = Tokens(path, clocks.boot_ms)
         elif not is_loopback(host) and not insecure_bind:
             raise _unprotected(host, self._name("metrics_token_file"))
-        hosts, name = settings.metrics_hosts, self._name("metrics_hosts")
+        hosts = settings.metrics_hosts
+        name = self._name("metrics_hosts")
         return HttpServer(settings.metrics_addr, hosts, self._respond, hosts_setting=name, tokens=tokens)
 
     def _respond(self, path: str, query: str) -> Response:

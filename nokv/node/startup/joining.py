@@ -114,7 +114,8 @@ def refuse_lost_store(config: NodeConfig, data: DataDir, admin: AdminClient, sto
     Raises:
         ProcessRefused: the store has lost its data (exit code 6).
     """
-    stamp, own = inspect(data.path / MANIFEST_PART, DirectoryKind.MANIFEST), config.node.store_id
+    stamp = inspect(data.path / MANIFEST_PART, DirectoryKind.MANIFEST)
+    own = config.node.store_id
     if stamp is not None and stamp.cluster_id:
         return
     body = encode_body(StoresRequest(include_removed=True, any_store=True))

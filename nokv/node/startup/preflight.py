@@ -157,15 +157,16 @@ def claimed_ports(config: NodeConfig, *, log: Callable[[str], None]) -> Iterator
         ProcessRefused: see `check_ports`.
     """
     with ExitStack() as holders:
-        for name in ("client", "peer") if router_count(config) > 1 else ():
-            address = parse_address(f"listen.{name}", getattr(config.listen, name))
-            try:
-                holder = holders.enter_context(ports.claim(address))
-            except OSError as error:
-                raise _port_refusal(f"listen.{name}", *address, error) from error
-            if not ports.can_share(address):
-                holder.close()
-                log(f"this system cannot reserve listen.{name}: do not start a second node with the same address")
+        if router_count(config) > 1:
+            for name in ("client", "peer"):
+                address = parse_address(f"listen.{name}", getattr(config.listen, name))
+                try:
+                    holder = holders.enter_context(ports.claim(address))
+                except OSError as error:
+                    raise _port_refusal(f"listen.{name}", *address, error) from error
+                if not ports.can_share(address):
+                    holder.close()
+                    log(f"this system cannot reserve listen.{name}: do not start a second node with the same address")
         yield
 
 
@@ -252,7 +253,8 @@ def missing_data(data: DataDir, child: ChildSpec) -> str:
     """Why the process would not find its data now; "" if it would."""
     if not child.part:
         return ""
-    displaced, path = data.displaced(), data.path / child.part
+    displaced = data.displaced()
+    path = data.path / child.part
     if displaced:
         return displaced
     try:

@@ -55,7 +55,8 @@ def wait(
     assert proof is not None, "the manifest writes it before it ends with this exit code"
     body = encode_body(ReadmitRequest(proof.store_id, proof.nonce, token, NEWEST_FORMAT))
     others = {info.id: Address(info.client_addr, info.server_key) for info in proof.stores if info.id != proof.store_id}
-    logged, logged_s = "", 0.0
+    logged = ""
+    logged_s = 0.0
     with SignalInbox((signal.SIGTERM, signal.SIGINT)) as inbox:
         while not select.select((inbox,), (), (), RETRY_S)[0]:
             on_wait(clocks.monotonic_ms())
@@ -67,6 +68,7 @@ def wait(
             except JoinError as error:
                 reason = f"{NO_LEADER} ({error})"
             if reason[: len(NO_LEADER)] != logged or time.monotonic() - logged_s >= LOG_AGAIN_S:
-                logged, logged_s = reason[: len(NO_LEADER)], time.monotonic()
+                logged = reason[: len(NO_LEADER)]
+                logged_s = time.monotonic()
                 log(f"this store waits until its old replicas are removed: {reason}")
     return None

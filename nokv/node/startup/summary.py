@@ -37,7 +37,8 @@ def opening(
     alone = "a store that has joined" if joined else "no topology file: a cluster of this store"
     cluster = f"{stores} stores in the topology" if stores else alone
     libraries = f"python {platform.python_version()}  lmdb {version('lmdb')}  zmq {zmq.zmq_version()}"
-    page, labels = http_addr(config), labels_of(config).given()
+    page = http_addr(config)
+    labels = labels_of(config).given()
     encryption = "" if config.curve.dir else "   no encryption"
     routers = f"   {config.node.routers} routers" if config.node.routers > 1 else ""
     listen = f"client {config.listen.client}   peer {config.listen.peer}{routers}{encryption}"

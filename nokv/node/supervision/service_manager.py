@@ -108,7 +108,8 @@ class ServiceManager:
 
 def watchdog_ms(environ: Mapping[str, str], pid: int) -> int:
     """The watchdog interval in milliseconds; 0 if the service manager expects no messages from this process."""
-    usec, wanted = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
+    usec = environ.get("WATCHDOG_USEC", "")
+    wanted = environ.get("WATCHDOG_PID", "")
     if not usec.isdigit() or (wanted and wanted != str(pid)):
         return 0
     return max(PINGS, int(usec) // 1000)

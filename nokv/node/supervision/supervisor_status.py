@@ -53,7 +53,8 @@ class SupervisorStatus:
     def child_started(self, slot: ChildSlot) -> None:
         """Record the start of a child."""
         assert slot.child is not None
-        name, again = slot.spec.name, slot.restarts
+        name = slot.spec.name
+        again = slot.restarts
         before = self._children[name]
         self._children[name] = ChildStatus(name, "running", slot.child.pid, again, clocks.wall_ms(), before.last_end)
         if again:
@@ -85,7 +86,8 @@ class SupervisorStatus:
         """Write the status if something has changed or a second has passed."""
         if not (self._changed or now_ms >= self._next_ms):
             return
-        self._changed, self._next_ms = False, now_ms + STATUS_MS
+        self._changed = False
+        self._next_ms = now_ms + STATUS_MS
         if self._writer is None:
             return
         with open("/proc/self/statm", "rb") as statm:

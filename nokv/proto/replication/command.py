@@ -109,7 +109,8 @@ def commands_of(data: bytes) -> Iterator[tuple[Ts, Frame]]:
     Raises:
         EntryError: a command is cut short.
     """
-    at, size = ORIGIN_BYTES, len(data)
+    at = ORIGIN_BYTES
+    size = len(data)
     unpack = HEADER.unpack_from
     while at < size:
         start = at + COMMAND_OVERHEAD_BYTES

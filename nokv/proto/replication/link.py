@@ -116,7 +116,8 @@ def by_link(parts: Sequence[bytes], routers: int) -> dict[bytes, list[bytes]]:
     """Divide the (address, frames) pairs of a message among the links. The pairs for each link keep their order."""
     shares: dict[bytes, list[bytes]] = {}
     for at in range(0, len(parts), 2):
-        address, frames = parts[at], parts[at + 1]
+        address = parts[at]
+        frames = parts[at + 1]
         tag = address[0]
         if tag in _ROUTER_BOUND:
             name = address[1:2]

@@ -111,8 +111,10 @@ def restore(tracker: Tracker, last_index: int, state: ConfState) -> Changed:
 
 def is_possible(state: ConfState) -> bool:
     """Whether a stored configuration is valid, so that `restore` succeeds."""
-    voters, outgoing = set(state.voters), set(state.voters_outgoing)
-    learners, learners_next = set(state.learners), set(state.learners_next)
+    voters = set(state.voters)
+    outgoing = set(state.voters_outgoing)
+    learners = set(state.learners)
+    learners_next = set(state.learners_next)
     named = voters | outgoing | learners
     return (
         bool(voters)

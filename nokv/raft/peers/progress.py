@@ -127,7 +127,8 @@ class Progress:
 
     def begin_period(self) -> None:
         """Begin a new period after a check of the quorum."""
-        self.was_active, self.recent_active = self.recent_active, False
+        self.was_active = self.recent_active
+        self.recent_active = False
 
     @property
     def paused(self) -> bool:
@@ -201,7 +202,9 @@ class Progress:
         """
         if self.flow is not Flow.PROBE or not hint < index == self.match == self.next - 1:
             return False
-        self.match, self.next, self.paused_after_append = 0, hint + 1, False
+        self.match = 0
+        self.next = hint + 1
+        self.paused_after_append = False
         self._sent_commit = min(self._sent_commit, hint)
         return True
 

@@ -73,7 +73,8 @@ def majority_vote(voters: Majority, votes: Mapping[PeerId, bool]) -> VoteResult:
 
 def joint_vote(voters: Joint, votes: Mapping[PeerId, bool]) -> VoteResult:
     """Result of a vote that both majorities must win."""
-    incoming, outgoing = majority_vote(voters[0], votes), majority_vote(voters[1], votes)
+    incoming = majority_vote(voters[0], votes)
+    outgoing = majority_vote(voters[1], votes)
     if incoming is outgoing:
         return incoming
     if VoteResult.LOST in (incoming, outgoing):

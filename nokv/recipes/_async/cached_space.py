@@ -172,7 +172,8 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         if helper is None or helper.is_ending:
             raise UsageError("the cached space is not open: use a with block, or call start()")
         if helper.is_loop_closed():
-            self._helper, self._changes = (helper := AsyncHelper("nokv-cached-space")), None
+            self._helper = (helper := AsyncHelper("nokv-cached-space"))
+            self._changes = None
             helper.start(self._follow)
         if self.age <= max_age:
             return
@@ -180,7 +181,8 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         began = helper.now()
         old_position = self._position  # it may be higher than any new timestamp if the cluster was founded again
         wanted_ts = await self._db.now()
-        old_denial, self._is_awaited = self._denial, True
+        old_denial = self._denial
+        self._is_awaited = True
         helper.notify()
 
         def failure() -> NokvError | None:
@@ -217,7 +219,9 @@ class AsyncCachedSpace(LocalCopy[K, V]):
             except ACCESS_ERRORS as error:
                 if denied_at != self._position:
                     log.error("%r is not updated until its user may read it again: %s", self, error)
-                denied_at, self._is_awaited, self._denial = self._position, False, error
+                denied_at = self._position
+                self._is_awaited = False
+                self._denial = error
                 helper.notify()
                 await helper.wait_for(lambda: self._is_awaited, DENIED_RETRY_S)
             except NokvError as error:
@@ -231,13 +235,16 @@ class AsyncCachedSpace(LocalCopy[K, V]):
 
     async def _load(self, helper: AsyncHelper) -> None:
         """Replace the content by that of a new snapshot."""
-        began, found = helper.now(), dict[K, V]()
+        began = helper.now()
+        found = dict[K, V]()
         async with self._db.snapshot() as snapshot:
             async for key, value in snapshot.scan(prefix=self._prefix):
                 self._decode(key, value, found, set())
         self._replace(found)
-        self._position, self._complete_at = snapshot.ts, began
-        self._measured_ts, self._measured_at = 0, -math.inf
+        self._position = snapshot.ts
+        self._complete_at = began
+        self._measured_ts = 0
+        self._measured_at = -math.inf
 
     async def _read_changes(self, helper: AsyncHelper) -> None:
         if not self._position:
@@ -248,7 +255,8 @@ class AsyncCachedSpace(LocalCopy[K, V]):
                 return
             changes.request_progress()  # for a `refresh` that waits already
             async for batch in changes:
-                written, changed = dict[K, V](), set[K]()
+                written = dict[K, V]()
+                changed = set[K]()
                 for change in batch:
                     if change.kind != "progress":
                         self._decode(change.key, change.value, written, changed)
@@ -265,7 +273,8 @@ class AsyncCachedSpace(LocalCopy[K, V]):
         began = helper.now()
         if began >= self._measured_at + MEASURE_S:
             with suppress(UnreachableError):  # the copy becomes older
-                self._measured_ts, self._measured_at = await self._db.now(), began
+                self._measured_ts = await self._db.now()
+                self._measured_at = began
 
     def _decode(self, raw_key: bytes, raw: bytes | None, written: dict[K, V], changed: set[K]) -> None:
         """Add a key to `changed`, and its value to `written` unless it is deleted or cannot be decoded."""

@@ -199,7 +199,8 @@ class NextJobs(Generic[V]):
             self.tried = None
             return None
         jobs = [Free(job_id, raw, int(attempt) - 1) for job_id, raw, (attempt,) in map(astuple, reply.claimed)]
-        batch, to_move = self._batch_of(jobs), []
+        batch = self._batch_of(jobs)
+        to_move = []
         for job in batch:
             with suppress(ValueError):
                 if not job.attempts and job.job_id[KIND] != SCHEDULED:
@@ -218,7 +219,9 @@ class NextJobs(Generic[V]):
 
     async def _claim_listed(self) -> SequenceReply | None:
         """Claim jobs that lie in another region than their claims. None: that is not necessary, or not possible."""
-        db, keys, hints = self.db, self.keys, self.hints
+        db = self.db
+        keys = self.keys
+        hints = self.hints
         if not hints.listed and await db.needs_listing(keys.claims, keys.jobs + b"~"):
             hints.listed = SPARE_IDS
         listed = hints.listed
@@ -231,7 +234,8 @@ class NextJobs(Generic[V]):
             request = claim_request(keys, self._terms(taken, b""), self.limit, ts)
             reply = await db.claim(keys.jobs, request, receipt=taken.receipt, names=ids)
             if reply is not None and reply.claimed:
-                first, unread = reply.claimed[0].name, [one.name for one in reply.claimed if jobs[one.name] is None]
+                first = reply.claimed[0].name
+                unread = [one.name for one in reply.claimed if jobs[one.name] is None]
                 if unread:
                     values = await db.get_many([keys.jobs + job_id for job_id in unread])
                     jobs |= {key.removeprefix(keys.jobs): raw for key, raw in values.items()}
@@ -247,7 +251,8 @@ class NextJobs(Generic[V]):
 
     async def _list(self, tx: AsyncTxn, size: int) -> tuple[int, dict[bytes, bytes | None]]:
         """The timestamp, and the first jobs that are due by their IDs. Their values are None unless they are short."""
-        prefix, pairs = self.keys.jobs, list[tuple[bytes, bytes | None]]()
+        prefix = self.keys.jobs
+        pairs = list[tuple[bytes, bytes | None]]()
         if 0 < size * self.hints.job_bytes <= LISTED_BYTES_MAX:
             found = await tx.lookup(Query((), KeyRange(prefix, prefix_end(prefix)), size))
             pairs += [(pair.key, pair.value) for pair in found.pairs]
@@ -286,7 +291,8 @@ class NextJobs(Generic[V]):
     ) -> list[Claimed[V] | Undecodable]:
         """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, or continue
         their schedules. The `surplus` does not belong to the batch."""
-        keys, moved = self.keys, list[Claimed[V] | Undecodable]()
+        keys = self.keys
+        moved = list[Claimed[V] | Undecodable]()
         read = [prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)]
         read += [keys.label(job.job_id) for job in jobs if job.job_id[KIND] in (KEYED, SCHEDULED)]
         await tx.get_many(read)
@@ -303,7 +309,8 @@ class NextJobs(Generic[V]):
 
     async def _claim(self, tx: AsyncTxn, taken: Taken[V], job: Free) -> list[Claimed[V] | Undecodable]:
         """Claim a free job. The result is empty if the job has had all its attempts."""
-        keys, (job_id, raw, attempts) = self.keys, job
+        keys = self.keys
+        (job_id, raw, attempts) = job
         if job_id[KIND] == SCHEDULED and (schedule := await read_label(tx, keys, job_id)) is not None:
             await continue_schedule(tx, keys, schedule, now_ms(tx))
         if self.policy.is_exhausted(attempts):
@@ -312,7 +319,8 @@ class NextJobs(Generic[V]):
         try:
             value = decoded(self.codec.decode, raw)
         except ValueError as error:
-            policy, reason = self.policy, f"cannot be decoded: {error}"
+            policy = self.policy
+            reason = f"cannot be decoded: {error}"
             if policy.max_attempts is None:  # a damaged job would return for ever
                 await make_dead(tx, keys, job_id, raw, attempts, reason)
             else:  # a worker of a newer release may know the job
@@ -330,7 +338,8 @@ class NextJobs(Generic[V]):
         """The first free jobs, and how long to wait if there is none."""
         keys, start = self.keys, b"0"  # IDs are hex digits
         claims = await self._read_claims(tx, start)
-        free, blocked = list[Free](), Blocked(tx.start_ts)
+        free = list[Free]()
+        blocked = Blocked(tx.start_ts)
         while True:
             blocked = blocked._replace(retry_s=min(blocked.retry_s, claims.retry_s))
             end = None if claims.end is None else keys.jobs + claims.end

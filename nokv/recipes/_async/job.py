@@ -275,7 +275,8 @@ class AsyncJobs(list[AsyncJob[V]]):
 
         if not unused:
             return
-        db, within_s = unused[0]._db, unused[0]._lease.terms.ttl
+        db = unused[0]._db
+        within_s = unused[0]._lease.terms.ttl
         try:
             if error is None:
                 await transact(db, give_back)

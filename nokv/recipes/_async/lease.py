@@ -160,7 +160,8 @@ class AsyncLease(LeaseState):
         if renewer.is_foreign(written_ts := await tx.written_at(key)):
             written_ms = physical_ms(Ts(written_ts or 0))
             async for entry in tx.scan(key, key + b"\0", keys_only=True):
-                age_ms, ttl_ms = physical_ms(Ts(tx.start_ts)) - written_ms, entry.expire_ms - written_ms
+                age_ms = physical_ms(Ts(tx.start_ts)) - written_ms
+                ttl_ms = entry.expire_ms - written_ms
                 if age_ms < OVERDUE_PART * ttl_ms:
                     return age_ms / ttl_ms
         renewer.last = tx
@@ -255,9 +256,11 @@ class Keeper:
             self.helper.end()
 
     async def _run(self) -> None:
-        helper, due = self.helper, 0.0
+        helper = self.helper
+        due = 0.0
         while self.leases and not await helper.wait_for(lambda: helper.is_ending, due - helper.now()):
-            keys, due = list(self.leases), math.inf
+            keys = list(self.leases)
+            due = math.inf
             # From the last to the first: a program usually works on the first, and their ends cause conflicts.
             for end in range(len(keys), 0, -RENEWED_TOGETHER_MAX):
                 pause_s = await self._maintain(keys[max(0, end - RENEWED_TOGETHER_MAX) : end])

@@ -126,7 +126,8 @@ class AsyncLock(LockState[AsyncLease]):
                 return False
 
     async def _take(self, retries: Retries) -> AsyncLease | None:
-        db, pid = self._db, os.getpid()
+        db = self._db
+        pid = os.getpid()
         resource = _FreeLock(db, self._keys, self._ttl, self._owner or f"{socket.gethostname()}:{pid}")
         resource.tried = self._leftover[1] if self._leftover[0] == pid else None
         try:
@@ -156,7 +157,8 @@ class AsyncLock(LockState[AsyncLease]):
             LeaseLostError: the lock was lost before. Somebody else may have had it at the same time.
             NokvError: the cluster does not answer. The release continues in the background.
         """
-        turns, holding = self._local_turns(), None
+        turns = self._local_turns()
+        holding = None
         try:
             with turns.lock:
                 holding = self._taken()
@@ -197,7 +199,8 @@ class AsyncLock(LockState[AsyncLease]):
             NokvError: the cluster does not answer.
         """
         checked_kind("tx", tx, AsyncTxn)
-        lease, keys = self._taken().lease, self._keys
+        lease = self._taken().lease
+        keys = self._keys
         lease.is_guard = True
         # Renewals change the key, so a serializable read would conflict with them. `check` protects the read instead.
         if await tx.get(keys.lock, isolation="snapshot") != lease.terms.value:
@@ -250,7 +253,9 @@ class _FreeLock:
 
     async def take_at_once(self, *, may_wait: bool) -> tuple[TriedLease, Written] | None:
         """The deleted markers of a short lease would soon be too many for the condition, so it is taken by `take`."""
-        db, keys, terms = self._db, self._keys, self._new_terms()
+        db = self._db
+        keys = self._keys
+        terms = self._new_terms()
         if terms.marker or not self._is_first_try:
             return None
         write = Write(keys.acquisition(terms), (Condition(keys.lock), Condition(keys.markers, None, keys.end)))

@@ -330,7 +330,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
     async def _get(
         self, limit: int, timeout: float | None, *, raises_if_lost: bool, gate: Gate | None = None
     ) -> AsyncJobs[V]:
-        db, keys = self._db, self._keys
+        db = self._db
+        keys = self._keys
         retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout, gate)
         wanted = NextJobs(
             db,
@@ -356,7 +357,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
             raise TimeoutError(NO_JOB)
         self._hints.last_call = LastCall.WAITED if wanted.was_empty else LastCall.FOUND_JOB
         taken, written = result
-        jobs, keeper = AsyncJobs[V](), Keeper()
+        jobs = AsyncJobs[V]()
+        keeper = Keeper()
         for job in taken.jobs:
             key = keys.jobs + job.job_id
             if job.job_id[KIND] in (KEYED, SCHEDULED):
@@ -392,7 +394,8 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         Raises:
             NokvError: the request has failed.
         """
-        keys, found = self._keys, list[DeadJob[V]]()
+        keys = self._keys
+        found = list[DeadJob[V]]()
         async with self._db.snapshot() as snapshot:
             values = {
                 key.removeprefix(keys.dead_jobs): raw
@@ -437,12 +440,14 @@ class AsyncQueue(AsyncIterator[AsyncJob[V]]):
         """Returns the id from `put` and the value."""
         if not isinstance(job, DeadJob | str):
             raise TypeError(f"a dead job must be a result of dead() or its id, not {type(job).__name__}")
-        prefix, job_id = self._keys.dead_jobs, (job if isinstance(job, str) else job.id).encode(errors="replace")
+        prefix = self._keys.dead_jobs
+        job_id = (job if isinstance(job, str) else job.id).encode(errors="replace")
         raw = await tx.get(prefix + job_id)
         if raw is None and isinstance(job, str):
             async for key, _ in tx.scan(prefix=prefix, keys_only=True):
                 if key[len(prefix) + TS_DIGITS :] == job_id:
-                    job_id, raw = key.removeprefix(prefix), await tx.get(key)
+                    job_id = key.removeprefix(prefix)
+                    raw = await tx.get(key)
                     break
         if raw is None:
             return None

@@ -83,7 +83,8 @@ class AsyncRegistration(Generic[K, V]):
         Raises:
             NokvError: the cluster does not answer. The entry expires.
         """
-        lease, self._lease = self._lease, None
+        lease = self._lease
+        self._lease = None
         if lease is not None and not lease.is_inherited:
             await lease.end()
 

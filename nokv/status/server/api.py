@@ -124,7 +124,8 @@ class Api:
     def _status_page(self, sample: Sample | None) -> Response:
         if sample is None or sample.cluster is None:
             return Response(503, _TEXT, b"starting\n")
-        cluster, now_ms = sample.cluster, self._boot_ms() if self._boot_ms is not None else sample.monitor.now_ms
+        cluster = sample.cluster
+        now_ms = self._boot_ms() if self._boot_ms is not None else sample.monitor.now_ms
         summaries = {node.info.id: node.summary for node in sample.view.nodes} if sample.view is not None else {}
         page = StatusPage(
             cluster.store_id,
@@ -206,7 +207,8 @@ def readiness(sample: Sample | None) -> dict[str, str]:
     """The conditions for receiving requests, each with the reason why it is not met, or ""."""
     if sample is None or sample.cluster is None:
         return {"loop": "starting"}
-    cluster, node = sample.cluster, sample.cluster.own.node
+    cluster = sample.cluster
+    node = sample.cluster.own.node
     age_ms = _state_age_ms(sample)
     not_up = [str(worker.worker_id) for worker in node.workers if worker.state not in SERVING]
     routers = {name: sample.monitor.state_of(name)[0] for name in sample.monitor.router_names}
@@ -258,7 +260,8 @@ def load_assets() -> dict[str, Response]:
     """The files of the status page by path."""
     assets = {}
     for entry in files("nokv.status").joinpath("web").iterdir():
-        name, body = entry.name, entry.read_bytes()
+        name = entry.name
+        body = entry.read_bytes()
         content_type = _TYPES.get(name.rpartition(".")[2])
         if content_type is not None:
             assets["/" if name == "index.html" else f"/{name}"] = Response(

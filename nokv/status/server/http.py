@@ -167,7 +167,8 @@ class HttpServer:
                 return
             if request is None:
                 return
-            method, target = request.method.decode("ascii"), request.target.decode("ascii", "replace")
+            method = request.method.decode("ascii")
+            target = request.target.decode("ascii", "replace")
             path, _, query = target.partition("?")
             if path == STREAM_PATH and method == "GET" and self._host_is_allowed(request) and self._has_token(request):
                 await self._stream(connection, request, reader, writer)

@@ -64,7 +64,8 @@ class StatusService:
         if self._address:
             token_file = config.listen.http_token_file
             tokens = Tokens(token_file, clocks.boot_ms) if token_file else None
-            hosts, is_private = config.listen.http_hosts, self._may_have_access_rights
+            hosts = config.listen.http_hosts
+            is_private = self._may_have_access_rights
             self._server = HttpServer(self._address, hosts, self._api.get, tokens=tokens, is_private=is_private)
 
         self._count_unhealthy: Final = CachedUnhealthyCount()
@@ -134,13 +135,15 @@ class StatusService:
 
     def refresh(self, now_ms: int, wall_ms: int) -> None:
         """Read all status files, pass the summary to the manifest's loop, and detect events and problems."""
-        monitor, api = self._monitor, self._api
+        monitor = self._monitor
+        api = self._api
         kernel = {pid: _kernel_state(pid) for pid in monitor.silent_pids()}
         monitor.update({name: reader.read() for name, reader in self._readers.items()}, now_ms, wall_ms, kernel)
         cluster = self._exchange.cluster
         self._collect_events(api.events.add(self._events.detect(monitor, cluster)))
         own = monitor.summary(api.events.of(self._store_id), _disk_bytes(self._config.node.data_dir))
-        self._exchange.summary, self._exchange.children = own, own.children
+        self._exchange.summary = own
+        self._exchange.children = own.children
         if cluster is not None:
             self._exchange.problems = self._problems.detect(monitor, cluster)
         view = view_of(cluster, own, now_ms, self._count_unhealthy) if cluster is not None else None
@@ -168,7 +171,8 @@ class StatusService:
         elif shown == self._last_shown or not api.series.points:
             return
         self._last_shown = shown
-        events, self._new_events = self._new_events, []
+        events = self._new_events
+        self._new_events = []
         if self._server is None or not self._server.streams:
             return
         rows = api.heat.newest_rows()

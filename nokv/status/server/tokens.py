@@ -95,7 +95,8 @@ class Tokens:
                 log.error("tokens not changed: %s", error)
             self._fault = str(error)
         else:
-            self._digests, self._fault = tuple(hashlib.sha256(token.encode()).digest() for token in tokens), ""
+            self._digests = tuple(hashlib.sha256(token.encode()).digest() for token in tokens)
+            self._fault = ""
 
 
 def _token_in(authorization: bytes) -> bytes:

@@ -178,7 +178,8 @@ class FileCopy:
             wants_sync = begins_last_sync or (self._unsynced_bytes >= SYNC_BYTES and not self._is_last_sync)
             if wants_sync and self._sync is None:
                 self._sync = self._thread.submit(os.fdatasync, self.fd)
-                self._unsynced_bytes, self._is_last_sync = 0, begins_last_sync
+                self._unsynced_bytes = 0
+                self._is_last_sync = begins_last_sync
         except (OSError, lmdb.Error, StorageError) as error:
             self._fail(error)
 
@@ -188,16 +189,18 @@ class FileCopy:
         for cf in ColumnFamily:
             if self._uncopied[cf] == ABOVE_ALL_KEYS:
                 continue
-            cursor, following = cursors[cf], ABOVE_ALL_KEYS
+            cursor = cursors[cf]
+            following = ABOVE_ALL_KEYS
             pairs: list[tuple[bytes, bytes]] = []
             sizes: list[int] = []
-            for pair in cursor.iternext() if cursor.set_range(self._uncopied[cf]) else ():
-                pairs.append(pair)
-                sizes.append(len(pair[0]) + len(pair[1]))
-                left_bytes -= sizes[-1] + RECORD_COST_BYTES
-                if left_bytes <= 0:
-                    following = cursor.key() if cursor.next() else ABOVE_ALL_KEYS
-                    break
+            if cursor.set_range(self._uncopied[cf]):
+                for pair in cursor.iternext():
+                    pairs.append(pair)
+                    sizes.append(len(pair[0]) + len(pair[1]))
+                    left_bytes -= sizes[-1] + RECORD_COST_BYTES
+                    if left_bytes <= 0:
+                        following = cursor.key() if cursor.next() else ABOVE_ALL_KEYS
+                        break
             if pairs:
                 _consumed, added = self._txn.cursor(self.dbs[cf]).putmulti(pairs, append=True)
                 if added != len(pairs):

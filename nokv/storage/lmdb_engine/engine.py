@@ -286,13 +286,16 @@ class LmdbEngine(LmdbReads):
         """Set `key` in the open transaction."""
         assert 0 < len(key) <= ENGINE_KEY_BYTES_MAX
         self._empty[cf] = False
-        stored, size_bytes, tally = seal(cf, key, value), len(key) + len(value), self._tallies[cf]
+        stored = seal(cf, key, value)
+        size_bytes = len(key) + len(value)
+        tally = self._tallies[cf]
         try:
             if tally is None:
                 self._txn.put(key, stored, True, True, False, self._dbs[cf])
             else:
                 # The cursor finds the place of the record once. It then writes there without another search.
-                cursor, encoded = self._cursors[cf], key[:-TS_BYTES]
+                cursor = self._cursors[cf]
+                encoded = key[:-TS_BYTES]
                 is_first = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
                 if cursor.put(key, stored, True, False):
                     tally.added(key, size_bytes, is_first)
@@ -388,7 +391,8 @@ class LmdbEngine(LmdbReads):
         sizes: list[int] = []
         self._ahead.begin_bulk()
         try:
-            cursor, before = self._cursors[cf], self._txn.stat(self._dbs[cf])
+            cursor = self._cursors[cf]
+            before = self._txn.stat(self._dbs[cf])
             cursor.set_range(start)
             # a deletion moves the cursor to the next key, which is b"" at the end
             while len(keys) < records_max and (key := cursor.key()) and (not end or key < end):
@@ -431,7 +435,8 @@ class LmdbEngine(LmdbReads):
 
     def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
         """Tell `watcher` of each change of a column family from now on."""
-        self._watched, self._watcher = cf, watcher
+        self._watched = cf
+        self._watcher = watcher
 
     def watcher(self, cf: ColumnFamily) -> Watcher | None:
         """The watcher of a column family, or None."""
@@ -481,7 +486,8 @@ class LmdbEngine(LmdbReads):
     ) -> tuple[list[tuple[bytes, int]], bytes]:
         """The sizes of the first records of a range, and the next key."""
         sizes: list[tuple[bytes, int]] = []
-        cursor, left_bytes = self._cursors[cf], cost * SCAN_COST_BYTES
+        cursor = self._cursors[cf]
+        left_bytes = cost * SCAN_COST_BYTES
         self._ahead.begin_bulk()
         try:
             # Look at the key first: iterating reads the value, which may be long.
@@ -555,13 +561,15 @@ class LmdbEngine(LmdbReads):
     def resume(self) -> None:
         """Use the next transaction while the last one is being synced."""
         assert self._written is not None
-        written, self._written = self._written, None
+        written = self._written
+        self._written = None
         self._use(written.result())
 
     def finish_checkpoint(self) -> None:
         """Finish what `begin_checkpoint` started. It waits if necessary, and raises what `checkpoint` would raise."""
         assert self._running is not None
-        failure, self._running = self._running.exception(), None
+        failure = self._running.exception()
+        self._running = None
         if isinstance(failure, _NotCommittedError):
             self._written = None
             self._use(failure.txn)
@@ -598,7 +606,8 @@ class LmdbEngine(LmdbReads):
             else:
                 other_pages += stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
         # The pages that a checkpoint has replaced are reused two checkpoints later.
-        work_pages, size = self._bound.limit() + 2 * self._bound.estimate(), self._page_bytes
+        work_pages = self._bound.limit() + 2 * self._bound.estimate()
+        size = self._page_bytes
         return FileUse(
             self._file_bytes, tree_pages * size, long_value_pages * size, other_pages * size, records, work_pages * size
         )
@@ -632,7 +641,9 @@ class LmdbEngine(LmdbReads):
 
     def cancel_compaction(self) -> None:
         """Discard the new file. After the switch to it, end the snapshots that keep the old file."""
-        copy, self.copy, self._puncher = self.copy, None, None
+        copy = self.copy
+        self.copy = None
+        self._puncher = None
         if copy is not None:
             copy.discard()
             self._freeing = self._compaction_thread.submit(free_file, copy.env, copy.fd, self._closing)
@@ -689,8 +700,13 @@ class LmdbEngine(LmdbReads):
         self, copy: FileCopy, written: "Future[Any]", on_written: Callable[[], None] | None
     ) -> "Future[None]":
         txn = self._take(AssertionError("a checkpoint is running"))
-        self._old_file, self._old_snapshots, self._snapshots = (self._env, self._data_fd), self._snapshots, []
-        self.copy, self._puncher, self.has_holes, self._synced = None, None, False, False
+        self._old_file = (self._env, self._data_fd)
+        self._old_snapshots = self._snapshots
+        self._snapshots = []
+        self.copy = None
+        self._puncher = None
+        self.has_holes = False
+        self._synced = False
         self._env, self._dbs, self._data_fd, self._file_bytes = copy.env, copy.dbs, copy.fd, copy.file_bytes
         self._map_bytes = self._mapped_bytes = copy.env.info()["map_size"] - MAP_BYTES_SPARE - self._reserve_bytes
         self._ahead = ReadAhead(copy.fd, copy.env.info()["map_size"])
@@ -718,7 +734,8 @@ class LmdbEngine(LmdbReads):
     def _free_old_file(self) -> None:
         """Begin to free the replaced file, if the switch is durable and no snapshot reads the file."""
         if self._old_file is not None and self._running is None and not self._old_snapshots:
-            (env, fd), self._old_file = self._old_file, None
+            (env, fd) = self._old_file
+            self._old_file = None
             self._freeing = self._compaction_thread.submit(free_file, env, fd, self._closing)
 
     # ---- checkpoints: in the engine's thread ----

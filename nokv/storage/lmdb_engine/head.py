@@ -57,7 +57,8 @@ def restore_head(directory: Path, data_file: Path) -> None:
         CorruptionError: both copies of the kept head are damaged, or the data file is.
         StorageError: the disk failed, or cannot be written.
     """
-    head, lock_file = head_to_restore(directory, data_file), directory / LOCK_FILE
+    head = head_to_restore(directory, data_file)
+    lock_file = directory / LOCK_FILE
     check_file(data_file, head)
     if not head:
         return
@@ -105,7 +106,8 @@ def _whole(copy: bytes) -> bytes:
 
 
 def _write(directory: Path, copy: bytes, page_bytes: int) -> None:
-    path, copy = directory / HEAD_FILE, copy.ljust((PAGES + 1) * page_bytes, b"\0")
+    path = directory / HEAD_FILE
+    copy = copy.ljust((PAGES + 1) * page_bytes, b"\0")
     if not path.exists():
         replace_file(path, copy + copy)
         return

@@ -62,14 +62,16 @@ class FreePages:
     def runs(self, key_max: int) -> Iterator[Run]:
         """The runs of the records up to a key, in descending order."""
         for key, pages in self._records(self._root, self._depth, key_max):
-            first, count = _END, 0
+            first = _END
+            count = 0
             for page in pages:
                 if not 2 <= page < min(first, self.last_page + 1):
                     raise ValueError(f"page {page} cannot be free")
                 if count and (page != first - 1 or count * self._page_bytes >= CHUNK_BYTES):
                     yield key, first, count
                     count = 0
-                first, count = page, count + 1
+                first = page
+                count = count + 1
             if count:
                 yield key, first, count
 
@@ -130,7 +132,8 @@ class HolePuncher:
             for key, first, count in self._runs:
                 if (key, first) < self._done:
                     fallocate(self._fd, _KEEP_SIZE_AND_PUNCH, first * self._page_bytes, count * self._page_bytes)
-                    self._done, self.has_punched = (key, first), True
+                    self._done = (key, first)
+                    self.has_punched = True
                     if monotonic() >= until:
                         return True
         except (OSError, ValueError, struct.error) as error:

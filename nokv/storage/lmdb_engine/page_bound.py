@@ -85,7 +85,8 @@ class PageBound:
         else:
             for size in pair_bytes:
                 self.note(tree, size)
-        self._changes[tree], self._estimate = changes + 2, None
+        self._changes[tree] = changes + 2
+        self._estimate = None
 
     def note_deleted_run(self, tree: int, freed_pages: int) -> None:
         """Count the deletion of adjacent keys, after which the tree has `freed_pages` fewer leaves and branches."""

@@ -109,7 +109,8 @@ class Pages:
         offsets_end, nodes_start = struct.unpack_from("<HH", page, PAGE.size - 4)
         if not PAGE.size < offsets_end <= nodes_start or offsets_end % 2:
             raise self.damage(f"page {number} has a wrong number of keys")
-        nodes, ends = [], [nodes_start]
+        nodes = []
+        ends = [nodes_start]
         try:
             offsets = struct.unpack_from(f"<{(offsets_end - PAGE.size) // 2}H", page, PAGE.size)
             for offset in offsets:

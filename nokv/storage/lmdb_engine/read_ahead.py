@@ -44,7 +44,8 @@ class ReadAhead:
         self.paused: dict[bytes, tuple[int, int]] = {}
         """The used and the read bytes of ended runs, by the encoded key that they have read last."""
         self._used_bytes = self._read_bytes = self._run_blocks = 0
-        self.cold_checks, self._blocks = QUIET_CHECKS, 0
+        self.cold_checks = QUIET_CHECKS
+        self._blocks = 0
         self._ranges: list[tuple[int, int]] = []
         if fd < 0:
             return
@@ -81,7 +82,8 @@ class ReadAhead:
                 del self.paused[next(iter(self.paused))]
         self._switch(on=False)
         self._used_bytes = self._read_bytes = 0
-        self._step_bytes, self.is_running = RUN_BYTES, False
+        self._step_bytes = RUN_BYTES
+        self.is_running = False
 
     def resume(self, key: bytes) -> None:
         """Continue the run that has ended at a key of `paused`."""
@@ -95,13 +97,18 @@ class ReadAhead:
         if self.is_running:
             self._read_bytes += (blocks - self._run_blocks) * 512
         self._used_bytes += self._step_bytes - self.bytes_left
-        self._run_blocks, self.is_running = blocks, True
+        self._run_blocks = blocks
+        self.is_running = True
 
     def _switch(self, *, on: bool) -> None:
         """The time does not depend on the size of the mapping."""
-        was_on, self.is_on = self.is_on, on
-        for start, size in self._ranges if on != was_on else ():
-            _LIBC.madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_NORMAL if on else mmap.MADV_RANDOM)
+        was_on = self.is_on
+        self.is_on = on
+        if on != was_on:
+            for start, size in self._ranges:
+                _LIBC.madvise(
+                    ctypes.c_void_p(start), ctypes.c_size_t(size), mmap.MADV_NORMAL if on else mmap.MADV_RANDOM
+                )
 
     def check(self) -> None:
         """Update `cold_checks`, which is above 0 if the thread has lately read from the disk."""

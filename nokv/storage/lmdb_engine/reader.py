@@ -105,7 +105,8 @@ class LmdbReader(LmdbReads):
 
     def map_use(self) -> MapUse:
         """The use of the map when the environment was last written."""
-        info, page_bytes = self._env.info(), int(self._env.stat()["psize"])
+        info = self._env.info()
+        page_bytes = int(self._env.stat()["psize"])
         used = (int(info["last_pgno"]) + 1) * page_bytes
         return MapUse(int(info["map_size"]), used, self._file_bytes)
 

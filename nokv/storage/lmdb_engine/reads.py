@@ -100,7 +100,8 @@ class LmdbReads:
     """Whether each scan is a chunk of a copy of a whole region."""
 
     def __init__(self, dbs: tuple[Any, ...], ahead: ReadAhead) -> None:
-        self._dbs, self._ahead = dbs, ahead
+        self._dbs = dbs
+        self._ahead = ahead
         self._pages: Pages | None = None
         """The file, while scans check its pages."""
         self._take(AssertionError("not open"))
@@ -234,7 +235,8 @@ class LmdbReads:
                 return
             seeds = _SEEDS[cf]
             last = ABOVE_ALL_KEYS if reverse else b""
-            for key, stored in cursor.iterprev() if reverse else cursor.iternext():
+            stored_pairs = cursor.iterprev() if reverse else cursor.iternext()
+            for key, stored in stored_pairs:
                 key_bytes = len(key)  # `unseal` is inlined: case `scan` of the benchmarks
                 if key_bytes > ENGINE_KEY_BYTES_MAX or extend(seeds[key_bytes], key + stored) != _RESIDUE:
                     _refuse(cf, key, stored)

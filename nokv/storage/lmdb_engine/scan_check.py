@@ -42,7 +42,9 @@ class ScanCheck:
         while len(path) <= self._depth:
             bounds, children = path[-1]
             at = bisect_right(bounds, key)
-            number, low, high = children[at - 1], bounds[at - 1], bounds[at]
+            number = children[at - 1]
+            low = bounds[at - 1]
+            high = bounds[at]
             if len(path) == self._depth:
                 self._pages.check_order(number, low, [record[0] for record in self._pages.leaf(number)], high)
                 path.append(([low, high], []))

@@ -111,7 +111,8 @@ class _Walk:
     def _tree(self, cf: ColumnFamily | None, tree: Tree, after: bytes) -> Iterator[bytes]:
         """Yields the last checked key before each leaf and long value. It never pauses at the end of the tree, where
         each commit may append a record."""
-        records, checked = 0, after
+        records = 0
+        checked = after
         for leaf in self._leaves(tree, after, has_numbers=cf is None):
             records += len(leaf)
             for record in leaf:

@@ -86,11 +86,13 @@ class _Tree:
         return [self._estimate(level[at : at + step], height) for at in range(0, len(level), step)]
 
     def _estimate(self, group: list[_Node], height: int) -> Bucket:
-        start, factor = group[0].key, 1
+        start = group[0].key
+        factor = 1
         for above in range(height, 0, -1):
             factor *= len(group)
             group = self._children(group[len(group) // 2], above)
-        size_bytes, keys = sum([node.number for node in group]), sum([node.is_first for node in group])
+        size_bytes = sum([node.number for node in group])
+        keys = sum([node.is_first for node in group])
         return Bucket(start, factor * size_bytes, factor * len(group), factor * keys, True)
 
     def _children(self, parent: _Node, height: int) -> list[_Node]:

@@ -87,7 +87,8 @@ class Buckets:
         """Replace a bucket by buckets that cover the same range."""
         assert parts[0].start == self._starts[at]
         starts = [part.start for part in parts]
-        self.items[at : at + 1], self._starts[at : at + 1] = parts, starts
+        self.items[at : at + 1] = parts
+        self._starts[at : at + 1] = starts
         self._changed.update(starts)
         self.large.update(part.start for part in parts if is_large(part))
 
@@ -153,7 +154,8 @@ class Buckets:
         at = 0
         while at < len(keys):
             index = self.index(keys[at])
-            bucket, end = self.items[index], self.end(index)
+            bucket = self.items[index]
+            end = self.end(index)
             last = min(bisect_left(keys, end, at) if end else len(keys), at + bucket.records) - 1
             if at < last and bucket.start <= keys[at][:-TS_BYTES]:
                 bucket.size_bytes = max(bucket.size_bytes - sum(sizes[at:last]), 0)
@@ -184,7 +186,8 @@ class Buckets:
 
     def _store_page(self, number: int) -> None:
         """Write a page. An empty page is deleted, and a full page is divided."""
-        engine, pages = self._engine, self._pages
+        engine = self._engine
+        pages = self._pages
         low = pages[number]
         first, last = self.span(low, pages[number + 1] if number + 1 < len(pages) else b"")
         if first == last:
@@ -230,10 +233,11 @@ def _estimate(engine: Engine) -> list[Bucket]:
     """Buckets for data that was not counted when it was written."""
     has_data = any(engine.seek_key(family, b"") is not None for family in COUNTED_FAMILIES)
     by_start = {b"": Bucket(b"", estimated=has_data)}
-    for family in COUNTED_FAMILIES if has_data else ():
-        for part in engine.estimate(family):
-            start = part.start[:-TS_BYTES]
-            keys = part.keys if family is ColumnFamily.WRITE else 0
-            bucket = Bucket(start, part.size_bytes, part.records, keys, estimated=True)
-            by_start[start] = joined(bucket, by_start[start]) if start in by_start else bucket
+    if has_data:
+        for family in COUNTED_FAMILIES:
+            for part in engine.estimate(family):
+                start = part.start[:-TS_BYTES]
+                keys = part.keys if family is ColumnFamily.WRITE else 0
+                bucket = Bucket(start, part.size_bytes, part.records, keys, estimated=True)
+                by_start[start] = joined(bucket, by_start[start]) if start in by_start else bucket
     return [by_start[start] for start in sorted(by_start)]

@@ -113,8 +113,10 @@ class SizeMap:
         The bucket that has `key` inside counts for neither side, and is cut only if `maintain` would not join it again.
         So the result may be too low by twice MIDDLE_ERROR_MAX. REQUIRES: `measure` has returned the size of the range.
         """
-        buckets, items = self._buckets, self._buckets.items
-        (low, high), (border, _) = encode_bounds(start, end), encode_bounds(key, b"")
+        buckets = self._buckets
+        items = self._buckets.items
+        (low, high) = encode_bounds(start, end)
+        (border, _) = encode_bounds(key, b"")
         total = self._bytes_between(low, high)
         needs_cut = items[buckets.index(border)].size_bytes > 2 * MIDDLE_ERROR_MAX * total
         if needs_cut and not self._cut_at(border, budget):
@@ -127,13 +129,16 @@ class SizeMap:
     def parts(self, start: bytes, end: bytes, part_bytes: int) -> list[tuple[Bucket, bytes]]:
         """Divide a range into parts of at least `part_bytes`, except for the last one. Each part has the counts of all
         its buckets, and the start and the end of its largest bucket. REQUIRES: as for `smaller_share`."""
-        buckets, parts = self._buckets, list[tuple[Bucket, bytes]]()
+        buckets = self._buckets
+        parts = list[tuple[Bucket, bytes]]()
         first, last = buckets.span(*encode_bounds(start, end))
         while first < last:
-            total, largest = Bucket(b""), first
+            total = Bucket(b"")
+            largest = first
             while first < last and total.size_bytes <= part_bytes:
                 largest = first if buckets.items[first].size_bytes > buckets.items[largest].size_bytes else largest
-                total, first = joined(total, buckets.items[first]), first + 1
+                total = joined(total, buckets.items[first])
+                first = first + 1
             parts.append((joined(Bucket(buckets.items[largest].start), total), buckets.end(largest)))
         return parts
 
@@ -182,11 +187,13 @@ class SizeMap:
 
     def _join_small(self, low: bytes, high: bytes) -> None:
         """Join neighbours, unless the result would soon be cut again."""
-        buckets, items = self._buckets, self._buckets.items
+        buckets = self._buckets
+        items = self._buckets.items
         first, last = buckets.span(low, high)
         bytes_max = 2 * MIDDLE_ERROR_MAX * self._bytes_between(low, high)
         for at in range(last - 2, first - 1, -1):
-            left, right = items[at], items[at + 1]
+            left = items[at]
+            right = items[at + 1]
             size_bytes = left.size_bytes + right.size_bytes
             cost = left.records + right.records + size_bytes // SCAN_COST_BYTES
             if size_bytes <= bytes_max and cost <= JOINED_COST_MAX:
@@ -199,11 +206,13 @@ class SizeMap:
         first, last = self._buckets.span(low, high)
         inside = self._buckets.items[first:last]
         below = list(accumulate([bucket.size_bytes for bucket in inside], initial=0))
-        total, half = below[-1], below[-1] // 2
+        total = below[-1]
+        half = below[-1] // 2
         if not total:
             return _Middle(b"", first, 0, True)
         at = bisect_right(below, half) - 1
-        left, right = at, at + 1
+        left = at
+        right = at + 1
         while left and has_timestamp(inside[left].start):
             left -= 1
         while right < len(inside) and has_timestamp(inside[right].start):

@@ -190,7 +190,8 @@ class GroupIndex:
             self._replace(place, None)
 
     def _drop(self, start: int, end: int) -> None:
-        unpin, region_id = self._table.unpin, self.region_id
+        unpin = self._table.unpin
+        region_id = self.region_id
         for segment, length in zip(self.segments[start:end], self.lengths[start:end], strict=True):
             unpin(region_id, segment, length)
         del self.terms[start:end], self.segments[start:end], self.offsets[start:end], self.lengths[start:end]

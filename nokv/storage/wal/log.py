@@ -210,7 +210,8 @@ class Wal:
     def _append_synced(self) -> None:
         """Add a SYNCED record, which says how far the log is synced. segments.py needs it to distinguish torn records
         from damage."""
-        waiting, synced = self._unflushed[-1], self._synced
+        waiting = self._unflushed[-1]
+        synced = self._synced
         room = self._tail_end + RECORD_OVERHEAD_BYTES <= self._segment_bytes
         if waiting.buffer and synced > self._synced_told and room:
             waiting.buffer += encode_record(RecordKind.SYNCED, RegionId(0), synced, b"")

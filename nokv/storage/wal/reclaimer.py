@@ -110,7 +110,9 @@ class LogReclaimer:
 
     def _copy_small_state(self, group: GroupIndex, segment: int) -> int:
         """Write hard state, conf state and base again if they are in the segment. Returns the number of bytes."""
-        append, region_id, written = self._wal.append, group.region_id, 0
+        append = self._wal.append
+        region_id = group.region_id
+        written = 0
         place = group.hard_state_place
         if place is not None and place.segment == segment:
             place = append(RecordKind.HARD_STATE, region_id, encode_hard_state(group.hard_state))

@@ -150,7 +150,8 @@ class SegmentScan:
         """Head, payload, offset and length of each record. Afterwards `end` and `torn_bytes` are set."""
         if self.headless:
             return
-        data, synced = self.data, int(RecordKind.SYNCED)
+        data = self.data
+        synced = int(RecordKind.SYNCED)
         size = len(data)
         at = self.end
         while at < size and (found := read_record(data, at, size)) is not None:
@@ -217,7 +218,9 @@ def has_hole(data: bytes, start: int) -> bool:
 def synced_behind(data: bytes, start: int) -> int:
     """The sequence number up to which the log was synced, according to SYNCED records after `start`; 0 if there are
     none."""
-    synced, at, last = 0, start, len(data) - RECORD_OVERHEAD_BYTES
+    synced = 0
+    at = start
+    last = len(data) - RECORD_OVERHEAD_BYTES
     while 0 <= (at := data.find(_SYNCED_START, at + 1)) <= last:
         if (found := read_record(data, at, len(data))) is not None:
             synced = max(synced, found[0].sequence)

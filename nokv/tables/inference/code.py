@@ -63,9 +63,10 @@ def instructions(root: object, owner: type = object, *, with_variables: bool = T
             with suppress(ValueError):  # a variable of the closure has no value yet
                 parts += [cell.cell_contents for cell in one.__closure__ or ()]
             parts = parts if with_variables else list(filter(callable, parts))
-        for part in parts if depth < _DEPTH_MAX else ():
-            if part is not None:
-                yield from walk(part, depth + 1)
+        if depth < _DEPTH_MAX:
+            for part in parts:
+                if part is not None:
+                    yield from walk(part, depth + 1)
 
     return list(walk(root, 0))
 

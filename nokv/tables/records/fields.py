@@ -75,7 +75,8 @@ def store_default(found: object, steps: list[str], defaults: Mapping[int, object
     if level < len(steps) and isinstance(found, dict | list):
         if isinstance(found, dict) and level in defaults:
             found.setdefault(steps[level], deepcopy(defaults[level]))
-        for inner in found if isinstance(found, list) else [found.get(steps[level])]:
+        children = found if isinstance(found, list) else [found.get(steps[level])]
+        for inner in children:
             store_default(inner, steps, defaults, level + 1)
 
 

@@ -115,7 +115,8 @@ class Description:
         elif name in ("enum", "literal"):
             yield from (_Member(repr(getattr(one, "value", one))) for one in node.get("members") or node["expected"])
         elif name in ("union", "tagged-union"):
-            for one in node["choices"].values() if name == "tagged-union" else node["choices"]:
+            choices = node["choices"].values() if name == "tagged-union" else node["choices"]
+            for one in choices:
                 yield from self._of_pydantic(one[0] if isinstance(one, tuple) else one)
         elif inner := inner or self._references.get(node.get("schema_ref", "")):
             # A limit after a validator is a function with a keyword argument.

@@ -33,7 +33,8 @@ def _audit(call: Call, opening: Mapping[str, int]) -> list[Anomaly]:
         missing = sorted(opening.keys() ^ balances.keys())
         found.append(Anomaly("wrong accounts", f"{call.describe()} lacks or invents {', '.join(missing)}"))
     if sum(balances.values()) != sum(opening.values()):
-        total, due = sum(balances.values()), sum(opening.values())
+        total = sum(balances.values())
+        due = sum(opening.values())
         found.append(Anomaly("wrong total", f"{total} instead of {due} in {call.describe()}"))
     if any(balance < 0 for balance in balances.values()):
         found.append(Anomaly("negative balance", f"{call.describe()}"))
@@ -58,7 +59,8 @@ def _closing(calls: Iterable[Call], last: Call, opening: Mapping[str, int]) -> l
     assert isinstance(last.operation, Audit)
     found = []
     for account, balance in last.operation.balances:
-        least, most = sure[account] - perhaps_out[account], sure[account] + perhaps_in[account]
+        least = sure[account] - perhaps_out[account]
+        most = sure[account] + perhaps_in[account]
         if not least <= balance <= most:
             text = f"{account} holds {balance} at the end; its transfers allow {least} to {most}"
             found.append(Anomaly("wrong balance", text))

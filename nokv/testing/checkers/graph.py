@@ -74,7 +74,8 @@ class Graph:
     def reaches(self, source: int, goal: int, depths: Sequence[int]) -> bool:
         """Whether a path leads from `source` to another node, `goal`. The search visits only the nodes whose `depths`
         lie between those of the two."""
-        visited, work = {source}, [source]
+        visited = {source}
+        work = [source]
         while work:
             for target, _ in self.edges[work.pop()]:
                 if target == goal:

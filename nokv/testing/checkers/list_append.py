@@ -80,7 +80,8 @@ def dependencies(log: ListLog) -> list[Dependency]:
         found += [(one, two, "ww") for one, two in pairwise(writers)]
         found += [(writers[-1], unseen, "ww") for unseen in log.unseen_writers(key)]
     for read in log.reads:
-        key, length = read.key, len(read.elements)
+        key = read.key
+        length = len(read.elements)
         if length:
             found.append((log.writers[key, read.elements[-1]], read.reader, "wr"))
         version = log.versions.get(key, ())

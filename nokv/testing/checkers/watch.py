@@ -47,7 +47,8 @@ def check_watches(calls: Iterable[Call]) -> list[Anomaly]:
     found = [Anomaly(name, proof) for name, proof in _gaps(gets, everything.values())]
     for watcher, follows in watchers.items():
         seen = [commit for _call, follow in follows for commit in follow.commits]
-        first, last = follows[0][1].since, follows[-1][1].until
+        first = follows[0][1].since
+        last = follows[-1][1].until
         expected = [everything[ts] for ts in sorted(everything) if first < ts <= last]
         problems = [
             *_order(seen, first, last),

@@ -110,7 +110,8 @@ def _look_at_replica(admin: AdminClient, address: Address, store_id: StoreId, ro
             return ReplicaView(store_id, error=error.reason)
         if digests and page.applied != applied:
             return ReplicaView(store_id, error=f"applied {applied} to {page.applied} while it was read")
-        applied, cursor = page.applied, page.cursor
+        applied = page.applied
+        cursor = page.cursor
         records += page.records
         digests.append(page.digest)
         if not cursor:

@@ -102,7 +102,8 @@ def redirected(db: Client | AsyncClient, store: MemoryStore | str) -> Iterator[N
     options = {name: getattr(db.config, name) for name in KEPT_OPTIONS}
     options |= {"url": store} if isinstance(store, str) else {"url": URL, "dial": partial(connection, store)}
     twin = kind(hooks=db._hooks, **options)
-    own, added = db.__dict__, dict[str, object](expiry_clock=twin.expiry_clock)
+    own = db.__dict__
+    added = dict[str, object](expiry_clock=twin.expiry_clock)
     if not isinstance(store, str):
         added = {"store": store, "expiry_clock": lambda: store.expiry_clock}
     twin.__dict__ = db.__dict__ = own | twin.__dict__ | added

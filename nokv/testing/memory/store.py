@@ -144,7 +144,8 @@ class MemoryStore:
 
     @contextmanager
     def _with_fault(self, fault: "_Fault") -> Iterator[None]:
-        before, self._fault = self._fault, fault
+        before = self._fault
+        self._fault = fault
         try:
             yield
         finally:
@@ -205,10 +206,12 @@ class MemoryStore:
         leader = self._leaders.get(RegionId(frame.region_id))
         if leader is None:
             return EpochNotMatch(RegionId(frame.region_id))
-        request, is_leased = decoder.decode(frame.body), frame.kind == Kind.KV_LEASED_WRITE
+        request = decoder.decode(frame.body)
+        is_leased = frame.kind == Kind.KV_LEASED_WRITE
         reply = leader.serve(request, prefetched=frame.kind in kv.STAMPED_KINDS, is_leased=is_leased)
-        for one in self._leaders.values() if is_leased else ():  # as with a lease, later writes commit afterwards
-            one.read_ts_max = max(one.read_ts_max, self._new_ts())
+        if is_leased:  # as with a lease, later writes commit afterwards
+            for one in self._leaders.values():
+                one.read_ts_max = max(one.read_ts_max, self._new_ts())
         if isinstance(request, kv.DecidingRequest) and isinstance(reply, kv.OnePhaseReply | kv.CommitReply):
             for _store_id, region_id, keys in request.secondaries:
                 if (other := self._leaders.get(region_id)) is not None:

@@ -55,15 +55,18 @@ class Bank:
         keys = {key_of(account): account for account in self._accounts}
         if site.random.random() < 0.5:
             async with site.db.snapshot() as snapshot:
-                ts, values = snapshot.ts, await snapshot.get_many(keys)
+                ts = snapshot.ts
+                values = await snapshot.get_many(keys)
         else:
             async with site.db.begin() as tx:
-                ts, values = tx.start_ts, await tx.get_many(keys)
+                ts = tx.start_ts
+                values = await tx.get_many(keys)
         return Audit(tuple((keys[key], int(value)) for key, value in values.items()), ts)
 
 
 async def _transfer(site: Site, transfer: Transfer) -> Transfer:
-    source, target = key_of(transfer.source), key_of(transfer.target)
+    source = key_of(transfer.source)
+    target = key_of(transfer.target)
     async with site.db.begin() as tx:
         balance = of_value(await tx.get(source)) or 0
         if balance < transfer.amount:

@@ -65,7 +65,8 @@ class Scans:
 
 async def scan(site: Site, asked: ScanKeys) -> ScanKeys:
     """The keys of this workload in the range, read in pages of random size."""
-    first, end = bytes.fromhex(asked.first), bytes.fromhex(asked.end)
+    first = bytes.fromhex(asked.first)
+    end = bytes.fromhex(asked.end)
     pairs = site.db.scan(first, end or None, reverse=asked.reverse, page=site.random.choice(PAGES))
     keys = [pair.key.hex() async for pair in pairs if pair.value == MARK]
     return ScanKeys(asked.first, asked.end, asked.reverse, tuple(keys))

@@ -107,7 +107,8 @@ class Actor:
         Raises:
             UsageError: the workload has a bug. Exceptions that are not a NokvError are raised, too.
         """
-        site, history = self._site, self._site.history
+        site = self._site
+        history = self._site.history
         if self._unsettled and site.random.random() < ASK_AT_ONCE:
             await self.settle()
         process = self._process
@@ -134,7 +135,8 @@ class Actor:
         return answered
 
     def _failed(self, process: ProcessId, error: nokv.NokvError) -> None:
-        history, now = self._site.history, self._site.clock()
+        history = self._site.history
+        now = self._site.clock()
         if error.outcome == "not_applied":
             history.fail(process, now, error.code)
             return
@@ -148,7 +150,8 @@ class Actor:
         for them again later."""
         site = self._site
         for _ in range(SETTLE_TRIES):
-            asked, self._unsettled = self._unsettled, []
+            asked = self._unsettled
+            self._unsettled = []
             for process, error in asked:
                 try:
                     found = error.resolve(site.db)  # type: ignore[arg-type]  # of an AsyncClient it is awaited

@@ -50,7 +50,9 @@ class Watching:
 
     async def work(self, site: Site, operations: int) -> None:
         """Write transactions, and follow all changes of all clients."""
-        actor, racer, follower = Actor(site), Actor(site), _Follower(site, self.names)
+        actor = Actor(site)
+        racer = Actor(site)
+        follower = _Follower(site, self.names)
         for _ in site.turns(operations):
             if site.random.random() < FOLLOW_SHARE:
                 await actor.perform(Follow(follower.number), follower.follow)
@@ -65,7 +67,8 @@ class Watching:
 
     async def conclude(self, site: Site) -> None:
         """Read all changes since the beginning, if garbage collection has not removed any."""
-        actor, follower = Actor(site), _Follower(site, self.names, since=1)
+        actor = Actor(site)
+        follower = _Follower(site, self.names, since=1)
         for _ in range(LAST_TRIES):
             if await actor.perform(Follow(follower.number), follower.follow) is not None or follower.is_compacted:
                 break
@@ -145,11 +148,15 @@ class _Follower:
                 await self._read(until)
         except nokv.WatchCompactedError:
             self.close()
-            self._position, self._commits, self.is_compacted = 0, [], True
+            self._position = 0
+            self._commits = []
+            self.is_compacted = True
             self._restarts += 1
             raise
-        since, self._recorded = self._recorded, self._position
-        commits, self._commits = self._commits, []
+        since = self._recorded
+        self._recorded = self._position
+        commits = self._commits
+        self._commits = []
         return Follow(self.number, since, self._position, tuple(commits))
 
     async def _read(self, until: int) -> None:

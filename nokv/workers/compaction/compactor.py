@@ -101,7 +101,8 @@ class Compactor(Job):
 
         self._run: _Run | None = None
         self._next_check_ms = self._next_sum_ms = self._swept_ms = self._next_fill_ms = self._next_warning_ms = 0
-        self._data_bytes, self._data_version = 0, (0, 0)
+        self._data_bytes = 0
+        self._data_version = (0, 0)
         self._space_deadline_ms = 0
         """Time until which the open commands wait for disk space. 0: they do not."""
         self.wants_small_checkpoints = engine.has_holes
@@ -119,7 +120,8 @@ class Compactor(Job):
     @property
     def wants_checkpoint(self) -> bool:
         """Whether the next checkpoint would switch to the new file, or let more pages be punched."""
-        run, copy = self._run, self._engine.copy
+        run = self._run
+        copy = self._engine.copy
         if run is not None and run.phase is Phase.PUNCHING:
             return self._engine.transaction() < run.punch_transaction and not self._host.checkpoint.lacks_space
         return copy is not None and copy.is_ready
@@ -166,11 +168,14 @@ class Compactor(Job):
     # ---- sizes and logs ----------------------------------------------------------------------------------------------
 
     def _measure(self, now_ms: int) -> None:
-        engine, meter, admission = self._engine, self._host.meter, self._worker.admission
+        engine = self._engine
+        meter = self._host.meter
+        admission = self._worker.admission
         version = engine.transaction(), engine.dirty_bytes()
         if version != self._data_version and now_ms >= self._next_sum_ms:
             buckets = buckets_of(engine).items
-            self._data_bytes, self._data_version = sum([bucket.size_bytes for bucket in buckets]), version
+            self._data_bytes = sum([bucket.size_bytes for bucket in buckets])
+            self._data_version = version
             self._next_sum_ms = now_ms + len(buckets) // BUCKETS_PER_MS
         self._policy.observe(engine.file_use(), self._data_bytes, now_ms)
         meter.file_bytes, meter.reclaimable_bytes = self._policy.use.file_bytes, self._policy.reclaimable_bytes
@@ -211,7 +216,9 @@ class Compactor(Job):
     # ---- the beginning -----------------------------------------------------------------------------------------------
 
     def _begin_if_wanted(self, now_ms: int) -> bool:
-        commands, policy, disk_full = self._commands, self._policy, self._worker.admission.disk_full
+        commands = self._commands
+        policy = self._policy
+        disk_full = self._worker.admission.disk_full
         is_due = policy.is_due(self._host.config.gc, now_ms, disk_full=disk_full)
         is_due &= disk_full or not self._host.copies_data  # a replica that arrives or leaves changes the size
         if commands.open:
@@ -219,7 +226,8 @@ class Compactor(Job):
         if not (is_due or commands.open) or self._worker.admission.draining or not self._turn.take():
             self._space_deadline_ms = 0
             return False
-        free_bytes, needed_bytes = self._free_bytes(), policy.copy_bytes + self._keep_free_bytes()
+        free_bytes = self._free_bytes()
+        needed_bytes = policy.copy_bytes + self._keep_free_bytes()
         punchable_bytes = max(policy.unused_bytes - self._engine.hole_bytes(), 0)
         if free_bytes < needed_bytes:
             # The pages that further checkpoints free cannot be punched, and checkpoints into holes need space.
@@ -237,7 +245,8 @@ class Compactor(Job):
         return True
 
     def _wait_for_space(self, needed_bytes: int, free_bytes: int, now_ms: int) -> None:
-        commands, reason = self._commands, _lack_text(needed_bytes, free_bytes)
+        commands = self._commands
+        reason = _lack_text(needed_bytes, free_bytes)
         if now_ms >= self._next_warning_ms:
             self._next_warning_ms = now_ms + 10 * RETRY_MS
             log.warning("the data file cannot be compacted yet: %s", reason)
@@ -251,7 +260,8 @@ class Compactor(Job):
 
     def _work(self, run: _Run, now_ms: int) -> None:
         """Take the next step, if the pace allows it."""
-        copy, pace = self._engine.copy, self._pace
+        copy = self._engine.copy
+        pace = self._pace
         if run.phase is Phase.COPYING and copy is None:
             run.phase = Phase.FREEING  # a checkpoint has switched to the new file
         is_due = now_ms >= pace.due_ms or (copy is not None and copy.is_urgent)
@@ -270,7 +280,9 @@ class Compactor(Job):
 
     def _punch(self, run: _Run) -> bool:
         """Make room for the copy, or begin it. Returns whether the step had to wait. Raises StorageError."""
-        engine, policy, keep_bytes = self._engine, self._policy, self._keep_free_bytes()
+        engine = self._engine
+        policy = self._policy
+        keep_bytes = self._keep_free_bytes()
         if self._free_bytes() < PUNCH_FACTOR * policy.copy_bytes + keep_bytes:
             # LMDB keeps a freed page for one more commit, and a node that refuses writes may never make one by itself.
             run.punch_transaction = run.punch_transaction or engine.transaction() + 2
@@ -301,13 +313,16 @@ class Compactor(Job):
     def _give_up(self, run: _Run, reason: str) -> None:
         log.warning("the compaction of the data file is given up: %s", reason)
         self._engine.cancel_compaction()
-        run.phase, run.failure = Phase.FREEING, reason
+        run.phase = Phase.FREEING
+        run.failure = reason
 
     # ---- progress and end --------------------------------------------------------------------------------------------
 
     def _supervise(self, run: _Run, now_ms: int) -> None:
         """End the phases that are complete or must not continue, and report the progress."""
-        commands, engine, copy = self._commands, self._engine, self._engine.copy
+        commands = self._commands
+        engine = self._engine
+        copy = self._engine.copy
         needs_space = self._free_bytes() < self._keep_free_bytes() // 2
         needs_space |= self._lacks_space() and not run.lacked_space
         if run.phase in (Phase.PUNCHING, Phase.COPYING):
@@ -337,8 +352,12 @@ class Compactor(Job):
         return waited_ms < LOG_WAIT_MS_MIN or (waited_ms < LOG_WAIT_MS_MAX and self._logs.has_garbage)
 
     def _end(self, run: _Run, now_ms: int) -> None:
-        meter, file_bytes, took_ms = self._host.meter, self._policy.use.file_bytes, now_ms - run.began_ms
-        run.phase, run.ended_ms, meter.compacting = Phase.ENDED, now_ms, 0
+        meter = self._host.meter
+        file_bytes = self._policy.use.file_bytes
+        took_ms = now_ms - run.began_ms
+        run.phase = Phase.ENDED
+        run.ended_ms = now_ms
+        meter.compacting = 0
         self._turn.release()
         if run.failure:
             self._policy.failed(now_ms)

@@ -33,7 +33,8 @@ class IdleLogs:
     def sweep(self, now_ms: int, *, all_logs: bool) -> None:
         """Truncate the idle logs, or all logs. The caller then flushes the log and reclaims its segments."""
         sizes = self._wal.statistics()
-        grown_bytes, self._log_bytes = sizes.log_bytes - self._log_bytes, sizes.log_bytes
+        grown_bytes = sizes.log_bytes - self._log_bytes
+        self._log_bytes = sizes.log_bytes
         if sizes.live_bytes >= IDLE_BYTES:
             self._truncate(now_ms, all_logs=all_logs)
         if all_logs or grown_bytes < IDLE_BYTES:
@@ -46,7 +47,8 @@ class IdleLogs:
         return sizes.log_bytes > 4 * sizes.live_bytes + 2 * IDLE_BYTES
 
     def _truncate(self, now_ms: int, *, all_logs: bool) -> None:
-        replicas, proposals = self._host.replicas, 0
+        replicas = self._host.replicas
+        proposals = 0
         self._marks = {id: self._mark(replica, now_ms) for id, replica in replicas.items()}
         for id, replica in replicas.items():
             if replica.frozen or not (all_logs or now_ms - self._marks[id][1] >= IDLE_MS):

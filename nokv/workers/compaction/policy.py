@@ -76,7 +76,8 @@ class CompactionPolicy:
 
     def observe(self, use: FileUse, data_bytes: int, now_ms: int) -> None:
         """Record the sizes, about once a second. `data_bytes`: the keys and values of COUNTED_FAMILIES."""
-        self.use, samples = use, self._samples
+        self.use = use
+        samples = self._samples
         samples.append(_Sample(now_ms, data_bytes, use.work_bytes))
         while len(samples) > 1 and now_ms - samples[1].at_ms >= WINDOW_MS:
             samples.popleft()
@@ -116,13 +117,15 @@ class CompactionPolicy:
 
     def is_due(self, settings: GcSection, now_ms: int, *, disk_full: bool) -> bool:
         """Whether one of the rules applies."""
-        gain_bytes, file_bytes = self.reclaimable_bytes, self.use.file_bytes
+        gain_bytes = self.reclaimable_bytes
+        file_bytes = self.use.file_bytes
         if not settings.compact_free_share or now_ms < self._rest_until_ms or gain_bytes < settings.compact_bytes_min:
             return False
         gains_some = gain_bytes >= SMALL_GAIN_SHARE * file_bytes
         if disk_full and gains_some:
             return True
-        oldest, data_bytes = self._samples[0], self._samples[-1].data_bytes
+        oldest = self._samples[0]
+        data_bytes = self._samples[-1].data_bytes
         if now_ms - oldest.at_ms < WINDOW_MS or data_bytes < SETTLED_SHARE * oldest.data_bytes:
             return False
         if data_bytes > GROWN_SHARE * oldest.data_bytes + MIB:
@@ -161,7 +164,8 @@ class CompactionPolicy:
     def _packed_bytes(self) -> int:
         """The pages of the records after a compaction. Records of some sizes cannot fill a page, which the last
         compaction has shown."""
-        size_bytes, packed = self._estimate_bytes(), self._packed
+        size_bytes = self._estimate_bytes()
+        packed = self._packed
         if packed is not None and packed.estimate_bytes:
             size_bytes += packed.error_bytes * min(size_bytes, packed.estimate_bytes) // packed.estimate_bytes
         return min(size_bytes, self._used_bytes())

@@ -142,9 +142,13 @@ class LargeRequests:
             self.queue.serve_next(self._serve, now_ms)
 
     def _serve(self, held: _Held, now_ms: int) -> int:
-        frame, footprint, request, cost = held.frame, held.footprint, held.footprint.request, held.cost
+        frame = held.frame
+        footprint = held.footprint
+        request = held.footprint.request
+        cost = held.cost
         if now_ms < self._yield_until_ms and isinstance(request, ScanRequest) and request.limit > YIELDING_PAGE_KEYS:
-            footprint, cost = footprint_of(replace(request, limit=YIELDING_PAGE_KEYS)), YIELDING_PAGE_KEYS
+            footprint = footprint_of(replace(request, limit=YIELDING_PAGE_KEYS))
+            cost = YIELDING_PAGE_KEYS
         share = self._pass_share = LOW_PRIORITY_SHARE if frame.has_low_priority else SHARE
         self._in_flight[held.address, frame.request_id] = _InFlight(cost, share, now_ms - self._busy_ms + IDLE_MS_MAX)
         if limit := footprint.page:

@@ -146,7 +146,8 @@ class GarbageCollector(Job):
             }
             self.lock_cleanup.forget_removed()
         if not self.collecting:
-            self._paid, self._sending_since_ms = CATCH_UP_FACTOR * self._garbage.produced, None
+            self._paid = CATCH_UP_FACTOR * self._garbage.produced
+            self._sending_since_ms = None
         replicas = chain(self._host.awake.values(), self._used.take().values(), self._next_unchecked())
         self._visiting.update((one.region_id, one) for one in replicas if one.leads)
         for region_id, replica in tuple(self._visiting.items()):
@@ -163,8 +164,10 @@ class GarbageCollector(Job):
         """The next few replicas of a round over all of them, which follows each decision of group 0."""
         decided = self.safe_points.safe_point, self.safe_points.collect_ts
         if not self._unchecked and decided != self._checked_for:
-            self._checked_for, self._unchecked = decided, list(self._replicas)
-        checked, self._unchecked = self._unchecked[-CHECKS_MAX:], self._unchecked[:-CHECKS_MAX]
+            self._checked_for = decided
+            self._unchecked = list(self._replicas)
+        checked = self._unchecked[-CHECKS_MAX:]
+        self._unchecked = self._unchecked[:-CHECKS_MAX]
         return [self._replicas[region_id] for region_id in checked if region_id in self._replicas]
 
     def _progress_of(self, replica: Replica) -> _Progress:
@@ -185,7 +188,9 @@ class GarbageCollector(Job):
 
     def _clear(self, replica: Replica, effects: Effects, now_ms: int) -> bool:
         """Adopt the safe point and scan for older locks. Returns whether the region is cleared up to the safe point."""
-        machine, progress, locks = _machine(replica), self._progress_of(replica), self.lock_cleanup
+        machine = _machine(replica)
+        progress = self._progress_of(replica)
+        locks = self.lock_cleanup
         if locks.cleared_ts(machine.region) >= self.safe_points.safe_point:
             return True
         if now_ms < progress.next_clearing_ms:
@@ -202,14 +207,16 @@ class GarbageCollector(Job):
         """Raise the region's safe point: by a promise if the region is idle, and otherwise through its log."""
         machine = _machine(replica)
         if progress.wanted <= progress.safe_point(machine):
-            progress.wanted, progress.wanted_ms = self.safe_points.safe_point, now_ms
+            progress.wanted = self.safe_points.safe_point
+            progress.wanted_ms = now_ms
         writes = machine.commands - machine.gc_commands
         is_confirmed = (
             len(machine.region.peers) == 1 or self._host.hibernation.lease_from_ms(replica) > progress.wanted_ms
         )
         is_late = now_ms - progress.wanted_ms >= min(CONFIRMATION_MS, self._config.lifetime_ms // 2)
         if is_confirmed and replica.promise_safe_point(progress.wanted):
-            progress.promised, progress.writes = (machine.region.epoch, progress.wanted), writes
+            progress.promised = (machine.region.epoch, progress.wanted)
+            progress.writes = writes
             machine.promised_safe_point = progress.wanted
         elif (is_late or (writes != progress.writes and not replica.hibernating)) and not progress.is_pending(
             machine, now_ms
@@ -221,7 +228,8 @@ class GarbageCollector(Job):
 
     def _collect(self, now_ms: int) -> None:
         """Let the next region of `collecting` take a step, if one is due."""
-        host, earned = self._host, CATCH_UP_FACTOR * self._garbage.produced
+        host = self._host
+        earned = CATCH_UP_FACTOR * self._garbage.produced
         self._paid = max(self._paid, earned - CREDIT_MAX)
         credit = earned - self._paid
         if now_ms >= self._next_step_ms or credit * STEPS_PER_TURN >= self._config.keys_per_turn * self._speedup:
@@ -253,14 +261,18 @@ class GarbageCollector(Job):
 
     def _step(self, replica: Replica, credit: int, now_ms: int) -> int:
         """Plan and propose a step. Returns its cost in records."""
-        host, progress, per_turn = self._host, self._progress_of(replica), self._config.keys_per_turn
+        host = self._host
+        progress = self._progress_of(replica)
+        per_turn = self._config.keys_per_turn
         keys = max(per_turn // STEPS_PER_TURN, credit, 1)
         if host.checkpoint.divisor > 1:
             keys = min(keys, max(host.meter.free_bytes // FREE_BYTES_PER_KEY, FULL_DISK_KEYS_MIN))
         limits = StepLimits(keys, max(per_turn, credit), max(host.config.limits.proposals_max // 2, 1))
-        region, safe_points = replica.region, self.safe_points
+        region = replica.region
+        safe_points = self.safe_points
         step = plan_step(self._engine, self._garbage, region, progress.cursor, safe_points.collect_ts, limits)
-        progress.cursor, self._speedup = step.cursor, RUN_SPEEDUP if step.is_run else 1
+        progress.cursor = step.cursor
+        self._speedup = RUN_SPEEDUP if step.is_run else 1
         if step.requests and progress.safe_point(_machine(replica)) < safe_points.safe_point:
             # A region that always has a step in flight would not get to propose the safe point by itself.
             step.requests.append(GcRequest(region.epoch, safe_points.safe_point, b"", 0))

@@ -126,7 +126,8 @@ class GarbageMap:
         oldest, end = self._recent_deletions(low, high)
         found: dict[bytes, Ts] = {}
         if oldest <= safe_point:
-            oldest, (found, end) = NEVER, survey(self._engine, low, high, self._limits.survey_keys)
+            oldest = NEVER
+            (found, end) = survey(self._engine, low, high, self._limits.survey_keys)
         order = sorted(found, key=lambda key: found[key])
         count = max(self._limits.listed_max, sum([due <= safe_point for due in found.values()]))
         rest = found[order[count]] if count < len(order) else oldest
@@ -139,7 +140,8 @@ class GarbageMap:
     def _recent_deletions(self, low: bytes, high: bytes) -> tuple[Ts, bytes]:
         """If a range begins with deleted keys: the oldest timestamp of its first records, before which none of their
         keys is due, and the end of these keys. Otherwise UNKNOWN. This is much cheaper than reading the records."""
-        engine, count = self._engine, self._limits.listed_max
+        engine = self._engine
+        count = self._limits.listed_max
         if len(dead_run(engine, low, high, NEVER, count, 4 * count)[0]) < count:
             return UNKNOWN, high
         records_max = 8 * count + self._limits.survey_keys
@@ -190,14 +192,16 @@ class GarbageMap:
         """Join a section with the next one, if no precision is lost and the list stays short."""
         if not 0 <= at < len(self._sections) - 1:
             return
-        left, right = self._sections[at], self._sections[at + 1]
+        left = self._sections[at]
+        right = self._sections[at + 1]
         if left.rest == right.rest and len(left.listed) + len(right.listed) <= self._limits.listed_max // 2:
             self._replace(at, at + 2, _Section(left.start, left.rest, left.listed | right.listed))
 
     def _replace(self, first: int, last: int, *sections: _Section) -> None:
         starts = [section.start for section in sections]
         self._changed.update(self._starts[first:last], starts)
-        self._sections[first:last], self._starts[first:last] = sections, starts
+        self._sections[first:last] = sections
+        self._starts[first:last] = starts
 
     def _has_records(self, low: bytes, high: bytes) -> bool:
         found = [self._engine.seek_key(family, low) for family in COUNTED_FAMILIES]
@@ -210,7 +214,8 @@ class GarbageMap:
         starts = self._starts
         for _ in range(min(EMPTY_CHECKS, len(starts))):
             at = self._checked = (self._checked + 1) % len(starts)
-            section, end = self._sections[at], starts[at + 1] if at + 1 < len(starts) else b""
+            section = self._sections[at]
+            end = starts[at + 1] if at + 1 < len(starts) else b""
             if (section.listed or section.rest < NEVER) and not self._has_records(section.start, end):
                 self._replace(at, at + 1, _Section(section.start, NEVER, {}))
         for start in sorted(self._changed):

@@ -169,11 +169,13 @@ class LockCleanup:
 
     def scan_old(self, replica: Replica, safe_point: Ts, effects: Effects, now_ms: int) -> None:
         """Continue the scan for locks from below the safe point, and ask for the status of their transactions."""
-        scans, region = self._scans_of(replica.region_id), replica.region
+        scans = self._scans_of(replica.region_id)
+        region = replica.region
         if scans.cleared_epoch != region.epoch:
             scans.old_cursor, scans.cleared_ts, scans.cleared_epoch = b"", Ts(0), region.epoch
         if not scans.old_cursor:
-            scans.old_found, scans.old_ts = False, safe_point
+            scans.old_found = False
+            scans.old_ts = safe_point
         scans.drop_expired_queries(now_ms)
         low, high = encode_bounds(max(region.start, scans.old_cursor), region.end)
         scans.old_cursor = b""
@@ -211,12 +213,17 @@ class LockCleanup:
         if any(len(query.locks) >= RESOLVED_MAX for query in scans.queries.values()):
             return  # the scan would pass further locks of this transaction
         scans.next_expired_scan_ms = now_ms + EXPIRED_SCAN_MS
-        locks_max, scans.has_backlog = max(self.config.locks_per_turn, RESOLVED_MAX * scans.has_backlog), False
+        locks_max = max(self.config.locks_per_turn, RESOLVED_MAX * scans.has_backlog)
+        scans.has_backlog = False
         oracle_ms = physical_ms(replica.proposals.max_known_ts)
         low, high = encode_bounds(max(replica.region.start, scans.expired_cursor), replica.region.end)
-        from_start, scans.expired_cursor = not scans.expired_cursor, b""
-        found, grace_ms, scans.grace_ms = False, scans.grace_ms, GRACE_MS
-        asks_early, scans.asks_early = scans.asks_early, False
+        from_start = not scans.expired_cursor
+        scans.expired_cursor = b""
+        found = False
+        grace_ms = scans.grace_ms
+        scans.grace_ms = GRACE_MS
+        asks_early = scans.asks_early
+        scans.asks_early = False
         for count, (encoded, raw) in enumerate(self._reader.scan(ColumnFamily.LOCK, low, high)):
             if count >= locks_max or len(scans.queries) >= QUERIES_MAX:
                 scans.expired_cursor = decode_key(encoded)
@@ -245,11 +252,12 @@ class LockCleanup:
 
     def inquire_for_readers(self, data_format: int, effects: Effects, now_ms: int) -> None:
         """Ask the transactions whose locks have refused reads to commit above these reads."""
-        for region_id, lock, ts in self._undecided.blocked if data_format >= LONG_TXN_FORMAT else ():
-            if (replica := self._replicas.get(region_id)) is not None and replica.leads:
-                (scans := self._scans_of(region_id)).drop_expired_queries(now_ms)
-                if len(scans.queries) < QUERIES_MAX:
-                    self._inquire(replica, scans, lock.key, lock, effects, now_ms, is_live=True, read_ts=ts)
+        if data_format >= LONG_TXN_FORMAT:
+            for region_id, lock, ts in self._undecided.blocked:
+                if (replica := self._replicas.get(region_id)) is not None and replica.leads:
+                    (scans := self._scans_of(region_id)).drop_expired_queries(now_ms)
+                    if len(scans.queries) < QUERIES_MAX:
+                        self._inquire(replica, scans, lock.key, lock, effects, now_ms, is_live=True, read_ts=ts)
         self._undecided.blocked.clear()
 
     def _inquire(
@@ -284,7 +292,8 @@ class LockCleanup:
         scans = self._scans.get(replica.region_id)
         if scans is None:
             return
-        query, scans.unanswered = scans.queries.pop((status.start_ts, status.primary), None), 0
+        query = scans.queries.pop((status.start_ts, status.primary), None)
+        scans.unanswered = 0
         if status.min_commit_ts:
             self._undecided.learn(status.start_ts, status.primary, status.min_commit_ts)
         if query is None or status.alive:

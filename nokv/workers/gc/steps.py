@@ -52,32 +52,45 @@ def plan_step(
         cursor = low
     requests: list[GcRequest] = []
     waiting: list[bytes] = []
-    keys, records, last, is_run = 0, 0, b"", False
+    keys = 0
+    records = 0
+    last = b""
+    is_run = False
     while keys < limits.keys and records < limits.records and len(requests) < limits.requests:
         if not waiting:
             work = None if high and cursor >= high else garbage.first_due(cursor, high, collect_ts)
             if work is None:
                 return Step(requests, b"", records)
-            cursor, waiting = work.start, work.keys[::-1]
+            cursor = work.start
+            waiting = work.keys[::-1]
         if not waiting:
             if run := _old_run(engine, cursor, high, collect_ts, limits.keys - keys, limits.records - records):
-                count, last, is_run = len(set(run)), run[-1], True
+                count = len(set(run))
+                last = run[-1]
+                is_run = True
                 requests.append(GcRequest(region.epoch, collect_ts, decode_key(run[0]), count))
-                cursor, keys, records = next_key(last), keys + count, records + len(run)
+                cursor = next_key(last)
+                keys = keys + count
+                records = records + len(run)
                 continue
             if requests:
                 break  # the rest of the limits may have been too small for a run
             garbage.survey(cursor, high, collect_ts)
-            keys, records = keys + SURVEY_COST, records + SURVEY_COST
+            keys = keys + SURVEY_COST
+            records = records + SURVEY_COST
             continue
-        key, is_run = waiting.pop(), False
-        keys, cursor, due = keys + 1, next_key(key), due_of(engine, key)
+        key = waiting.pop()
+        is_run = False
+        keys = keys + 1
+        cursor = next_key(key)
+        due = due_of(engine, key)
         if due > collect_ts:
             garbage.refresh(key, cursor)
             records += 1
             continue
         ts, count = portion(engine, key, collect_ts, limits.records - records)
-        ts, records = max(ts, due), records + count
+        ts = max(ts, due)
+        records = records + count
         if requests and requests[-1].safe_point == ts and (distance := _distance(engine, last, key)):
             requests[-1] = GcRequest(region.epoch, ts, requests[-1].start, requests[-1].limit + distance)
         else:
@@ -92,7 +105,8 @@ def _old_run(engine: Engine, low: bytes, high: bytes, collect_ts: Ts, keys_max: 
     records_max = min(records_max, RUN_RECORDS_MAX)
     if len(dead_run(engine, low, high, collect_ts, min(keys_max, RUN_KEYS_MIN), records_max)[0]) < RUN_KEYS_MIN:
         return []
-    commits, oldest = engine.first_keys(ColumnFamily.WRITE, low, high, records_max + 1), encode_ts(collect_ts)
+    commits = engine.first_keys(ColumnFamily.WRITE, low, high, records_max + 1)
+    oldest = encode_ts(collect_ts)
     run = [stored[:-TS_BYTES] for stored in commits]
     count = next((at for at, stored in enumerate(commits) if stored[-TS_BYTES:] <= oldest), records_max)
     if count < len(run):

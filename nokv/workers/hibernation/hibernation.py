@@ -182,7 +182,9 @@ class Hibernation:
         touch: Callable[[Replica], None],
     ) -> None:
         """`obstacle` describes a change that keeps a replica awake. `touch` includes a replica in the coming pass."""
-        raft, manifest, store_id = config.raft, config.manifest, StoreId(config.node.store_id)
+        raft = config.raft
+        manifest = config.manifest
+        store_id = StoreId(config.node.store_id)
         self._config: Final = raft
         self._store_id: Final = store_id
         # A long tick delays heartbeats to the manifest. This limit keeps the delay from looking like a failure.
@@ -246,7 +248,8 @@ class Hibernation:
         """Decide whether a replica that was visited in this pass gets ticks from now on."""
         peers = replica.machine.region.peers
         if self._peers.get(replica.region_id) is not peers:
-            self._peers[replica.region_id], self._stores = peers, None
+            self._peers[replica.region_id] = peers
+            self._stores = None
         if replica.region_id in self._hibernating:
             if not self._can_hibernate(replica):
                 self._wake(replica)
@@ -272,7 +275,8 @@ class Hibernation:
 
     def _is_settled(self, replica: Replica, group: LedGroup, commit: LogIndex) -> bool:
         """Whether a leader has no work, and its followers hibernate with all entries and know at least `commit`."""
-        votes, absent = 0, []
+        votes = 0
+        absent = []
         for other in group.others:
             follower = group.hibernating.get(other.id)
             if follower is not None and follower.commit >= commit:
@@ -326,7 +330,8 @@ class Hibernation:
     def before_step(self, replica: Replica, message: Message, now_ms: int) -> None:
         """Prepare a replica for a Raft message that it is about to process."""
         self._now_ms = now_ms
-        followed, group = self._followed.get(replica.region_id), self._groups.get(replica.region_id)
+        followed = self._followed.get(replica.region_id)
+        group = self._groups.get(replica.region_id)
         if followed is not None:
             if (
                 message.sender == followed.leader
@@ -372,7 +377,8 @@ class Hibernation:
             return 0
         self._now_ms = now_ms
         address = heartbeats.store_id, heartbeats.worker_id
-        known, was_heard = self._heartbeats.remote_worker(address), self._heartbeats.is_alive(heartbeats.store_id)
+        known = self._heartbeats.remote_worker(address)
+        was_heard = self._heartbeats.is_alive(heartbeats.store_id)
         if known is not None and known.incarnation != heartbeats.incarnation:
             self._worker_lost(known)  # before the duration of the worker's silence is reset
         complete = self._heartbeats.receive(heartbeats, now_ms)
@@ -382,7 +388,8 @@ class Hibernation:
             self._store_returned(heartbeats.store_id)
         remote = self._heartbeats.remote_worker(address)
         assert remote is not None
-        accepted, newest = 0, complete and self._heartbeats.is_newest(heartbeats)
+        accepted = 0
+        newest = complete and self._heartbeats.is_newest(heartbeats)
         for message in heartbeats.messages:
             replica = self._replicas.get(message.region_id)
             if replica is not None and message.to == replica.peer_id:
@@ -418,7 +425,8 @@ class Hibernation:
             self._receive_sleep_ready(replica, message, sender, remote)
 
     def _receive_wake(self, replica: Replica, sender: Peer) -> None:
-        followed, group = self._followed.get(replica.region_id), self._groups.get(replica.region_id)
+        followed = self._followed.get(replica.region_id)
+        group = self._groups.get(replica.region_id)
         if followed is not None and followed.leader == sender.id:
             self._stop_following(replica)  # the leader has restarted or stepped down
         elif group is not None:
@@ -565,14 +573,17 @@ class Hibernation:
         settled = replica.applied == replica.log.last_index()
         if self._ticks < group.next_request_at and not (settled and group.requested_commit < replica.applied):
             return
-        group.next_request_at, group.requested_commit = self._ticks + self._config.heartbeat_ticks, replica.applied
+        group.next_request_at = self._ticks + self._config.heartbeat_ticks
+        group.requested_commit = replica.applied
         self._ask_followers(replica, group)
 
     def _ask_followers(self, replica: Replica, group: LedGroup) -> None:
         """Send SLEEP_REQUEST to the followers that are awake, or lack the commit index."""
-        matches, settled = replica.node.match_indexes(), replica.applied == replica.log.last_index()
+        matches = replica.node.match_indexes()
+        settled = replica.applied == replica.log.last_index()
         for other in group.others:
-            match, follower = matches.get(other.id, LogIndex(0)), group.hibernating.get(other.id)
+            match = matches.get(other.id, LogIndex(0))
+            follower = group.hibernating.get(other.id)
             if self.is_absent(replica, other):
                 if other.id not in group.notified_absent:
                     group.notified_absent.add(other.id)  # the follower may still receive messages of this store
@@ -627,7 +638,8 @@ class Hibernation:
     def add_to(self, effects: Effects, clock_ms: Callable[[], int]) -> None:
         """Add all waiting messages and heartbeats to the effects, as the last step in each half of a pass."""
         if self.unsent:
-            messages, self.unsent = self.unsent, []
+            messages = self.unsent
+            self.unsent = []
             for store_id, message in messages:
                 effects.add_group_message(store_id, message)
         self._heartbeats.add_to(effects, clock_ms)

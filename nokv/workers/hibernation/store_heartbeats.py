@@ -151,11 +151,14 @@ class StoreHeartbeats:
             known = self._remotes[address] = RemoteWorker(address, heartbeats, now_ms)
             self._note_echo(known, heartbeats)
             return True
-        known.heard_ms, known.silent_ticks = now_ms, 0
+        known.heard_ms = now_ms
+        known.silent_ticks = 0
         if heartbeats.number <= known.number:
             return True  # newer heartbeats have arrived before
         arrived = known.wakes + sum(message.kind is GroupMessageKind.WAKE for message in heartbeats.messages)
-        known.number, known.sent_ms, known.wakes = heartbeats.number, heartbeats.sent_ms, heartbeats.wakes_sent
+        known.number = heartbeats.number
+        known.sent_ms = heartbeats.sent_ms
+        known.wakes = heartbeats.wakes_sent
         self._note_echo(known, heartbeats)
         return heartbeats.wakes_sent == arrived
 

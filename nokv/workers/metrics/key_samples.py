@@ -75,7 +75,8 @@ class KeySamples:
         below = list(accumulate(map(_weight_of, samples), initial=0.0))
         total = below[-1]
         middle = samples[bisect_right(below, total / 2) - 1][0]
-        before, behind = bisect_left(samples, middle, key=_key_of), bisect_right(samples, middle, key=_key_of)
+        before = bisect_left(samples, middle, key=_key_of)
+        behind = bisect_right(samples, middle, key=_key_of)
         at = min(before, behind, key=lambda border: abs(2 * below[border] - total))
         if not PART_MIN <= below[at] / total <= 1 - PART_MIN:
             return b"", Skew.HOT_KEY
@@ -83,7 +84,8 @@ class KeySamples:
         def share_at(end: bytes) -> float:
             return 0.5 - abs(0.5 - below[bisect_left(samples, end, key=_key_of)] / total)
 
-        key, third = nearest_end(samples[at][0], share_at, PART_MIN), len(periods) // 3
+        key = nearest_end(samples[at][0], share_at, PART_MIN)
+        third = len(periods) // 3
         for part in (islice(periods, third), islice(reversed(periods), third)):
             if not PART_MIN / 2 <= _share_below(key, list(chain.from_iterable(part))) <= 1 - PART_MIN / 2:
                 return b"", Skew.MOVING_KEYS
@@ -102,7 +104,8 @@ class KeySamples:
             return b"", 0.0, 0.0  # saves the search for definitions, of which each request has at most one
         total = _weight(inside) + _weight([one for one in samples[:first] if not defines_table(one[0])])
         total += _weight(samples[first + len(inside) :])
-        share, writes = _weight(inside) / total, _weight([one for one in inside if one[1]]) / total
+        share = _weight(inside) / total
+        writes = _weight([one for one in inside if one[1]]) / total
         return (partition.start, share - writes, writes) if share >= HOT_PARTITION_MIN else (b"", 0.0, 0.0)
 
     def hot_keys(self) -> list[tuple[bytes, float, float]]:
@@ -110,7 +113,8 @@ class KeySamples:
         samples = list(chain.from_iterable(self._periods))
         if len(samples) < SAMPLES_MIN:
             return []
-        total, counts = _weight(samples), Counter(map(_key_of, samples))
+        total = _weight(samples)
+        counts = Counter(map(_key_of, samples))
         shares = {key: [0.0, 0.0] for key, count in counts.items() if count >= HOT_SAMPLES_MIN}
         for key, is_write, weight in samples:
             if key in shares:
@@ -131,7 +135,8 @@ class CallSamples(Struct, gc=False):
 
     def add(self, footprint: Footprint, *, is_write: bool) -> None:
         """Add a request."""
-        request, calls = footprint.request, footprint.calls
+        request = footprint.request
+        calls = footprint.calls
         if isinstance(request, kv.LookupRequest) and request.pages:  # the first page stands for all calls
             footprint = Footprint(request, request.keys, bounds=(request.pages[0].start, request.pages[0].end))
         named = islice(chain(footprint.keys, map(_key_of, footprint.spans)), KEYS_EXAMINED_MAX)
@@ -158,7 +163,8 @@ class CallSamples(Struct, gc=False):
 
     def served(self, reads_per_s: float, writes_per_s: float) -> tuple[float, ...]:
         """RegionLoad.served_per_s, from the exact rates of the calls."""
-        read, write = reads_per_s / max(self.reads, 1e-9), writes_per_s / max(self.writes, 1e-9)
+        read = reads_per_s / max(self.reads, 1e-9)
+        write = writes_per_s / max(self.writes, 1e-9)
         return (self.keys * read, self.ranges * read, self.commits * write) if read or write else ()
 
     def fade(self, factor: float) -> None:

@@ -156,7 +156,8 @@ class LoadWatch:
         if self._requests > 2 * SAMPLES_PER_S * self._mean_distance:
             self._mean_distance *= 2  # the load has risen since the last measurement
         region_id = RegionId(frame.region_id)
-        known, replica = self._known.get(region_id), self._replicas.get(region_id)
+        known = self._known.get(region_id)
+        replica = self._replicas.get(region_id)
         if known is None or replica is None:
             return
         known.calls.add(footprint, is_write=frame.kind not in READ_KINDS)
@@ -211,7 +212,8 @@ class LoadWatch:
 
     def changed_loads(self, now_ms: int, *, full: bool) -> tuple[RegionLoad, ...]:
         """The loads for a heartbeat: all if `full`, otherwise those that changed since the last heartbeat."""
-        loads, reported = self.loads(now_ms), self._reported
+        loads = self.loads(now_ms)
+        reported = self._reported
         if loads is reported:
             return loads if full else ()
         self._reported = loads
@@ -221,7 +223,8 @@ class LoadWatch:
     def _measure(self, passed_ms: int) -> None:
         """Measure the replicas that may have changed. Idle replicas, of which there may be thousands, keep their old
         values."""
-        replicas, active = self._replicas, self._load_changed
+        replicas = self._replicas
+        active = self._load_changed
         active.update(self._used.take())
         for region_id, replica in {**self._sizes.take_changed(), **self._measure_copies()}.items():
             active[region_id] = replica
@@ -270,7 +273,8 @@ class LoadWatch:
         meter = self._meter
         if meter.cpu_read_ms != self._cpu_read_ms:
             self._cpu_us_per_s = (meter.cpu_us_total - self._cpu_us) * 1000 / (meter.cpu_read_ms - self._cpu_read_ms)
-            self._cpu_us, self._cpu_read_ms = meter.cpu_us_total, meter.cpu_read_ms
+            self._cpu_us = meter.cpu_us_total
+            self._cpu_read_ms = meter.cpu_read_ms
         self._copied_ago_ms = 0 if self._host.copies_data else self._copied_ago_ms + passed_ms
         if passed_ms < MEASURE_MS:
             return  # replicas have come, gone or begun to lead, and the time is too short for a rate
@@ -299,8 +303,10 @@ class LoadWatch:
         if known is None or not known.describes(replica):
             self._known[replica.region_id] = _Known(replica)
             return 0.0 if known is None else _work_between(known.counts, _Counts.of(replica), leads=known.leads)
-        old, new = known.counts, _Counts.of(replica)
-        known.counts, known.measured_ms = new, known.measured_ms + passed_ms
+        old = known.counts
+        new = _Counts.of(replica)
+        known.counts = new
+        known.measured_ms = known.measured_ms + passed_ms
         weight = known.weight(passed_ms)
         known.reads_per_s += ((new.reads - old.reads) * 1000 / passed_ms - known.reads_per_s) * weight
         known.writes_per_s += ((new.writes - old.writes) * 1000 / passed_ms - known.writes_per_s) * weight
@@ -313,7 +319,8 @@ class LoadWatch:
         copied_bytes = self._copied_bytes.get(replica.region_id, 0)
         if not replica.leads:
             return RegionLoad(replica.region_id, self._worker_id, known.cost_us_per_s, copied_bytes=copied_bytes)
-        size, calls = self._sizes.size_of(replica), known.calls
+        size = self._sizes.size_of(replica)
+        calls = known.calls
         load_key, known.skew = known.samples.division()
         partition, reads, writes = known.hot_partition = known.samples.hot_partition()
         return RegionLoad(

@@ -132,7 +132,8 @@ class Meter(Registry):
 
     def note_running(self, sync_us: int, checkpoint_us: int) -> None:
         """Record the ages of the log sync and of the checkpoint that have not ended; 0 if there is none."""
-        self.sync_running_us, self.checkpoint_running_us = sync_us, checkpoint_us
+        self.sync_running_us = sync_us
+        self.checkpoint_running_us = checkpoint_us
         if self.now_us - self.synced_us >= SLOW_SYNCS_KEPT_US:
             self.slow_syncs_us = 0
 
@@ -148,7 +149,8 @@ class Meter(Registry):
         self.disk_wait_us += wait_us
         percent = min(wait_us // (10 * max(now_ms - self.cpu_read_ms, 1)), 100)
         self.disk_wait_percent = (self.disk_wait_percent + percent) // 2
-        self.cpu_read_ms, self.disk_read_bytes = now_ms, read_bytes
+        self.cpu_read_ms = now_ms
+        self.disk_read_bytes = read_bytes
 
     def half_done(self, ended: Sequence[Ended], now_us: int) -> None:
         """Count the requests that are answered at the end of half a pass."""
@@ -160,7 +162,8 @@ class Meter(Registry):
             self._answered(ended, now_us)
 
     def _answered(self, ended: Sequence[Ended], now_us: int) -> None:
-        outcomes, latencies = self.outcomes, self.latencies
+        outcomes = self.outcomes
+        latencies = self.latencies
         slow_us = self.slow_us
         for (kind, arrived_us, trace, calls), outcome, request_id, client in ended:
             latency = latencies.get(kind)
@@ -178,7 +181,8 @@ class Meter(Registry):
 
     def take_slow(self) -> "list[SlowRequest]":
         """Return the slow requests since the last call, at most SLOW_KEPT_MAX."""
-        taken, self._slow_ones = self._slow_ones, []
+        taken = self._slow_ones
+        self._slow_ones = []
         return taken
 
     def refused(self, kind: int, outcome: int) -> None:
@@ -242,7 +246,8 @@ def ends_primary(engine: Engine, request: WriteRequest) -> bool:
     names the primary key, so it is sufficient to read the first lock."""
     if not isinstance(request, CommitRequest | BatchRollbackRequest) or not request.keys:
         return False
-    keys, start_ts = request.keys, request.start_ts
+    keys = request.keys
+    start_ts = request.start_ts
     raw = engine.get(ColumnFamily.LOCK, encode_key(keys[0]))
     if raw is None:
         return False

@@ -65,10 +65,12 @@ class RoleSizes:
     def _scan(self, turn: tuple[RegionId, _Part]) -> Iterator[bool]:
         """Find the retained bytes of a part. Yields True after each portion."""
         role, start, end = turn[1]
-        ts, found = self._points.of_roles.get(role) or self._retained.get(turn, (Ts(0), 0))[0], 0
-        for size_bytes in obsolete_bytes(self._reader, *encode_bounds(start, end), ts, SCAN_COST) if ts else ():
-            found += size_bytes
-            yield True
+        ts = self._points.of_roles.get(role) or self._retained.get(turn, (Ts(0), 0))[0]
+        found = 0
+        if ts:
+            for size_bytes in obsolete_bytes(self._reader, *encode_bounds(start, end), ts, SCAN_COST):
+                found += size_bytes
+                yield True
         self._retained[turn] = ts, found
         if not found:
             del self._retained[turn]

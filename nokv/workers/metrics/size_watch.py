@@ -74,8 +74,11 @@ class LiveSize:
 
     def __init__(self, replica: Replica, sizes: SizeMap, engine: Engine) -> None:
         self._region: Final = replica.region
-        self._replica, self._sizes, self._engine = replica, sizes, engine
-        self._applied, self._due_ms = -1, 0
+        self._replica = replica
+        self._sizes = sizes
+        self._engine = engine
+        self._applied = -1
+        self._due_ms = 0
         self._work: Iterator[int] = iter(())
         self.found: tuple[int, int] | None = None
         """The bytes and the keys of the newest values. None until the first estimate is complete."""
@@ -107,7 +110,8 @@ class LiveSize:
         live_bytes = live_keys = 0.0
         for part, end in parts:
             of_bytes, of_keys, cost = probe(self._engine, part.start, end, self._replica.proposals.max_known_ts)
-            live_bytes, live_keys = live_bytes + of_bytes * part.size_bytes, live_keys + of_keys * part.keys
+            live_bytes = live_bytes + of_bytes * part.size_bytes
+            live_keys = live_keys + of_keys * part.keys
             yield cost
         self.found = round(live_bytes), round(live_keys)
 
@@ -121,14 +125,18 @@ def probe(engine: Engine, low: bytes, high: bytes, ts: Ts) -> tuple[float, float
     low = max(low, first[:-TS_BYTES]) if first is not None and (not high or first < high) else low
     records = list(islice(engine.scan(ColumnFamily.WRITE, low, high), PROBE_RECORDS))
     decided = low[:-TS_BYTES] if has_timestamp(low) else b""  # the newest version of this key has been passed
-    long_bytes, sizes, live = 0, list[int](), dict[bytes, int]()
+    long_bytes = 0
+    sizes = list[int]()
+    live = dict[bytes, int]()
     for stored, raw in records:
-        key, record = stored[:-TS_BYTES], decode_commit(raw)
+        key = stored[:-TS_BYTES]
+        record = decode_commit(raw)
         if record.has_txn_record and not long_bytes:
             long_bytes = len(stored) + len(engine.get(ColumnFamily.DEFAULT, key + encode_ts(record.start_ts)) or b"")
         sizes.append(len(stored) + len(raw) + long_bytes * record.has_txn_record)
         if key != decided and not is_lock(raw):
-            decided, live[key] = key, sizes[-1] * record.has_value_at(ts)
+            decided = key
+            live[key] = sizes[-1] * record.has_value_at(ts)
     of_keys = sum(map(bool, live.values())) / max(1, len({stored[:-TS_BYTES] for stored, _raw in records}))
     if len(records) == PROBE_RECORDS:  # the first record is seldom an old version, however many there are
         live.pop(records[0][0][:-TS_BYTES], None)
@@ -188,7 +196,8 @@ class SizeWatch(Job):
 
     def take_changed(self) -> dict[RegionId, Replica]:
         """The replicas whose size has changed since the last call, although they may have applied no entry."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         return changed
 
     def step(self, effects: Effects, now_ms: int) -> bool:
@@ -207,7 +216,8 @@ class SizeWatch(Job):
         return False
 
     def _count(self, late_cost: int) -> None:
-        began_ms, budget = self._clock_ms(), Budget(STEP_COST)
+        began_ms = self._clock_ms()
+        budget = Budget(STEP_COST)
         self._map.cut_large(Budget(STEP_COST + late_cost))
         while self._waiting and not budget.spent:
             replica = self._waiting.pop(next(iter(self._waiting)))
@@ -237,7 +247,8 @@ class SizeWatch(Job):
 
     def _visit(self, replica: Replica, budget: Budget) -> None:
         """Maintain the buckets of a replica. If the budget does not suffice, the replica waits for another turn."""
-        region, last = replica.region, self._visits.get(replica.region_id)
+        region = replica.region
+        last = self._visits.get(replica.region_id)
         self._map.maintain(region.start, region.end, budget)
         size = self._measure(replica, budget)
         if budget.spent:
@@ -255,7 +266,8 @@ class SizeWatch(Job):
 
     def _measure(self, replica: Replica, budget: Budget) -> RangeSize:
         """The size of a replica. The middle key is missing while the budget does not suffice to choose it."""
-        region, shares = replica.region, dict[bytes, float | None]()
+        region = replica.region
+        shares = dict[bytes, float | None]()
         size_bytes, keys, middle_key, _live = self._map.measure(region.start, region.end, budget)
 
         def share_at(key: bytes) -> float:
@@ -263,7 +275,8 @@ class SizeWatch(Job):
                 shares[key] = self._map.smaller_share(region.start, key, region.end, budget)
             return shares.get(key) or 0.0
 
-        key, live = nearest_end(middle_key, share_at, PART_MIN), None
+        key = nearest_end(middle_key, share_at, PART_MIN)
+        live = None
         if replica.leads and is_costly_cut(key, region):
             if (live := self._live_size(replica, size_bytes, budget)) is None:
                 return RangeSize(size_bytes, keys)

@@ -93,7 +93,8 @@ class ReplicaTotals:
 
     def _update(self) -> None:
         """Process the replicas that have changed or were removed."""
-        changed, replicas = self._changed.take(), self._replicas
+        changed = self._changed.take()
+        replicas = self._replicas
         for region_id, replica in changed.items():
             self._replace(region_id, totals_of(replica))
         for traffic in traffic_of(self._worker_id, changed.values()):
@@ -141,14 +142,17 @@ class WorkerReporter:
 
     def stats(self) -> WorkerStats:
         """The metrics for a heartbeat. The maxima begin a new interval, with the operations that have not ended."""
-        stats, meter = self._stats(), self._host.meter
-        meter.wal_sync_us_max, meter.checkpoint_us_max = meter.sync_running_us, meter.checkpoint_running_us
+        stats = self._stats()
+        meter = self._host.meter
+        meter.wal_sync_us_max = meter.sync_running_us
+        meter.checkpoint_us_max = meter.checkpoint_running_us
         meter.loop_lag_us_max = 0
         return stats
 
     def report(self) -> WorkerMetrics:
         """The metrics for the status file."""
-        meter, stats = self._host.meter, self._stats()
+        meter = self._host.meter
+        stats = self._stats()
         if not self._host.checkpoint.blocks_engine:
             self._locks.update()
         return meter.record(
@@ -168,11 +172,14 @@ class WorkerReporter:
 
     def _sample(self) -> None:
         """Update the gauges. The gauges of the engine keep their values during a checkpoint, when it cannot be read."""
-        meter, watchers = self._host.meter, self._admission.watchers
+        meter = self._host.meter
+        watchers = self._admission.watchers
         if not self._host.checkpoint.blocks_engine:
             engine = self._engine.statistics()
-            meter.map_bytes, meter.map_used_bytes = engine.map_bytes, engine.used_bytes
-            meter.locks, meter.readers = engine.locks, engine.readers
+            meter.map_bytes = engine.map_bytes
+            meter.map_used_bytes = engine.used_bytes
+            meter.locks = engine.locks
+            meter.readers = engine.readers
         meter.wal_bytes = self._wal.statistics().log_bytes
         meter.free_bytes = self._admission.free_bytes
         meter.apply_backlog = self._totals.totals().apply_backlog
@@ -180,7 +187,8 @@ class WorkerReporter:
 
     def _stats(self) -> WorkerStats:
         self._sample()
-        host, meter = self._host, self._host.meter
+        host = self._host
+        meter = self._host.meter
         return meter.record(
             WorkerStats,
             regions=len(host.replicas),
@@ -206,14 +214,16 @@ class WorkerReporter:
 
     def _log_metrics(self) -> LogMetrics:
         """The state of the log, and how far followers lag. No follower of a hibernating leader lags."""
-        meter, sizes = self._host.meter, self._wal.statistics()
+        meter = self._host.meter
+        sizes = self._wal.statistics()
         lags = [
             replica.log.last_index() - match
             for replica in self._host.awake.values()
             if replica.leads
             for match in replica.node.match_indexes().values()
         ]
-        meter.segments, meter.lag_entries_max = sizes.segments, max(lags, default=0)
+        meter.segments = sizes.segments
+        meter.lag_entries_max = max(lags, default=0)
         meter.lagging = sum(lag > self._config.raft.log_retain_entries for lag in lags)
         return meter.record(LogMetrics, live_bytes=sizes.live_bytes, groups=sizes.groups)
 
@@ -250,7 +260,8 @@ class LagTracker:
         for replica in replicas:
             if not replica.leads:
                 continue
-            matches, commit = replica.node.match_indexes(), replica.commit
+            matches = replica.node.match_indexes()
+            commit = replica.commit
             for peer in replica.region.peers:
                 match = matches.get(peer.id, commit)
                 if match >= commit or peer.role is not PeerRole.VOTER:

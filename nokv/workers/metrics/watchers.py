@@ -42,4 +42,6 @@ class Watchers:
         """Forget old reads. Called about once a second."""
         self._read_ms = {address: at_ms for address, at_ms in self._read_ms.items() if now_ms - at_ms < CLIENT_KEPT_MS}
         if now_ms >= self._period_ends_ms:
-            self._earlier_lag_ms, self._lag_ms, self._period_ends_ms = self._lag_ms, 0, now_ms + LAG_KEPT_MS
+            self._earlier_lag_ms = self._lag_ms
+            self._lag_ms = 0
+            self._period_ends_ms = now_ms + LAG_KEPT_MS

@@ -110,7 +110,8 @@ class LeaderEviction:
 
     def set_degraded_stores(self, degraded: Collection[StoreId], own: StoreId) -> None:
         """Store the manifest's report about stores with bad disks or networks."""
-        self._degraded_stores, self._degraded = frozenset(degraded), own in degraded
+        self._degraded_stores = frozenset(degraded)
+        self._degraded = own in degraded
 
     @property
     def declines(self) -> bool:
@@ -135,7 +136,8 @@ class LeaderEviction:
         elif now_ms - self._slow_sync_ms >= STALL_MS:
             self._busy_ticks = self._late_ticks = self._slow_syncs = 0
         self._sync_began_ms = now_ms
-        self._durable, self._sync_ticks = position, 0
+        self._durable = position
+        self._sync_ticks = 0
 
     def tick(self, now_ms: int, ticks: int = 1, *, log_full: bool, stuck: bool) -> None:
         """Handle `ticks` passed ticks: transfer the leaderships of regions that other stores can serve better.
@@ -151,15 +153,19 @@ class LeaderEviction:
         self._compare(now_ms)
         if not blocked:
             self._last_indexes.clear()
-        for replica in self._replicas.values() if self.unavailable else ():
-            # A hibernating leader transfers its leadership only if the log is full, because then the writes that would
-            # wake it are refused. A slow disk does not affect a hibernating region.
-            successor = replica.transfer_target() if replica.leads and (log_full or not replica.hibernating) else None
-            if successor is None:
-                continue
-            if (stuck and replica.commit > replica.applied) or (blocked and self._others_commit(replica)):
-                self._touch(replica)
-                replica.transfer_leader(successor)
+        if self.unavailable:
+            for replica in self._replicas.values():
+                # A hibernating leader transfers its leadership only if the log is full, because then the writes that would.
+
+                # wake it are refused. A slow disk does not affect a hibernating region.
+                successor = (
+                    replica.transfer_target() if replica.leads and (log_full or not replica.hibernating) else None
+                )
+                if successor is None:
+                    continue
+                if (stuck and replica.commit > replica.applied) or (blocked and self._others_commit(replica)):
+                    self._touch(replica)
+                    replica.transfer_leader(successor)
         if self.lossy_network and not self.unavailable:
             self._leave_lossy_network(ticks)
         elif (self.disk_full or self.slow or self._degraded) and not self.unavailable:
@@ -203,7 +209,8 @@ class LeaderEviction:
             )
         if self._busy_ticks >= COMPARED_TICKS:
             if 2 * self._late_ticks > self._busy_ticks:
-                self.slow, self._slow_sync_ms = True, now_ms
+                self.slow = True
+                self._slow_sync_ms = now_ms
             self._busy_ticks = self._late_ticks = 0
         if self._slow_syncs >= SLOW_SYNCS_MAX and not any(replica.leads for replica in self._replicas.values()):
             self.slow = True  # a store without leaderships cannot compare disks, but should not get a leadership

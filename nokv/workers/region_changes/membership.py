@@ -213,7 +213,8 @@ class MembershipChanges:
         self, replica: Replica, pending: _PendingChange, effects: Effects, now_ms: int, *, ticked: bool
     ) -> None:
         """Take the next step of a change: wait, propose or reply. `ticked`: a tick has passed."""
-        region, region_id = replica.region, replica.region_id
+        region = replica.region
+        region_id = replica.region_id
         pending.ticks += ticked
         if region.epoch != pending.request.epoch:
             self._finish(replica, pending, effects)
@@ -238,7 +239,8 @@ class MembershipChanges:
 
     def _finish(self, replica: Replica, pending: _PendingChange, effects: Effects) -> None:
         """Reply to a request whose region has another epoch now, because of this change or of another one."""
-        region, changes = replica.region, pending.request.changes
+        region = replica.region
+        changes = pending.request.changes
         remaining = remaining_changes(region, changes)
         done = not changes or not remaining or (pending.proposed and region.joint)
         if done:
@@ -340,7 +342,8 @@ class MembershipChanges:
     def receive_grant(self, frame: Frame, effects: Effects, now_ms: int) -> bool:
         """Handle ids from group 0. Returns False if the ids are not for a change of members."""
         try:
-            region_id, grant = RegionId(frame.region_id), decode_ids_grant(frame.body)
+            region_id = RegionId(frame.region_id)
+            grant = decode_ids_grant(frame.body)
         except DECODE_ERRORS:
             return False
         if grant.count != _IDS_PER_CHANGE:
@@ -397,9 +400,10 @@ class MembershipChanges:
             return
         replica.note_status_change()
         self._touch(replica)
-        for peer in removal.removed if leads else ():
-            frame = encode(Kind.PEER_REMOVED, 0, region_id, encode_body(PeerRemoved(peer.id, replica.region)))
-            effects.to_store(peer.store_id, frame)
+        if leads:
+            for peer in removal.removed:
+                frame = encode(Kind.PEER_REMOVED, 0, region_id, encode_body(PeerRemoved(peer.id, replica.region)))
+                effects.to_store(peer.store_id, frame)
 
     def _leave_joint(self, region_id: RegionId) -> None:
         """Propose to leave a joint configuration, if Raft's own proposal had no effect for some ticks."""

@@ -131,7 +131,8 @@ class MergeRequests(Job):
         for region_id, pending in tuple(self.pending.items()):
             if not pending.proposed:
                 self._prepare(region_id, pending, effects)
-        outbox, self._outbox = self._outbox, []
+        outbox = self._outbox
+        self._outbox = []
         for store_id, frame in outbox:
             effects.to_store(store_id, frame)
 
@@ -180,7 +181,8 @@ class MergeRequests(Job):
 
     def _prepare(self, region_id: RegionId, pending: PendingMerge, effects: Effects) -> None:
         """Propose PrepareMerge as soon as all stores can merge the source, and none of its replicas lags too far."""
-        source, target = self._replicas.get(region_id), self._replicas.get(pending.request.target)
+        source = self._replicas.get(region_id)
+        target = self._replicas.get(pending.request.target)
         detail: errors.ErrorDetail | None = None
         if source is None or target is None:
             detail = errors.EpochNotMatch(region_id)
@@ -240,7 +242,8 @@ class MergeRequests(Job):
         if isinstance(message, MergeCheckRequest):
             if message.store_id not in self._other_stores(source.region):
                 return False
-            fault, apart = self._check(source, message.target), message.target not in self._replicas
+            fault = self._check(source, message.target)
+            apart = message.target not in self._replicas
             reply = MergeCheckReply(self._store_id, message.round, fault, apart, temporary=not apart)
             self._outbox.append((message.store_id, encode(Kind.PEER_MERGE, 0, source.region_id, encode_body(reply))))
             self._host.jobs.add(self)
@@ -278,7 +281,8 @@ class MergeRequests(Job):
 
     def region_changed(self, region_id: RegionId, effects: Effects) -> None:
         """Refuse the request if its source has changed other than by freezing, or if the merge was rolled back."""
-        pending, replica = self.pending.get(region_id), self._replicas.get(region_id)
+        pending = self.pending.get(region_id)
+        replica = self._replicas.get(region_id)
         if pending is None or replica is None or replica.frozen or replica.region.epoch == pending.request.epoch:
             return
         target = self._replicas.get(pending.request.target)

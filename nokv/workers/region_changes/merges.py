@@ -157,7 +157,8 @@ class Merges(Job):
     def checkpointed(self) -> list[Region]:
         """Delete the logs of ended replicas after a checkpoint that contains their end. Returns the tombstones of the
         ended replicas."""
-        ended, self._ended = self._ended, []
+        ended = self._ended
+        self._ended = []
         for log, _tombstone in ended:
             site("merge.log")
             log.destroy()
@@ -170,7 +171,8 @@ class Merges(Job):
         Returns tombstones for the manifest: those of all regions that the manifest has assigned to this worker, and at
         most TOMBSTONES_MAX others.
         """
-        expected, others = list[Region](), list[Region]()
+        expected = list[Region]()
+        others = list[Region]()
         for region in stored_regions(self._reader):
             if not region.state.is_here:
                 delete_log(wal, region.id)
@@ -261,7 +263,8 @@ class Merges(Job):
     def _finish_merge(self, region_id: RegionId) -> None:
         """Propose the next step for a frozen region: the leader of the target commits the merge, or the leader of the
         source rolls it back."""
-        source, merging = self._replicas.get(region_id), self._merging(region_id)
+        source = self._replicas.get(region_id)
+        merging = self._merging(region_id)
         if source is None or merging is None:
             del self._frozen[region_id]
             return
@@ -315,7 +318,8 @@ def transfer_to_next_store(source: Replica) -> bool:
 def commit_entry(source: Replica, merging: Merging) -> CommitMerge | None:
     """The entry that merges a frozen source. None if the log of this replica lacks entries that the merge entry must
     contain."""
-    log, first = source.log, merging.min_index
+    log = source.log
+    first = merging.min_index
     before = LogIndex(first - 1)
     if log.first_index() > first or log.bytes_behind(before) > COMMIT_BYTES_MAX:
         return None
@@ -333,7 +337,8 @@ def append_with_missing(source: Replica, command: CommitMerge) -> Message | None
     high enough even if the receiving replica considers itself leader. Deposing that leader is harmless: the merge is
     committed, so the source no longer needs one.
     """
-    entries, last = command.entries, command.entries[-1]
+    entries = command.entries
+    last = command.entries[-1]
     if source.commit >= last.index:
         return None
     before = max(LogIndex(command.min_index - 1), source.commit)

@@ -90,7 +90,8 @@ class ReplicaRemovals(Job):
 
         REQUIRES: the engine is not blocked.
         """
-        notices, self._notices = self._notices, {}
+        notices = self._notices
+        self._notices = {}
         removed = False
         for region_id, notice in notices.items():
             replica = self._host.replicas.get(region_id)

@@ -140,10 +140,12 @@ class Splits(Job):
 
     def propose(self, effects: Effects, now_ms: int) -> None:
         """Propose the splits that have their ids. Called in the first half of a pass."""
-        grants, self._grants = self._grants, []
+        grants = self._grants
+        self._grants = []
         for replica, grant in grants:
             self._use_grant(replica, grant, effects)
-        without_ids, self._without_ids = self._without_ids, []
+        without_ids = self._without_ids
+        self._without_ids = []
         for replica, pending in without_ids:
             self._propose(replica, pending, CancelMerge(RegionId(0), fix_start=True), effects)
 

@@ -24,7 +24,8 @@ _decode_gc: Final = msgspec.msgpack.Decoder(GcRequest).decode
 
 def apply_cost_bytes(data: bytes) -> int:
     """The cost of the entry with this data."""
-    size_bytes, keys = len(data), 0
+    size_bytes = len(data)
+    keys = 0
     if 0 < size_bytes <= PARSED_BYTES_MAX and data[0] == COMMANDS:
         with suppress(EntryError, *DECODE_ERRORS):  # an invalid entry is refused at once
             keys = sum([_visited_keys(frame) for _commit_ts, frame in commands_of(data)])

@@ -152,7 +152,9 @@ class ChangeWaits:
     ) -> errors.ErrorDetail | None:
         if replica is None:
             return errors.EpochNotMatch(RegionId(frame.region_id))
-        region, start, end = replica.region, request.start, request.end
+        region = replica.region
+        start = request.start
+        end = request.end
         inside = region.start <= start and (not region.end or (start < region.end and end <= region.end))
         if request.turn is not None:
             inside = inside and are_within(request.turn.spans, region.start, region.end)
@@ -194,7 +196,8 @@ class ChangeWaits:
         region_ids = tuple(self._used.changed)
         self._used.changed.clear()
         if now_ms >= self.next_sweep_ms:
-            region_ids, self.next_sweep_ms = tuple(self.regions), now_ms + SWEEP_MS
+            region_ids = tuple(self.regions)
+            self.next_sweep_ms = now_ms + SWEEP_MS
         for region_id in region_ids:
             if (region := self.regions.get(region_id)) is None:
                 continue

@@ -37,7 +37,8 @@ class Freshness:
 
     def confirm(self, started_ms: int, index: LogIndex) -> None:
         """Note that all writes that were acknowledged before `started_ms` are at or below `index`."""
-        self.confirmed_ms, self._index = started_ms, index
+        self.confirmed_ms = started_ms
+        self._index = index
 
     def complete_until_ms(self, applied: LogIndex) -> int:
         """The state at `applied` has all writes that were acknowledged before this time."""

@@ -56,9 +56,12 @@ class PendingSync:
             # The snapshot is stored and durable (receiver.py). The snapshot becomes the replica's state as soon as the
             # log records it. Raft may acknowledge the snapshot, but applies no further entries before its data is
             # installed.
-            self.restoring, self.restore_durable, self._restore_position = message.snapshot.metadata, False, 0
+            self.restoring = message.snapshot.metadata
+            self.restore_durable = False
+            self._restore_position = 0
             log.apply_snapshot(self.restoring)
-        entries, commit = message.entries, message.commit
+        entries = message.entries
+        commit = message.commit
         commits_new = bool(entries) and commit >= entries[0].index
         if message.term or message.vote or commit:
             known, _conf_state = log.initial_state()
@@ -94,7 +97,9 @@ class PendingSync:
 
     def end_restore(self) -> list[Message]:
         """Finish the installation of a snapshot. Returns the responses for Raft."""
-        responses, self._after_restore, self.restoring = self._after_restore, [], None
+        responses = self._after_restore
+        self._after_restore = []
+        self.restoring = None
         return responses
 
     def flushed(self, position: int) -> None:

@@ -149,7 +149,8 @@ class Proposals:
 
     def apply_settings(self, config: NodeConfig) -> None:
         """Use other limits from now on."""
-        self._limits, self._gathered_bytes_max = config.limits, config.raft.uncommitted_bytes
+        self._limits = config.limits
+        self._gathered_bytes_max = config.raft.uncommitted_bytes
 
     def add(self, write: PendingWrite) -> errors.ErrorDetail | None:
         """Gather a write for the next entry, or return why it is refused.
@@ -179,7 +180,8 @@ class Proposals:
 
     def gather_deferred(self) -> bool:
         """Put the deferred commands ahead of the gathered writes. Returns whether there were any."""
-        deferred, self._deferred = self._deferred, []
+        deferred = self._deferred
+        self._deferred = []
         if not self._gathered:
             self._gathered_since_us = self.pipeline.meter.now_us
         self._gathered[:0] = deferred
@@ -237,12 +239,15 @@ class Proposals:
     def ask_for_timestamps(self) -> int:
         """Assign the prefetched writes that have arrived to a request that is sent now. Returns their number."""
         assert not self._asked, "one request is in flight at a time"
-        self._asked, self._unasked, self._untimed_asked = self._unasked, [], self.untimed_reads
+        self._asked = self._unasked
+        self._unasked = []
+        self._untimed_asked = self.untimed_reads
         return len(self._asked)
 
     def receive_timestamps(self, timestamps: Iterator[int]) -> list[PendingWrite]:
         """Gather the writes of the answered request. Returns those whose start_ts this oracle has not issued."""
-        asked, self._asked = self._asked, []
+        asked = self._asked
+        self._asked = []
         unissued: list[PendingWrite] = []
         for write in asked:
             ts = Ts(next(timestamps))
@@ -269,7 +274,9 @@ class Proposals:
     def take_prefetched(self) -> list[PendingWrite]:
         """Remove and return the writes that wait for a timestamp."""
         writes = self._asked + self._unasked
-        self._asked, self._unasked, self._prefetched_bytes = [], [], 0
+        self._asked = []
+        self._unasked = []
+        self._prefetched_bytes = 0
         return writes
 
     # ---- entries -----------------------------------------------------------------------------------------------------
@@ -357,25 +364,32 @@ class Proposals:
 
     def _next_batch(self) -> list[PendingWrite]:
         """Take the writes for one entry of about `entry_batch_bytes` out of the gathered ones."""
-        limit, gathered = self._limits.entry_batch_bytes, self._gathered
+        limit = self._limits.entry_batch_bytes
+        gathered = self._gathered
         if self._gathered_bytes <= limit:
-            self._gathered, self._gathered_bytes = [], 0
+            self._gathered = []
+            self._gathered_bytes = 0
             return gathered
-        taken, size = 0, 0
+        taken = 0
+        size = 0
         for write in gathered:
             if taken and size + write.cost_bytes > limit:
                 break
             size += write.cost_bytes
             taken += 1
-        self._gathered, self._gathered_bytes = gathered[taken:], self._gathered_bytes - size
+        self._gathered = gathered[taken:]
+        self._gathered_bytes = self._gathered_bytes - size
         return gathered[:taken]
 
     # ---- writes that end without an entry ----------------------------------------------------------------------------
 
     def take_all(self) -> list[PendingWrite]:
         """Remove and return all writes that wait to be proposed."""
-        gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
-        self._stamped, self._deferred = [], []
+        gathered = self._gathered
+        self._gathered = []
+        self._gathered_bytes = 0
+        self._stamped = []
+        self._deferred = []
         return gathered + self.take_prefetched()
 
     def expire(self, now_ms: int) -> list[PendingWrite]:

@@ -116,17 +116,20 @@ class ReadQueue:
 
     def ask_for_timestamps(self) -> int:
         """Assign the lookups that have arrived to a request that is sent now. Returns their number."""
-        self._asked, self.unasked = self.unasked, []
+        self._asked = self.unasked
+        self.unasked = []
         return len(self._asked)
 
     def take_asked(self) -> list[PendingRead]:
         """Remove and return the lookups of the request in flight."""
-        asked, self._asked = self._asked, []
+        asked = self._asked
+        self._asked = []
         return asked
 
     def take_unstamped(self) -> list[PendingRead]:
         """Remove and return all lookups that wait for a timestamp."""
-        unasked, self.unasked = self.unasked, []
+        unasked = self.unasked
+        self.unasked = []
         return self.take_asked() + unasked
 
     def add(self, read: PendingRead, wait_index: LogIndex) -> None:
@@ -205,7 +208,8 @@ class ReadQueue:
         if not leased or self._lease.valid(term, clock_ms()):
             return True
         for read in leased:
-            read.round, read.proven_at = self._lease.next_round, None
+            read.round = self._lease.next_round
+            read.proven_at = None
         self.put_back(leased, [])
         return False
 
@@ -235,7 +239,9 @@ class ReadQueue:
 
     def abandon(self) -> list[PendingRead]:
         """Remove and return all reads."""
-        left, self._waiting, self.has_stale = self._waiting, [], False
+        left = self._waiting
+        self._waiting = []
+        self.has_stale = False
         return left + self.take_unstamped()
 
 

@@ -250,7 +250,8 @@ class Replica:
         Raises:
             SnapshotTemporarilyUnavailable: no checkpoint contains this replica, or its state is being replaced.
         """
-        index, log = max(self.checkpointed, self.checkpoint_written), self.log
+        index = max(self.checkpointed, self.checkpoint_written)
+        log = self.log
         if not index or index < log.first_index() - 1 or self.state is _RESTORING:
             raise SnapshotTemporarilyUnavailable
         _hard_state, members = log.initial_state()
@@ -360,7 +361,8 @@ class Replica:
 
     def _enter(self, state: State, blocked_by: CommitMerge | Region | None = None) -> None:
         assert state in NEXT_STATES[self.state], f"a replica that is {self.state.name} cannot become {state.name}"
-        self.state, self._blocked_by = state, blocked_by
+        self.state = state
+        self._blocked_by = blocked_by
 
     def set_activity(self, activity: Activity) -> None:
         """Begin another activity."""
@@ -384,7 +386,8 @@ class Replica:
         assert metadata is not None
         self._enter(_RUNNING)
         self.machine.restored(region)
-        self.applied, self.applied_term = metadata.index, metadata.term
+        self.applied = metadata.index
+        self.applied_term = metadata.term
         write_region(self._engine, region)
         write_applied(self._engine, self.region_id, metadata.index, metadata.term)
         self.note_status_change()
@@ -565,7 +568,8 @@ class Replica:
 
         None: there is no other voter.
         """
-        node, matches = self.node, self.node.match_indexes()
+        node = self.node
+        matches = self.node.match_indexes()
         region = among or (self._blocked_by if isinstance(self._blocked_by, Region) else self.region)
         ranks = [
             (node.hears(peer.id), -node.declined(peer.id), matches.get(peer.id, 0), -peer.id, peer.store_id)
@@ -650,7 +654,8 @@ class Replica:
         if not self.leads or len(self.machine.region.peers) == 1 or not self.pending_sync.only_own_ack:
             return True
         matches = self.node.match_indexes()
-        own, is_only_voter = matches.get(self.peer_id, 0), True
+        own = matches.get(self.peer_id, 0)
+        is_only_voter = True
         for peer in self.machine.region.peers:
             if peer.role is not PeerRole.LEARNER and peer.id != self.peer_id:
                 if matches.get(peer.id, 0) > own:
@@ -744,8 +749,10 @@ class Replica:
         """Apply committed entries, up to the limit of one pass. Returns whether the Raft node has new work."""
         if not self._to_apply or self.state is _RESTORING:
             return False
-        messages, self._to_apply = self._to_apply, []
-        before, bytes_left = self.applied, self.config.limits.apply_turn_bytes
+        messages = self._to_apply
+        self._to_apply = []
+        before = self.applied
+        bytes_left = self.config.limits.apply_turn_bytes
         applied_data: bytes | None = None
         self.has_backlog = False
         if self.state is _AWAITING_MERGE:
@@ -771,7 +778,8 @@ class Replica:
 
         Returns whether proven reads are left because `until_ms` has passed.
         """
-        reads, more = self.reads, False
+        reads = self.reads
+        more = False
         if reads.has_stale and reads.prove_stale(self.applied, clock_ms()) and self.leader:
             self._begin_round(now_ms)
         if self.serves_reads or (not self.leads and self.state is not _RESTORING):
@@ -824,7 +832,9 @@ class Replica:
         new_term = status.term != self.term
         if status.lead and (new_term or status.lead != self.leader):
             self._meter.leader_changes += 1
-        self.term, self.leader, self.leads = status.term, status.lead, leads
+        self.term = status.term
+        self.leader = status.lead
+        self.leads = leads
         self.note_status_change()
         if effects is None:
             return
@@ -875,7 +885,8 @@ class Replica:
             self.awaited_commit = max(self.awaited_commit, entry.index)
         if self.leads and entry.term != self.applied_term:
             self.note_status_change()  # the replica now counts as leader (region_reports.py)
-        self.applied, self.applied_term = entry.index, entry.term
+        self.applied = entry.index
+        self.applied_term = entry.term
         self._meter.applied_entries += 1
         return True
 
@@ -903,7 +914,8 @@ class Replica:
             if not self.frozen:  # a merge may need the entries from its min_index on
                 self.log_retention.compaction_applied(command.compact_index_of(data))
             return
-        before, counted = self.machine.region, self.machine.commands
+        before = self.machine.region
+        counted = self.machine.commands
         results: list[Result] = self.machine.apply(origin, data, answer=bool(waiters))
         self._meter.applied_commands += self.machine.commands - counted
         if self.machine.region is not before:
@@ -923,8 +935,10 @@ class Replica:
     def _region_changed(self, index: LogIndex, effects: Effects) -> None:
         """Handle a split, freeze, unfreeze or merge of the region. Waiting requests are refused, because they have the
         old epoch."""
-        parts, self.machine.split_off = self.machine.split_off, ()
-        absorbed, self.machine.merged_region = self.machine.merged_region, RegionId(0)
+        parts = self.machine.split_off
+        self.machine.split_off = ()
+        absorbed = self.machine.merged_region
+        self.machine.merged_region = RegionId(0)
         # before any record of the new regions, so that a restarted replica applies the split first
         commit_up_to(self.log, index)
         self.note_status_change()

@@ -217,7 +217,8 @@ def open_replica(
     Raises:
         CorruptionError: the log does not reach the applied index.
     """
-    region, store_id = machine.region, StoreId(config.node.store_id)
+    region = machine.region
+    store_id = StoreId(config.node.store_id)
     peer = region.peer_on(store_id)
     assert peer is not None, f"{region.describe()} has no replica on store {store_id}"
     applied, applied_term = stored_applied(engine, region.id)

@@ -228,7 +228,8 @@ class RegionStateMachine:
 
     def record_changes(self, recent: RecentChanges | None) -> None:
         """Record all further changes in `recent`. None stops the recording."""
-        self.recent, self._writer = recent, self._engine if recent is None else recent.writer
+        self.recent = recent
+        self._writer = self._engine if recent is None else recent.writer
 
     @property
     def safe_point(self) -> Ts:
@@ -269,7 +270,8 @@ class RegionStateMachine:
                     return outcome
                 self.region, self.merging = outcome, Merging(change.target, change.min_index)
             case RollbackMerge():
-                self.region, self.merging = merge_entries.rollback(self._engine, self.region), None
+                self.region = merge_entries.rollback(self._engine, self.region)
+                self.merging = None
             case CommitMerge():
                 self.region, self.gc_state = merge_entries.commit(self._engine, self.region, self.gc_state, change)
                 self.merged_region = change.source.id
@@ -300,7 +302,8 @@ class RegionStateMachine:
             merge_entries.write_absorbed(self._engine, part.id, absorbed)
         for part in parts[1:]:
             write_applied(self._engine, part.id, FIRST_INDEX, FIRST_TERM)
-        self.region, self.split_off = parts[0], parts[1:]
+        self.region = parts[0]
+        self.split_off = parts[1:]
         self.gc_state = self.gc_state.within(self.region.start, self.region.end)
         site("split.applied")
         return SplitReply(parts)
@@ -419,7 +422,8 @@ class RegionStateMachine:
         """The claim with the names of the items that are free at `ts`. `taken`: see PendingWrite.complete."""
         if self._claim_replies.has(request):  # it must not keep items from the next claims
             return msgspec.structs.replace(request, names=())
-        after, end = taken.get(request.prefix, b""), self.region.end
+        after = taken.get(request.prefix, b"")
+        end = self.region.end
         names = free_names(self._engine, request, after, ts, end, self._index)
         if self.decided:  # the claim follows these commits in the log
             added = [key for one in self.decided.values() for key in one.keys if key.startswith(request.prefix)]

@@ -55,7 +55,8 @@ class FutureTimestampCheck:
         fresh = now_ms - self._since_ms < CHECK_VALID_MS
         if fresh and ts <= self._ts:
             return self._answered_ms > self._since_ms
-        self._ts, self._since_ms = ts, now_ms
+        self._ts = ts
+        self._since_ms = now_ms
         return False
 
 
@@ -88,13 +89,15 @@ class TimestampFloor:
 
     def begin(self, term: Term, region: Region, effects: Effects) -> None:
         """Request the first timestamp after the replica became leader in `term`."""
-        parent, self._parent = self._parent, None
+        parent = self._parent
+        self._parent = None
         proposals = self._proposals
         if parent is not None and term == FIRST_TERM + 1:
             proposals.inherit(parent)
         proposals.has_timestamp_floor = not self._needed or proposals.has_timestamp_floor
         if not proposals.has_timestamp_floor:
-            self._wait_ticks, self.received_ms = REQUEST_EVERY_TICKS, math.inf
+            self._wait_ticks = REQUEST_EVERY_TICKS
+            self.received_ms = math.inf
             self.ask(term, region, effects)
 
     def renew(self, term: Term, region: Region, effects: Effects) -> None:

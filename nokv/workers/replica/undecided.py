@@ -34,7 +34,9 @@ class UndecidedTxns:
         """`is_blocked`: whether a checkpoint has the engine, so that it must not be read."""
         self._reader: Final = reader
         self._is_blocked: Final = is_blocked
-        self.seek, self.seek_key, self.seek_back = reader.seek, reader.seek_key, reader.seek_back
+        self.seek = reader.seek
+        self.seek_key = reader.seek_key
+        self.seek_back = reader.seek_back
         self._min_commit_ts: Final[dict[tuple[Ts, bytes], Ts]] = {}
         self.blocked: Final[list[tuple[RegionId, KeyIsLocked, Ts]]] = []
         """The locks that have refused reads in this pass, with the timestamps of the reads."""

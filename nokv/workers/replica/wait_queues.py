@@ -188,7 +188,8 @@ class _RegionQueues:
                     one.strict, one.expires_ms = body.strict, now_ms + body.hold_ms
             self._reply(request, ReserveReply(bool(parts) and body.outlasts_writes), effects)
             return
-        keys, reservation = tuple(dict.fromkeys(body.keys)), self._reservations.get(place)
+        keys = tuple(dict.fromkeys(body.keys))
+        reservation = self._reservations.get(place)
         if reservation is not None:
             self._withdraw(reservation, effects)
             if reservation.keys != keys or reservation in self._writes.values():
@@ -196,8 +197,11 @@ class _RegionQueues:
                 reservation = None
         reservation = reservation or self._add(place, keys, trace, request.user)
         reservation.request, reservation.expires_ms = request, request.due_ms
-        reservation.hold_ms, reservation.strict, reservation.lock = body.hold_ms, body.strict, None
-        reservation.ranges, reservation.outlasts_writes = body.ranges, body.outlasts_writes
+        reservation.hold_ms = body.hold_ms
+        reservation.strict = body.strict
+        reservation.lock = None
+        reservation.ranges = body.ranges
+        reservation.outlasts_writes = body.outlasts_writes
         self._readers.pop(place, None)
         pending = effects.pending.items() if body.strict else ()
         reservation.earlier = [write for write, (kind, *_) in pending if kind in _PREWRITES]
@@ -292,7 +296,8 @@ class _RegionQueues:
         is_due = now_ms >= self._check_ms
         if not is_due and not self._has_requests and self._applied == self._replica.applied:
             return
-        self._applied, self._has_requests = self._replica.applied, False
+        self._applied = self._replica.applied
+        self._has_requests = False
         for write in [write for write in self._writes if write not in effects.pending]:
             reservation = self._writes.pop(write)
             if reservation not in self._writes.values():  # a large commit sends several requests together
@@ -357,7 +362,8 @@ class _RegionQueues:
 
     def _lock_of(self, reservation: _Reservation) -> errors.KeyIsLocked | None:
         """A lock that is not being removed. The key that was locked before comes first, because it usually still is."""
-        for key in reservation.keys if reservation.lock is None else (reservation.lock[0], *reservation.keys):
+        awaited = reservation.keys if reservation.lock is None else (reservation.lock[0], *reservation.keys)
+        for key in awaited:
             lock = read_lock(self._engine, key)
             if lock is not None and not self._is_being_removed(lock):
                 return lock

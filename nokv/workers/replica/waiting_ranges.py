@@ -78,7 +78,8 @@ class WaitingRanges:
         for length, by_prefix in self._by_length.items():
             # With many commits and few requests, it is cheaper to visit all prefixes.
             few = len(by_prefix) <= len(keys)
-            for prefix in list(by_prefix) if few else list(dict.fromkeys([key[:length] for key in keys])):
+            prefixes = list(by_prefix) if few else list(dict.fromkeys([key[:length] for key in keys]))
+            for prefix in prefixes:
                 for waiting in by_prefix.get(prefix, ()):
                     at = bisect_left(keys, waiting.low)
                     if at < len(keys) and (not waiting.high or keys[at] < waiting.high):

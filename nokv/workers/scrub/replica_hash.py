@@ -95,7 +95,9 @@ def hash_records(
     low, high = keys.encode_bounds(region.start, region.end)
     family = cursor[0] if cursor else 0
     start = cursor[1:] or low
-    digest, records, size = sha256(), 0, 0
+    digest = sha256()
+    records = 0
+    size = 0
     for cf in FAMILIES[family:]:
         for key, value in records_in(cf, max(start, low), high):
             if records == limit or size >= bytes_max:

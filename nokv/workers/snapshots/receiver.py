@@ -264,7 +264,8 @@ class SnapshotReceiver(Job):
             snapshot = IncomingSnapshot(replica, Staged(chunk.id, chunk.sender, chunk.head), now_ms)
             self._incoming[replica.region_id] = snapshot
         snapshot.received_ms = now_ms
-        staged, waiting = snapshot.staged, snapshot.waiting
+        staged = snapshot.staged
+        waiting = snapshot.waiting
         is_next = not staged.complete and chunk.number == staged.chunks + len(waiting)
         if is_next and len(waiting) < SNAPSHOT_WINDOW_MAX:
             waiting.append(chunk)
@@ -350,10 +351,12 @@ class SnapshotReceiver(Job):
         A snapshot that exceeds the replica's range or ends other replicas is staged, because nothing would delete its
         records after a failure. The manifest reads the records of group 0 at any time.
         """
-        replica, staged = snapshot.replica, snapshot.staged
+        replica = snapshot.replica
+        staged = snapshot.staged
         if staged.chunks or staged.cleared or replica.log.last_index() or replica.region_id == GROUP_ZERO:
             return False
-        own, new = replica.region, staged.head.region
+        own = replica.region
+        new = staged.head.region
         exceeds = new.start < own.start or (own.end and (not new.end or new.end > own.end))
         if exceeds or any(region_id in self._replicas for region_id in absorbed_of(staged.head)):
             return False
@@ -365,7 +368,9 @@ class SnapshotReceiver(Job):
 
     def _write_chunk(self, snapshot: IncomingSnapshot, now_ms: int) -> None:
         """Stage or install the next chunk. If that is not possible, the sender repeats the chunks after a second."""
-        chunk, staged, region_id = snapshot.waiting.pop(0), snapshot.staged, snapshot.replica.region_id
+        chunk = snapshot.waiting.pop(0)
+        staged = snapshot.staged
+        region_id = snapshot.replica.region_id
         runs = self._valid_runs(snapshot, chunk)
         if runs is None or (chunk.last and self._can_catch_up(snapshot)):
             snapshot.waiting.clear()
@@ -410,7 +415,8 @@ class SnapshotReceiver(Job):
                 self._neighbours.end_replica(absorbed.id, EpochNotMatch(absorbed.id, (region,)))
 
     def _install(self, snapshot: IncomingSnapshot, now_ms: int) -> None:
-        replica, installer = snapshot.replica, snapshot.installer
+        replica = snapshot.replica
+        installer = snapshot.installer
         if installer is None:
             assert snapshot.durable, "Raft is only offered durable snapshots"
             site("snapshot.begin")
@@ -485,6 +491,7 @@ class SnapshotReceiver(Job):
 
     def _send_acks(self, effects: Effects) -> None:
         """Send the collected acknowledgements."""
-        acks, self._acks = self._acks, []
+        acks = self._acks
+        self._acks = []
         for store_id, frame in acks:
             effects.to_store(store_id, frame)

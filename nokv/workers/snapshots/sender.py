@@ -314,7 +314,8 @@ class SnapshotSender(Job):
             # the receiver has restarted and has lost the chunks that no checkpoint contained
             transfer.next = ack.wanted
         elif ack.wanted > transfer.acked:
-            transfer.advanced_ms, transfer.window = now_ms, ack.window
+            transfer.advanced_ms = now_ms
+            transfer.window = ack.window
         transfer.acked = ack.wanted
         transfer.next = max(transfer.next, ack.wanted)
         if ack.wanted == transfer.total > 0:

@@ -127,7 +127,8 @@ class ConnectionMonitor:
         return [store_id for store_id, watched in self._sockets.items() if watched.given_up]
 
     def _note(self, store_id: StoreId, watched: _Watched, event: int, value: int) -> None:
-        ended_before, watched.ended = watched.ended, bool(event & _ENDS)
+        ended_before = watched.ended
+        watched.ended = bool(event & _ENDS)
         if event == zmq.EVENT_CONNECT_DELAYED:
             self._begun += 1
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:

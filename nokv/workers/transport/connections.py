@@ -82,7 +82,8 @@ class Connections:
             info, socket = self._sockets[store_id]
             if store_id in given_up or has_wrong_version(socket, info.peer_addr):
                 self.give_up(store_id)
-        waiting, self._given_up = self._given_up, {}
+        waiting = self._given_up
+        self._given_up = {}
         for info in waiting.values():
             self._open(info)
         return metrics
@@ -200,12 +201,14 @@ class Transport:
     def _send(self, connections: Connections, store_id: StoreId, frames: Sequence[bytes]) -> bool:
         hello = self._hello_to(store_id)
         limit = self._config.raft.peer_message_bytes_max
-        batch, size = [hello], len(hello)
+        batch = [hello]
+        size = len(hello)
         complete = True
         for frame in frames:
             if size + len(frame) > limit and len(batch) > 1:
                 complete &= self._send_message(connections, store_id, batch)
-                batch, size = [hello], len(hello)
+                batch = [hello]
+                size = len(hello)
             batch.append(frame)
             size += len(frame)
         return self._send_message(connections, store_id, batch) and complete

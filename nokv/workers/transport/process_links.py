@@ -41,7 +41,8 @@ class ProcessLinks:
             own_name = MANIFEST
             self._links.listen(oracle_link_path(config), config.router.backlog)
         else:
-            own_name, address = worker_identity(worker_id), oracle_address(worker_id)
+            own_name = worker_identity(worker_id)
+            address = oracle_address(worker_id)
             self._links.connect(address, oracle_link_path(config), own_name=address)
         for router in range(self._routers):
             self._links.connect(router_link(router), link_path(config, router), own_name=own_name)

@@ -213,7 +213,8 @@ class AppendBatcher:
     def flush(self, term: Term) -> list[Message]:
         """Return all delayed messages of this term. Messages of older terms are obsolete."""
         messages = self.flush_entries(term)
-        commits, self._commits = self._commits, {}
+        commits = self._commits
+        self._commits = {}
         return messages + [message for message in commits.values() if message.term == term]
 
     def flush_entries(self, term: Term) -> list[Message]:
@@ -237,7 +238,8 @@ class AppendBatcher:
             matches: how much of the log each replica is known to have.
             last_index: the end of the log.
         """
-        before, self._last_index = self._last_index, last_index if voters else LogIndex(0)
+        before = self._last_index
+        self._last_index = last_index if voters else LogIndex(0)
         others = [voter for voter in voters if voter != self._own_id]
         needed = len(voters) // 2  # number of other voters that form a quorum together with the leader
         if not self._lazy_appends or not before or len(others) <= needed:

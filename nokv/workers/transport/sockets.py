@@ -57,6 +57,7 @@ def open_peer_sender(context: Context, config: NodeConfig, keys: KeyPair | None,
     socket.tcp_keepalive_idle = socket.tcp_keepalive_intvl = min(-(-router.heartbeat_ms // 1000), KEEPALIVE_S_MAX)
     socket.immediate = 1  # queue no messages while the store is disconnected, because they would be outdated
     if keys is not None:
-        socket.curve_publickey, socket.curve_secretkey = keys.public, keys.secret
+        socket.curve_publickey = keys.public
+        socket.curve_secretkey = keys.secret
         socket.curve_serverkey = info.server_key.encode()
     return socket

@@ -95,7 +95,8 @@ class StallDetector:
         if reported > 0:
             connection.outgoing.extend([now_ms] * min(reported, 2))
             self._evidence_until_ms = now_ms + WINDOW_MS
-        connection.last, connection.heard_ms = heartbeats, now_ms
+        connection.last = heartbeats
+        connection.heard_ms = now_ms
 
     def tick(self, stores: Collection[StoreId], responds: Callable[[StoreId], bool], now_ms: int, due_ms: int) -> None:
         """Update `lossy`.

@@ -90,7 +90,8 @@ class AsyncCluster(RegionChanges):
             ConnectError: no node answers.
         """
         with self._begin("regions") as ctx:
-            changed, self._changed = self._changed, ()
+            changed = self._changed
+            self._changed = ()
             until = min(ctx.started + LISTED_S, (ctx.started + ctx.deadline) / 2)
             while True:
                 routes = (await self._routes.load(ctx)).regions
@@ -281,12 +282,14 @@ class AsyncCluster(RegionChanges):
         """
         body = encode_body(PrepareLoadRequest(tuple(as_bytes("key", start) for start in starts)))
         reply = await self._request_preparation(body)
-        pending, progress_s = reply.pending, self._net.now()
+        pending = reply.pending
+        progress_s = self._net.now()
         while reply.pending and self._net.now() - progress_s < patience:
             await self._net.sleep(POLL_S)
             reply = await self._request_preparation(body)
             if reply.pending < pending:
-                pending, progress_s = reply.pending, self._net.now()
+                pending = reply.pending
+                progress_s = self._net.now()
         return reply
 
     async def _request_preparation(self, body: bytes) -> PrepareLoadReply:

@@ -74,7 +74,9 @@ async def call_with_format(
         if error.code != "unknown_kind":
             raise
         formats = await _formats_of(sender, ctx, [store.id for store in sender.cache.stores()])
-        outdated, silent, holding = tuple(at for at in sorted(formats) if 0 < formats[at].known < data_format), (), ()
+        outdated = tuple(at for at in sorted(formats) if 0 < formats[at].known < data_format)
+        silent = ()
+        holding = ()
     holding += tuple(at for at in outdated if at in formats and formats[at].withheld >= data_format)
     raise error_of(FormatTooLow(data_format, tuple(at for at in outdated if at not in holding), silent, holding))
 

@@ -57,7 +57,9 @@ timeout."""
 MOVE_POLL_S: Final = 0.05
 """Interval for polling the progress of a move."""
 
-_ADD, _PROMOTE, _REMOVE = PeerChangeKind.ADD_LEARNER, PeerChangeKind.PROMOTE, PeerChangeKind.REMOVE
+_ADD = PeerChangeKind.ADD_LEARNER
+_PROMOTE = PeerChangeKind.PROMOTE
+_REMOVE = PeerChangeKind.REMOVE
 _STEPS: Final[dict[tuple[PeerChangeKind, ...], str]] = {
     (_ADD,): "adding a learner on store {}",
     (_PROMOTE,): "promoting the replica on store {}",
@@ -208,7 +210,8 @@ class RegionChanges:
     async def _move_to_same_workers(self, ctx: CallContext, source_id: RegionId, target_id: RegionId) -> bool:
         """On every store, move the source to the target's worker. Returns False if no store reports a difference."""
         stores = (await self._routes.load(ctx)).stores
-        request, due = StatusRequest(regions=True), AttemptTimeout().due(ctx, self._net.now())
+        request = StatusRequest(regions=True)
+        due = AttemptTimeout().due(ctx, self._net.now())
         moved = False
         for store, (code, answer) in await self._sender.ask_stores(ctx, stores, Kind.STATUS, request, due):
             if code != Kind.OK:
@@ -329,7 +332,8 @@ class RegionChanges:
                     return
                 if route.region.peer_on(StoreId(store)) is None:
                     raise ctx.failed(UsageError(f"region {region} has no replica on store {store}"))
-                lookup, start = self._cache.lookup, route.region.start
+                lookup = self._cache.lookup
+                start = route.region.start
                 await self._sender.call(
                     ctx, Kind.TRANSFER_LEADER, lookup, start, lambda _region: body, _decode_transfer
                 )
@@ -365,7 +369,8 @@ class RegionChanges:
         store = next((store for store in routes.stores if store.id == store_id), None)
         if store is None:
             raise ctx.failed(UsageError(f"there is no store {store_id}"))
-        start, before = True, ctx.maybe_applied
+        start = True
+        before = ctx.maybe_applied
         while True:
             request = MoveWorkerRequest(RegionId(region_id), WorkerId(worker_id), start)
             reply = await self._request_move(ctx, store, request)
@@ -377,7 +382,8 @@ class RegionChanges:
                     raise ctx.failed(TransientError(f"region {region_id} was not moved: {reply.failed}"))
                 start = True  # the manifest process has restarted and has forgotten the move
             elif reply is not None:
-                start, ctx.maybe_applied = False, True
+                start = False
+                ctx.maybe_applied = True
                 ctx.last = TransientError(f"region {region_id} has not moved yet: {reply.state}")
             await self._sender.pause(ctx, MOVE_POLL_S)
 

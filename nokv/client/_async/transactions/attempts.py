@@ -97,7 +97,8 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
             NokvError: the last attempt failed, or its outcome is unknown. Any error of the function.
         """
         if self.observers:
-            observers, self.observers = self.observers, ()
+            observers = self.observers
+            self.observers = ()
             with observed_transaction(observers):
                 return await self.run(function, *args, **kwargs)
         check_async(function)
@@ -180,7 +181,9 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
 
     def repeat_with_start_ts(self) -> None:
         """Begin the current attempt again, with a snapshot from its beginning."""
-        self._count, self._continues, self.starts_late = self._count - 1, True, False
+        self._count = self._count - 1
+        self._continues = True
+        self.starts_late = False
 
 
 class AsyncAttempt(AsyncTxn):
@@ -212,7 +215,8 @@ class AsyncAttempt(AsyncTxn):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        reservation, written = self._reservation, self._buffer.keys()
+        reservation = self._reservation
+        written = self._buffer.keys()
         if reservation is not None:
             reservation.is_in_use = False
         is_followed = False
@@ -246,7 +250,8 @@ class AsyncAttempt(AsyncTxn):
 
     def _prepare_commit(self, ctx: CallContext) -> None:
         if self._reservation is not None:
-            ctx.reservation, ctx.trace = self._reservation, self._reservation.trace or ctx.trace
+            ctx.reservation = self._reservation
+            ctx.trace = self._reservation.trace or ctx.trace
 
     def _yields(self) -> bool:
         until = self._deadline if innermost_block() is None else min(self._deadline, block_deadline())
@@ -261,6 +266,7 @@ class AsyncAttempt(AsyncTxn):
             return False
         if at_commit and attempts.reserves and isinstance(error, ConflictError | LockedError):
             write = self._write or Write(list(self._buffer.mutations()))  # `before_commit` may raise a conflict
-            written, spans = write.conflicting_keys, write.reads.spans
+            written = write.conflicting_keys
+            spans = write.reads.spans
             attempts.add_conflict(error.key, written, spans, self._view.ts, self._net.now() - self._view.begun_s)
         return attempts.may_go_on(error)

@@ -106,7 +106,8 @@ class BackgroundCommits(Forkable):
                 target = request.kind, request.route.region.id, request.route.region.epoch
                 batch, space = shared.get(target, ([], 0))
                 if size > space:
-                    batch, space = [], keys_max
+                    batch = []
+                    space = keys_max
                     batches.append(batch)
                 batch.append((machine, request))
                 shared[target] = batch, space - size
@@ -114,7 +115,8 @@ class BackgroundCommits(Forkable):
 
     async def _send(self, ctx: CallContext, batches: list[CleanupBatch]) -> list[Exchange]:
         """Send one round and report its answers. Returns those after which a request has to be repeated."""
-        exchanges, separate = await self._sender.send_all(ctx, list(map(shared_request, batches))), list[CleanupBatch]()
+        exchanges = await self._sender.send_all(ctx, list(map(shared_request, batches)))
+        separate = list[CleanupBatch]()
         for batch, (_request, result, _store_id, _answer) in zip(batches, exchanges, strict=True):
             if len(batch) > 1 and isinstance(result, ErrorDetail) and not is_temporary(result):
                 separate += ([one] for one in batch)  # the refusal may concern only one of the commits

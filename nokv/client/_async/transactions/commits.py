@@ -165,8 +165,11 @@ class Commits:
                         raise
                     raise self._unknown(write) from error
         finally:
-            for hook in self._hooks if write.progress.start_ts else ():
-                hook.commit(write.progress.start_ts, write.progress.state, self._now() - (write.begun_s or ctx.started))
+            if write.progress.start_ts:
+                for hook in self._hooks:
+                    hook.commit(
+                        write.progress.start_ts, write.progress.state, self._now() - (write.begun_s or ctx.started)
+                    )
 
     async def commit_some(self, ctx: CallContext, writes: Sequence[Write]) -> None:
         """Commit at least one of several blind puts of distinct keys. Each is tried once, all at the same time.
@@ -174,13 +177,18 @@ class Commits:
         Raises:
             NokvError: as `commit`.
         """
-        sender, new_ts, requests, sent = self._sender, await self._parts.oracle.get_timestamp(ctx), [], []
+        sender = self._sender
+        new_ts = await self._parts.oracle.get_timestamp(ctx)
+        requests = []
+        sent = []
         for write in writes:
-            route, progress = sender.cache.lookup(write.mutations[0].key), write.progress
+            route = sender.cache.lookup(write.mutations[0].key)
+            progress = write.progress
             if route is not None and write.lies_in(route.region):
                 sent.append((progress, progress.outcome))
                 if progress.outcome is not Outcome.UNKNOWN:
-                    progress.start_ts, progress.outcome = new_ts, Outcome.UNKNOWN
+                    progress.start_ts = new_ts
+                    progress.outcome = Outcome.UNKNOWN
                 body = OnePhaseRequest(route.region.epoch, tuple(write.mutations), progress.start_ts, True)
                 requests.append(RegionRequest(Kind.KV_ONE_PHASE, route, body))
         for (progress, outcome), exchange in zip(sent, await sender.send_all(ctx, requests), strict=True):
@@ -198,7 +206,8 @@ class Commits:
             ConditionError: a condition does not hold.
             NokvError: a request has failed.
         """
-        begin, keys = partial(ctx.child, ctx.name, self._now()), [one.key for one in conditions if one.end is None]
+        begin = partial(ctx.child, ctx.name, self._now())
+        keys = [one.key for one in conditions if one.end is None]
         found = await self._lookups.read(begin, Query(list(dict.fromkeys(keys)), stable=stable), ts)
         for one in conditions:
             if one.end is None:
@@ -245,14 +254,16 @@ class Commits:
         self._lookups.follow_format()
         if not self._sender.older_nodes.allows(Kind.KV_LEASED_WRITE):
             return write
-        inside, leased = list[Condition](), [*write.leased]
+        inside = list[Condition]()
+        leased = [*write.leased]
         for one in write.stable:
             (inside if region.covers(one.key) else leased).append(one)
         return replace(write, stable=inside, leased=leased, leased_until=min(map(self._lookups.leased_until, leased)))
 
     async def _send(self, ctx: CallContext, write: Write) -> None:
         result: object = Declined.TOO_LARGE
-        limits, attempts = self._sender.session.limits, ctx.attempts
+        limits = self._sender.session.limits
+        attempts = ctx.attempts
         fits_request = len(write.mutations) <= limits.txn_keys_max and write.size_bytes <= limits.txn_bytes_max
         try:
             # Plain puts may fill a whole request, because locks would cost them more than a large entry.
@@ -266,19 +277,23 @@ class Commits:
             # A split may have cut off only the stable keys. Two phases would add to the load that has caused the split.
             write = await self._with_leases(ctx, write)
             if not write.stable:
-                return await self._send(ctx, write)
+                await self._send(ctx, write)
+                return
         if isinstance(result, Declined):
             general = self._commit_generally if write.snapshot_ts else self._commit_blindly
             lacks_lease = result is Declined.NOT_STAMPED and bool(write.leased)
             await general(ctx, write, two_phases=result is Declined.TOO_LARGE or lacks_lease)
-        return None
+        return
 
     # ---- the general protocol ---------------------------------------------------------------------------------------
 
     async def _commit_blindly(self, ctx: CallContext, write: Write, *, two_phases: bool) -> None:
         """Try new snapshots until one has no conflict. After a conflict, the write queues for its keys."""
-        reservations, progress, keys = self._parts.reservations, write.progress, write.conflicting_keys
-        ctx.reservation, delay_s = reservations.hot_keys.predict_for(keys), 0.0
+        reservations = self._parts.reservations
+        progress = write.progress
+        keys = write.conflicting_keys
+        ctx.reservation = reservations.hot_keys.predict_for(keys)
+        delay_s = 0.0
         begun_s = self._now()
         try:
             if write.conditions and not (two_phases or write.stamp_ts or ctx.reservation):
@@ -329,10 +344,12 @@ class Commits:
         """Try concurrent writes as one transaction. The first key of each write is committed by the deciding request,
         so its status shows the outcome as that of a primary does."""
         keys = [write.mutations[0].key for write in pending()]
-        region, (begun_s, ts) = (await self._sender.route_of(ctx, keys[0])).region, await self._recent_snapshot(ctx)
+        region = (await self._sender.route_of(ctx, keys[0])).region
+        (begun_s, ts) = await self._recent_snapshot(ctx)
         whole, members = joined(pending(), region)
         for write in members:
-            write.progress.start_ts, write.progress.outcome = ts, Outcome.UNKNOWN
+            write.progress.start_ts = ts
+            write.progress.outcome = Outcome.UNKNOWN
         try:
             if members:
                 whole = replace(whole, snapshot_ts=ts, begun_s=begun_s, yields=True)
@@ -344,7 +361,8 @@ class Commits:
 
     async def _recent_snapshot(self, ctx: CallContext) -> tuple[float, Ts]:
         """The `begun_s` and `snapshot_ts` for a write that reads nothing."""
-        oracle, begun_s = self._parts.oracle, self._now() - RECENT_S
+        oracle = self._parts.oracle
+        begun_s = self._now() - RECENT_S
         return begun_s, oracle.write_ids.take(RECENT_S) or await oracle.get_timestamp(ctx, refill=True)
 
     async def _reserve(self, ctx: CallContext) -> bool:
@@ -353,13 +371,15 @@ class Commits:
             return ctx.reservation is not None and await self._parts.reservations.acquire(ctx, ctx.reservation)
         except ConflictError as conflict:
             self._parts.reservations.hot_keys.record_timeout(MANY_KEYS)
-            ctx.last, ctx.met_leader = conflict, True
+            ctx.last = conflict
+            ctx.met_leader = True
             raise ctx.expired() from conflict
 
     async def _at_snapshot(self, ctx: CallContext, write: Write) -> Write:
         """Step a: the same write with a snapshot and without conditions."""
         if not write.snapshot_ts:
-            begun_s, conditions = self._now(), (*write.conditions, *write.stable, *write.leased)
+            begun_s = self._now()
+            conditions = (*write.conditions, *write.stable, *write.leased)
             ts = await self.check(ctx, conditions, Ts(0), write.leased[0].key if write.leased else b"")
             needs_leader_ts = write.has_ttl or write.leased or write.commit_before
             write = replace(write, snapshot_ts=ts, begun_s=begun_s, stamp_ts=0 if needs_leader_ts else ts)
@@ -377,10 +397,12 @@ class Commits:
         self, ctx: CallContext, write: Write, last_region: Region | None, *, is_read: bool = True
     ) -> None:
         """Steps b to d. `is_read` False: step a was left out, so the commit cannot change to two phases."""
-        write.progress.start_ts, write.progress.outcome = write.snapshot_ts, Outcome.NOT_APPLIED
+        write.progress.start_ts = write.snapshot_ts
+        write.progress.outcome = Outcome.NOT_APPLIED
         delegates = (limits := self._sender.session.limits).data_format >= SECONDARIES_FORMAT
         machine = CommitMachine(write, last_region, limits, delegates=delegates)
-        error, is_queued = None, False
+        error = None
+        is_queued = False
         try:
             await self._decide(ctx, machine, is_read=is_read)
             if machine.commit_ts and delegates and machine.phase is Phase.DONE:
@@ -432,8 +454,9 @@ class Commits:
                     route = await self._sender.route_of(ctx, machine.primary)
                     await self._sender.send_all(ctx, [machine.heartbeat(route, self._now(), closes=True)])
                 machine.set_timestamp(await self._parts.oracle.get_timestamp(ctx))
-                for stable in machine.write.leased if machine.commit_ts >= machine.write.leased_until else ():
-                    self._lookups.miss_lease(stable, machine.primary, machine.commit_ts)
+                if machine.commit_ts >= machine.write.leased_until:
+                    for stable in machine.write.leased:
+                        self._lookups.miss_lease(stable, machine.primary, machine.commit_ts)
             else:
                 if self._now() > until_s:
                     machine.delayed()
@@ -447,7 +470,8 @@ class Commits:
 
     async def _run_round(self, ctx: CallContext, machine: CommitMachine, precedence: Precedence) -> None:
         """Send the machine's requests together, report their answers, and wait for whatever blocks the commit."""
-        sender, windows = self._sender, len(machine.locked_windows)
+        sender = self._sender
+        windows = len(machine.locked_windows)
         requests = machine.requests(await sender.group_by_region(ctx, machine.keys()), self._now())
         exchanges = await sender.send_all(ctx, requests, machine.sent)
         locks: list[KeyIsLocked] = []

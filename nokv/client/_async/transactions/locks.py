@@ -121,7 +121,8 @@ class LockResolver:
             LockedError: the commit gives up.
             NokvError: as `resolve`.
         """
-        start_ts, now = precedence.write.snapshot_ts, self._net.now()
+        start_ts = precedence.write.snapshot_ts
+        now = self._net.now()
         winners = [one for one in locks if one.start_ts not in self.finishing and not precedence.waits_for(one, now)]
         if winners and precedence.write.yields and self.is_new(winners[0], start_ts):
             raise error_of(winners[0])  # the owner is probably alive, and asking for its status takes a log entry
@@ -148,7 +149,8 @@ class LockResolver:
         Raises:
             NokvError: as `resolve`.
         """
-        now_ts, found = await self._oracle.get_timestamp(ctx), set()
+        now_ts = await self._oracle.get_timestamp(ctx)
+        found = set()
         for key in primaries:
             status = await self.ask(ctx, key, start_ts, now_ts)
             found.add(Ts(0) if status is None else status.commit_ts)
@@ -180,7 +182,8 @@ class LockResolver:
 
     async def _await_unlock(self, ctx: CallContext, lock: KeyIsLocked, wait_s: float) -> bool | None:
         """Whether the lock has ended within `wait_s`. None: the leader was not asked, or has refused."""
-        now, route = self._net.now(), self._cache.lookup(lock.key)
+        now = self._net.now()
+        route = self._cache.lookup(lock.key)
         if route is None or not self._cache.endpoint(route.leader_store) or ctx.deadline - now < TIME_LEFT_S_MIN:
             return None
         wait_ms = min(WAIT_MS_MIN, 1 + int(min(wait_s, (ctx.deadline - now) / 2) * 1000))
@@ -252,7 +255,8 @@ class LockResolver:
 
     async def _finish_met(self, ctx: CallContext, met: Sequence[KeyIsLocked], commit_ts: Ts) -> None:
         """Resolve the given locks of one transaction. For a large transaction, also resolve their neighbours."""
-        start_ts, one_page = met[0].start_ts, met[0].txn_size > WINDOW_KEYS_MAX
+        start_ts = met[0].start_ts
+        one_page = met[0].txn_size > WINDOW_KEYS_MAX
         if 0 < met[0].txn_size <= SMALL_TXN_KEYS:
             await self.finish(ctx, [lock.key for lock in met], start_ts, commit_ts)
             return
@@ -263,7 +267,9 @@ class LockResolver:
         self, ctx: CallContext, at: bytes, start_ts: Ts, commit_ts: Ts, keys_in: _KeysIn, *, one_page: bool = False
     ) -> int:
         """Resolve the transaction's locks on `keys_in(region)` in the region of `at`. No keys means all its locks."""
-        count, start, more = 0, at if one_page else b"", True
+        count = 0
+        start = at if one_page else b""
+        more = True
 
         def build(region: Region) -> bytes:
             # A store accepts only ranges inside the region, so the default start is the region's own.
@@ -274,7 +280,8 @@ class LockResolver:
             lookup = self._cache.lookup
             reply = await self._sender.call(ctx, Kind.KV_RESOLVE_LOCK, lookup, at, build, _decode_resolved)
             count += reply.resolved
-            more, start = reply.more and not one_page, reply.resume
+            more = reply.more and not one_page
+            start = reply.resume
         return count
 
     def remember(self, txn: tuple[Ts, bytes], commit_ts: Ts) -> None:

@@ -84,7 +84,9 @@ class OnePhaseCommit:
         Raises:
             NokvError: the write was refused, or the deadline has passed. `outcome` says whether it may be applied.
         """
-        ctx, progress, self._until_s = self._ctx, self._progress, until_s
+        ctx = self._ctx
+        progress = self._progress
+        self._until_s = until_s
         ctx.maybe_applied = progress.outcome is Outcome.UNKNOWN
         try:
             result = await self._begin() or await self._send()
@@ -125,7 +127,9 @@ class OnePhaseCommit:
 
     async def _begin(self) -> Declined | None:
         """Choose the kind and the timestamps of the first request."""
-        sender, write, progress = self._parts.sender, self._write, self._progress
+        sender = self._parts.sender
+        write = self._write
+        progress = self._progress
         self._region = (await sender.route_of(self._ctx, write.mutations[0].key)).region
         if not write.lies_in(self._region):
             return Declined.MANY_REGIONS
@@ -141,9 +145,12 @@ class OnePhaseCommit:
         return None
 
     async def _send(self) -> Reply | Declined:
-        sender, ctx, renew = self._parts.sender, self._ctx, self._renew_timestamp
+        sender = self._parts.sender
+        ctx = self._ctx
+        renew = self._renew_timestamp
         while True:
-            kind, key = self._kind, self._write.mutations[0].key
+            kind = self._kind
+            key = self._write.mutations[0].key
             try:
                 if not self._write.snapshot_ts:
                     reply: Reply = await self._parts.reservations.call_in_turn(
@@ -165,7 +172,8 @@ class OnePhaseCommit:
 
     def _check(self, detail: ErrorDetail) -> None:
         """Record a refusal, and interrupt the sender unless it should repeat the request as usual."""
-        ctx, write = self._ctx, self._write
+        ctx = self._ctx
+        write = self._write
         if isinstance(detail, KeyIsLocked | CommitTsTooLow):
             self._refused_outcome = Outcome.BLOCKED
         if not ctx.maybe_applied and not isinstance(detail, OutcomeUnknown):
@@ -183,7 +191,8 @@ class OnePhaseCommit:
 
     async def _take_step(self, step: WriteStep, detail: ErrorDetail) -> Reply | Declined | None:
         """Prepare the next request, or return the result of the commit."""
-        sender, ctx = self._parts.sender, self._ctx
+        sender = self._parts.sender
+        ctx = self._ctx
         match step:
             case WriteStep.PLAIN:
                 return await self._change_to_plain()
@@ -200,7 +209,9 @@ class OnePhaseCommit:
                         return reply
                     raise
             case WriteStep.NEW_START | WriteStep.FAIL:
-                ctx.maybe_applied, self._refused_outcome, self._has_conflicted = False, Outcome.NOT_APPLIED, True
+                ctx.maybe_applied = False
+                self._refused_outcome = Outcome.NOT_APPLIED
+                self._has_conflicted = True
                 if step is WriteStep.FAIL:
                     raise self._write.error_for(detail)
                 await sender.back_off(ctx, error_of(detail))
@@ -215,9 +226,12 @@ class OnePhaseCommit:
 
     async def _settle(self) -> kv.OnePhaseReply | None:
         """Find the outcome of the requests so far. None: their start timestamp is rolled back now."""
-        ctx, progress, self._kind = self._ctx, self._progress, Kind.KV_CHECK_TXN_STATUS
+        ctx = self._ctx
+        progress = self._progress
+        self._kind = Kind.KV_CHECK_TXN_STATUS
         commit_ts = await self._parts.resolver.settle(ctx, self._primaries(), progress.start_ts)
-        ctx.maybe_applied, self._refused_outcome = False, Outcome.NOT_APPLIED
+        ctx.maybe_applied = False
+        self._refused_outcome = Outcome.NOT_APPLIED
         progress.decide(commit_ts)
         return kv.OnePhaseReply(commit_ts) if commit_ts else None
 

@@ -109,7 +109,8 @@ class Reservations(Forkable):
     async def keep(self, reservation: Reservation) -> None:
         """Renew a reservation until the caller is cancelled or the client is closed."""
         try:
-            reservation.strictness, reservation.is_renewed = Strictness.STRICT, True
+            reservation.strictness = Strictness.STRICT
+            reservation.is_renewed = True
             self._begin_renewals(reservation, Renewal(math.inf, 0))
             self._renewal_task.wake()
             while not self._net.is_closing:
@@ -218,7 +219,9 @@ class Reservations(Forkable):
         ctx.admitted_s = -math.inf  # it holds no place in the client's window while it waits for other writers
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
-        redirects, outcome, strict = 0, WaitOutcome.NO_QUEUE, reservation.strictness is Strictness.STRICT
+        redirects = 0
+        outcome = WaitOutcome.NO_QUEUE
+        strict = reservation.strictness is Strictness.STRICT
         part = 0
         with suppress(UnreachableError, BusyError):
             while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
@@ -317,11 +320,13 @@ class Reservations(Forkable):
         if self._sender.session.limits.data_format < LONG_TXN_FORMAT:  # older nodes need the keys each time
             return reservations
         owners = {request: one for one in reservations for request in self._requests_without_keys(one, HOLD_MS_MAX)}
-        ctx, requests = self._sender.context("reserve", ATTEMPT_S), list(owners)
+        ctx = self._sender.context("reserve", ATTEMPT_S)
+        requests = list(owners)
         lost = set(reservations).difference(owners.values())
         with suppress(NokvError):
             while requests:
-                exchanges, requests = await self._sender.send_all(ctx, requests, due=ctx.deadline), []
+                exchanges = await self._sender.send_all(ctx, requests, due=ctx.deadline)
+                requests = []
                 for request, result, _store_id, (code, _body) in exchanges:
                     if is_temporary(result) and not isinstance(result, EpochNotMatch):
                         requests.append(request)
@@ -333,7 +338,8 @@ class Reservations(Forkable):
     async def _reserve_again(self, reservation: Reservation, renewal: Renewal, until: float) -> None:
         """Put missing parts into the queues of the present leaders, without waiting for their turn. Stop at `until`,
         because the other parts need their next renewal."""
-        ctx, strict = self._sender.context("reserve", 2 * RENEW_S), reservation.strictness is Strictness.STRICT
+        ctx = self._sender.context("reserve", 2 * RENEW_S)
+        strict = reservation.strictness is Strictness.STRICT
         while renewal.parts_sent is not None and renewal.parts_sent < self._parts_of(reservation):
             if self._renewals.get(reservation) is not renewal:
                 return
@@ -357,9 +363,12 @@ class Reservations(Forkable):
 
     def _requests_without_keys(self, reservation: Reservation, hold_ms: int) -> list[RegionRequest]:
         """A renewal, or with `hold_ms` 0 a release, for each region."""
-        keys, at, routes = reservation.keys, 0, list[RegionRoute]()
+        keys = reservation.keys
+        at = 0
+        routes = list[RegionRoute]()
         while at < len(keys):
-            route, at = self._cache.lookup(keys[at]), at + 1
+            route = self._cache.lookup(keys[at])
+            at = at + 1
             if route is not None:
                 routes.append(route)
                 at = bisect_left(keys, route.region.end, at) if route.region.end else len(keys)

@@ -67,7 +67,8 @@ class AsyncTxn(TxnContent):
         super().__init__(TxnView(parts, deadline), parts.sender.session, parts.sender.net.now, isolation)
 
         # Constant
-        self._parts, self._hooks = parts, parts.hooks
+        self._parts = parts
+        self._hooks = parts.hooks
         self._net = parts.sender.net
         self._deadline = deadline
         self._managed = managed
@@ -116,7 +117,9 @@ class AsyncTxn(TxnContent):
                     if isinstance(error, LimitError):
                         await self._parts.sender.refresh_limits()  # the cluster's limit may be higher by now
         except BaseException as failure:
-            kind, error, trace = type(failure), failure, None
+            kind = type(failure)
+            error = failure
+            trace = None
             raise
         finally:
             self._parts.protected.release(self._view)
@@ -188,7 +191,8 @@ class AsyncTxn(TxnContent):
             NokvError: the request has failed.
         """
         self._check_usable()
-        key, reads = checked_key(key), self._read_set(isolation)
+        key = checked_key(key)
+        reads = self._read_set(isolation)
         if for_update:
             await self.lock(key)
         own = self._buffer.written(key)
@@ -225,7 +229,8 @@ class AsyncTxn(TxnContent):
             NokvError: the request has failed.
         """
         self._check_usable()
-        distinct, reads = list(dict.fromkeys(map(checked_key, keys))), self._read_set(isolation)
+        distinct = list(dict.fromkeys(map(checked_key, keys)))
+        reads = self._read_set(isolation)
         if for_update:
             await self.lock(*distinct)
         return (await self._lookup("get_many", Query(distinct), reads)).present(distinct)
@@ -243,7 +248,8 @@ class AsyncTxn(TxnContent):
             NokvError: the request has failed.
         """
         self._check_usable()
-        reads, wanted = self._read_set(isolation), query.range
+        reads = self._read_set(isolation)
+        wanted = query.range
         buffer = self._buffer if self._earlier is None else self._earlier
         if not query.limit or buffer.next_written(wanted, reverse=query.reverse) is None:
             return await self._lookup("lookup", query, reads)
@@ -304,7 +310,8 @@ class AsyncTxn(TxnContent):
         """
         self._check_usable()
         limits = self._session.limits
-        key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
+        key = checked_key(key, limits.key_bytes_max)
+        value = checked_value(value, limits)
         await self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.PUT, key, value, checked_ttl(ttl)), limits)
 
@@ -331,7 +338,8 @@ class AsyncTxn(TxnContent):
                 f"{text}; for the expire_ms 0 of a pair without expiry, use put", RuntimeWarning, stacklevel=2
             )
         limits = self._session.limits
-        key, value = checked_key(key, limits.key_bytes_max), checked_value(value, limits)
+        key = checked_key(key, limits.key_bytes_max)
+        value = checked_value(value, limits)
         checked_ttl(max(1, expire_ms - physical_ms(self._view.ts)) / 1000)
         early_ms = self._parts.commits.expected_delay_ms if kept and limits.data_format < EXPIRY_FORMAT else 0
         await self._prepare_writes((key,))
@@ -345,7 +353,8 @@ class AsyncTxn(TxnContent):
         Raises:
             LimitError, UsageError: as for `put`.
         """
-        for key, value in list(pairs.items()) if isinstance(pairs, Mapping) else pairs:
+        items = list(pairs.items()) if isinstance(pairs, Mapping) else pairs
+        for key, value in items:
             await self.put(key, value, ttl=ttl)
 
     async def delete(self, key: BytesLike) -> None:
@@ -442,7 +451,8 @@ class AsyncTxn(TxnContent):
         Raises:
             NokvError: a request has failed. After an error of a repair, the commit raises the same error.
         """
-        assumptions, values = self.assumptions, [pair for one in self.assumptions for pair in one.values.items()]
+        assumptions = self.assumptions
+        values = [pair for one in self.assumptions for pair in one.values.items()]
         if not any(key.startswith(prefix) for key, _ in values):
             return
         found = await self._view.read("lookup", Query(list(dict(values))), None)
@@ -528,10 +538,11 @@ class AsyncTxn(TxnContent):
         self._view.is_large |= self._buffer.size_bytes > LARGE_TXN_BYTES
         if not self._write_calls % BATCH_KEYS_MAX and len(self._buffer) > self._session.limits.txn_keys_max:
             await self._net.sleep(0)  # a long loop of writes must let other tasks run
-        for key in keys if self._buffer.has_updates else ():
-            own = self._buffer.written(key)
-            if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
-                await self._own_value(own, self._reads)
+        if self._buffer.has_updates:
+            for key in keys:
+                own = self._buffer.written(key)
+                if own is not None and own.op is MutationOp.UPDATE and any(map(has_bounds, decode_steps(own.value))):
+                    await self._own_value(own, self._reads)
 
     def _check_usable(self) -> None:
         """Raises an error unless the transaction is open, and no other task or thread is using it."""
@@ -583,7 +594,8 @@ class AsyncTxn(TxnContent):
 
     async def _complete(self) -> Write | None:
         """Do all that must precede the commit, and return what it sends. None: the transaction has written nothing."""
-        view, buffer = self._view, self._buffer
+        view = self._view
+        buffer = self._buffer
         while self._before_commit:
             await self._before_commit.pop(0)()
         if self._failure is not None:

@@ -93,7 +93,8 @@ def _arguments(call: Call, name: bytes, arguments: Sequence[bytes]) -> _Argument
         raise CommandError(f"ERR at least 1 input key is needed for '{name.decode().lower()}' command")
     if count >= len(arguments):
         raise CommandError(SYNTAX_ERROR)
-    parsed, words = _Arguments([]), map(bytes.upper, arguments[1 + count :])
+    parsed = _Arguments([])
+    words = map(bytes.upper, arguments[1 + count :])
     for key in arguments[1 : 1 + count]:
         parsed.inputs.append(_Input(call.store.find(key, Kind.SET if call.store.kind(key) is Kind.SET else Kind.ZSET)))
     for word in words:
@@ -116,7 +117,8 @@ def _arguments(call: Call, name: bytes, arguments: Sequence[bytes]) -> _Argument
 
 async def _union(call: Call, arguments: _Arguments) -> dict[bytes, float]:
     scores: dict[bytes, float] = {}
-    aggregate, time_slice = _AGGREGATES[arguments.aggregate], call.session.share.time_slice()
+    aggregate = _AGGREGATES[arguments.aggregate]
+    time_slice = call.session.share.time_slice()
     for source in arguments.inputs:
         async for page in source.pages(call):
             async for member, score in time_slice.paced(page.items()):
@@ -127,7 +129,8 @@ async def _union(call: Call, arguments: _Arguments) -> dict[bytes, float]:
 async def _filter_first(call: Call, arguments: _Arguments, *, subtracts: bool) -> dict[bytes, float]:
     """An intersection or a difference. Only the first input is scanned."""
     scores: dict[bytes, float] = {}
-    aggregate, time_slice = _AGGREGATES[arguments.aggregate], call.session.share.time_slice()
+    aggregate = _AGGREGATES[arguments.aggregate]
+    time_slice = call.session.share.time_slice()
     async for page in arguments.inputs[0].pages(call):
         kept = page
         async for source in time_slice.paced(arguments.inputs[1:]):

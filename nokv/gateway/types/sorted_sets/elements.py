@@ -44,14 +44,18 @@ async def zadd(call: Call, request: Request) -> Reply:
     options, words = _split_add(request)
     _check_add(options, words)
     if len(words) == 2 and not options:  # the usual request (ops/bench/compare_redis.py)
-        item, zset = Item(score_in(words[0]), words[1]), SortedSet(call.store.open(request[1], Kind.ZSET))
+        item = Item(score_in(words[0]), words[1])
+        zset = SortedSet(call.store.open(request[1], Kind.ZSET))
         [current] = await zset.scores(words[1:])
         if current != item.score:
             await zset.put(call, (item,), {item.member: current})
         return int(current is None)
-    scores, members = [score_in(word) async for chunk in chunks(call, words[::2]) for word in chunk], words[1::2]
+    scores = [score_in(word) async for chunk in chunks(call, words[::2]) for word in chunk]
+    members = words[1::2]
     zset = SortedSet(call.store.open(request[1], Kind.ZSET))
-    old, new, count = dict(zip(members, await zset.scores(members), strict=True)), dict[bytes, float](), 0
+    old = dict(zip(members, await zset.scores(members), strict=True))
+    new = dict[bytes, float]()
+    count = 0
     result = None
     async for indexes in chunks(call, range(len(members))):
         for at in indexes:
@@ -65,7 +69,8 @@ async def zadd(call: Call, request: Request) -> Reply:
 
 
 def _split_add(request: Request) -> tuple[set[bytes], Sequence[bytes]]:
-    options, at = {b"INCR"} if request[0].upper() == b"ZINCRBY" else set(), 2
+    options = {b"INCR"} if request[0].upper() == b"ZINCRBY" else set()
+    at = 2
     while at < len(request) and (word := request[at].upper()) in ADD_OPTIONS:
         options.add(word)
         at += 1
@@ -137,7 +142,9 @@ async def zpop(call: Call, request: Request) -> Reply:
 async def pop_first(call: Call, request: Request) -> Reply:
     """BZPOPMIN, BZPOPMAX, ZMPOP and BZMPOP, which pop from the first key that has a sorted set."""
     if is_single := (name := request[0].upper()).startswith(b"BZPOP"):
-        keys, end, count = request[1:-1], name.removeprefix(b"BZPOP"), 1
+        keys = request[1:-1]
+        end = name.removeprefix(b"BZPOP")
+        count = 1
     else:
         keys, end, count = multi_pop_arguments(request, (b"MIN", b"MAX"))
     timeout_s = None if name == b"ZMPOP" else timeout_in(request[-1 if is_single else 1])
@@ -170,7 +177,8 @@ async def zrandmember(call: Call, request: Request) -> Reply:
 async def zscan(call: Call, request: Request) -> Reply:
     """The next members in the order of their digests, which a change of a score does not affect."""
     cursors = 1 << 8 * CURSOR_BYTES
-    cursor, next_cursor = cursor_in(request[2]) % cursors, 0
+    cursor = cursor_in(request[2]) % cursors
+    next_cursor = 0
     if (zset := SortedSet.find(call, request[1])) is None:
         return [b"0", []]
     options = element_scan_options(request[3:])
@@ -181,7 +189,8 @@ async def zscan(call: Call, request: Request) -> Reply:
         pairs = await zset.collection.scan(start, SCORES, limit=options.count + 1)
         if len(pairs) > options.count:  # a cursor cannot point between members whose digests begin alike
             end = max(int.from_bytes(start) + 1, int.from_bytes(pairs[-1][0][: len(start)]))
-            pairs, next_cursor = await zset.collection.scan(start, end.to_bytes(len(start))), end % cursors
+            pairs = await zset.collection.scan(start, end.to_bytes(len(start)))
+            next_cursor = end % cursors
         items = await zset.items_at([position for _, position in pairs])
     pattern = pattern_of(options.pattern, max((len(item.member) for item in items), default=0))
     items = [item async for chunk in chunks(call, items) for item in chunk if pattern.fullmatch(item.member)]

@@ -103,7 +103,9 @@ class _Members(_Range):
         return self._start == b"" and self._end is None
 
     async def items(self, zset: SortedSet, limit: int, *, reverse: bool = False) -> list[Item]:
-        low, high, items = self._start, self._end, list[Item]()
+        low = self._start
+        high = self._end
+        items = list[Item]()
         if low is None:
             return []
         lowest, highest = zset.score_bounds()
@@ -127,7 +129,10 @@ async def zrange(call: Call, request: Request, *, by: _Parser | None = None, rev
     """ZRANGE and ZRANGESTORE, and the older commands, whose names fix `by` and `reverse`."""
     stores = request[0].upper() == b"ZRANGESTORE"
     key, low, high, *options = request[1 + stores :]
-    offset, count, with_scores, words = 0, -1, False, map(bytes.upper, options)
+    offset = 0
+    count = -1
+    with_scores = False
+    words = map(bytes.upper, options)
     for word in words:
         if word == b"WITHSCORES" and not stores:
             with_scores = True
@@ -144,7 +149,8 @@ async def zrange(call: Call, request: Request, *, by: _Parser | None = None, rev
     if by is not None and by is not _Ranks:
         part = by(high, low) if reverse else by(low, high)
     elif count == -1:
-        part, offset = _Ranks(low, high), 0
+        part = _Ranks(low, high)
+        offset = 0
     else:
         raise CommandError(f"{SYNTAX_ERROR}, LIMIT is only supported in combination with either BYSCORE or BYLEX")
     items: list[Item] = []

@@ -102,11 +102,16 @@ class RankIndex:
             return self._collection.length
         if position <= self._bounds.low:
             return 0
-        number, low, below, size = self._tree.root, b"", 0, self._collection.length
+        number = self._tree.root
+        low = b""
+        below = 0
+        size = self._collection.length
         for height in range(self._tree.height, 0, -1):
             node = await self._node(number, height)
             at = bisect_right(node.separators, position) - 1
-            number, low, size = node.children[at], node.separators[at] or low, node.counts[at]
+            number = node.children[at]
+            low = node.separators[at] or low
+            size = node.counts[at]
             below += sum(node.counts[:at])
             if not size:
                 return below
@@ -114,12 +119,16 @@ class RankIndex:
 
     async def bucket_at(self, rank: int) -> Bucket:
         """The bucket that has an existing rank."""
-        number, low, high, ranks = self._tree.root, b"", END, range(self._collection.length)
+        number = self._tree.root
+        low = b""
+        high = END
+        ranks = range(self._collection.length)
         for height in range(self._tree.height, 0, -1):
             node = await self._node(number, height)
             starts = list(accumulate(node.counts, initial=ranks.start))
             at = bisect_right(starts, rank) - 1
-            number, ranks = node.children[at], range(starts[at], starts[at + 1])
+            number = node.children[at]
+            ranks = range(starts[at], starts[at + 1])
             low, high = node.range_of(at, low, high)
         return Bucket(low, high, ranks)
 
@@ -149,7 +158,8 @@ class RankIndex:
 
     async def update(self, changes: Sequence[Change]) -> None:
         """Count changes. REQUIRES: the elements, the length and the bounds already include them."""
-        tree, length = self._tree, self._collection.length
+        tree = self._tree
+        length = self._collection.length
         if not tree.height:
             siblings = await self._split_bucket(b"", END, length) if length > BUCKET_POSITIONS_MAX else []
         elif length <= BUCKET_POSITIONS_MAX // 2:
@@ -161,10 +171,12 @@ class RankIndex:
             siblings = await self._update_node(root, b"", END, changes)
             if tree.height > 1 and length in root.counts:  # one child has all positions
                 self._delete_node(tree.root)
-                tree.root, tree.height = root.children[root.counts.index(length)], tree.height - 1
+                tree.root = root.children[root.counts.index(length)]
+                tree.height = tree.height - 1
         while siblings:
             first = _Entry(b"", tree.root, length - sum(sibling.size for sibling in siblings))
-            tree.root, tree.height = self._new_number(), tree.height + 1
+            tree.root = self._new_number()
+            tree.height = tree.height + 1
             siblings = self._write_nodes(tree.root, tree.height, [first, *siblings])
 
     async def _update_node(self, node: _Node, low: bytes, high: bytes, changes: Sequence[Change]) -> list[_Entry]:
@@ -177,7 +189,8 @@ class RankIndex:
         added: list[_Entry] = []
         is_changed = False
         for at, own in groups.items():
-            size, siblings = node.counts[at] + sum([step for _, step in own]), None
+            size = node.counts[at] + sum([step for _, step in own])
+            siblings = None
             if node.height > 1:
                 if not node.counts[at]:
                     empty = _Entry(b"", self._new_number() if node.height > 2 else 0, 0)
@@ -202,17 +215,20 @@ class RankIndex:
 
     async def _split_bucket(self, low: bytes, high: bytes, size: int) -> list[_Entry]:
         """Returns the parts of the bucket after the first."""
-        parts, entries = _even_parts(size, BUCKET_POSITIONS_MAX), []
+        parts = _even_parts(size, BUCKET_POSITIONS_MAX)
+        entries = []
         pairs = await self._bounds.scan(self._collection, low, high, parts[-1][0] + 1)
         for start, stop in parts[1:]:
-            before, first = pairs[start - 1][0], pairs[start][0]
+            before = pairs[start - 1][0]
+            first = pairs[start][0]
             prefixes = (first[:length] for length in range(1, len(first) + 1))
             entries.append(_Entry(next(prefix for prefix in prefixes if prefix > before), 0, stop - start))
         return entries
 
     def _write_nodes(self, number: int, height: int, entries: Sequence[_Entry]) -> list[_Entry]:
         """Store entries in the node `number`, and in new nodes if they are too many. Returns the new nodes."""
-        nodes, written = self._nodes, []
+        nodes = self._nodes
+        written = []
         for start, stop in _even_parts(len(entries), NODE_CHILDREN_MAX):
             number = self._new_number() if start else number
             separators, children, counts = zip(*entries[start:stop], strict=True)

@@ -86,7 +86,8 @@ class SortedSet:
     def position(self, item: Item) -> bytes:
         """The subkey of an item in the index by score."""
         start = SCORES + encode_score(item.score) + item.member[:HEAD_BYTES]
-        rest, reference = item.member[HEAD_BYTES:], self._state.reference
+        rest = item.member[HEAD_BYTES:]
+        reference = self._state.reference
         if not rest:
             return start
         size = min(len(rest), len(reference))
@@ -180,7 +181,9 @@ class SortedSet:
 
     async def put(self, call: Call, items: Iterable[Item], old: Mapping[bytes, float | None]) -> None:
         """Add or move distinct members. `old` has the scores of those that exist."""
-        collection, moved, changes = self.collection, list[bytes](), list[Change]()
+        collection = self.collection
+        moved = list[bytes]()
+        changes = list[Change]()
         async for item in call.session.share.time_slice().paced(items):
             rest = item.member[HEAD_BYTES:]
             self._state.reference = self._state.reference or rest[:REFERENCE_BYTES_MAX]
@@ -218,7 +221,9 @@ class SortedSet:
         # may take half of a commit.
         deleted_max = min(self.length - 1, call.store.limits.commit_keys_max // 4) if call.store.lacks_space else 0
         if len(items) > max(PAGE_PAIRS_MAX, self.length // 2, deleted_max):
-            removed, name, expire_ms = set(items), self.collection.name, self.collection.expire_ms
+            removed = set(items)
+            name = self.collection.name
+            expire_ms = self.collection.expire_ms
             if await store(call, name, [item async for page in self.pages() for item in page if item not in removed]):
                 call.store.open(name, Kind.ZSET).expire_ms = expire_ms
             return False

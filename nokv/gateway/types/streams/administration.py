@@ -43,7 +43,9 @@ async def xgroup(call: Call, request: Request) -> Reply:
     """Create, change or remove a group or a consumer."""
     if (name := request[1].upper().decode()) == "HELP":
         return _help("XGROUP")
-    creates, read, words = False, UNKNOWN, iter(request[5:])
+    creates = False
+    read = UNKNOWN
+    words = iter(request[5:])
     for word in words:
         if name == "CREATE" and word.upper() == b"MKSTREAM":
             creates = True
@@ -79,13 +81,15 @@ async def _create(stream: Stream, request: Request, read: int) -> Reply:
 
 
 async def _change(call: Call, group: Group, request: Request, read: int) -> Reply:
-    name, argument = request[1].upper(), request[4]
+    name = request[1].upper()
+    argument = request[4]
     reply: Reply
     if len(request) > 7:
         raise subcommand_syntax_error(request)
     if name == b"SETID":
         group.state.last = group.stream.state.last if argument == b"$" else position_in(argument)
-        group.state.read, reply = read, OK
+        group.state.read = read
+        reply = OK
     elif name == b"CREATECONSUMER" and await group.consumer(argument) is None:
         await group.touch(argument, call.now_ms)
         reply = 1
@@ -118,7 +122,8 @@ async def xinfo(call: Call, request: Request) -> Reply:
 
 
 async def _describe_stream(call: Call, stream: Stream, request: Request) -> Reply:
-    state, blocks = stream.state, -(-stream.length // BLOCK_ENTRIES)
+    state = stream.state
+    blocks = -(-stream.length // BLOCK_ENTRIES)
     reply: dict[bytes, Reply] = {
         b"length": stream.length,
         b"radix-tree-keys": blocks,

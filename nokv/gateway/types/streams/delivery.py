@@ -39,9 +39,12 @@ class _Read:
 
 
 def _read_in(request: Request) -> _Read:
-    read, at, has_group = _Read(), 1, request[0].upper() == b"XREADGROUP"
+    read = _Read()
+    at = 1
+    has_group = request[0].upper() == b"XREADGROUP"
     while at < len(request) and not read.keys:
-        word, left = request[at].upper(), len(request) - at - 1
+        word = request[at].upper()
+        left = len(request) - at - 1
         if word == b"BLOCK" and left:
             read.timeout_ms = _integer_in(request[at + 1], "timeout is not an integer or out of range")
             if read.timeout_ms < 0:
@@ -73,7 +76,8 @@ def _read_in(request: Request) -> _Read:
 
 async def xread(call: Call, request: Request) -> Reply:
     """The entries of streams after the given ids."""
-    read, positions = _read_in(request), list[tuple[Stream | None, int]]()
+    read = _read_in(request)
+    positions = list[tuple[Stream | None, int]]()
     for key, word in zip(read.keys, request[-len(read.keys) :], strict=True):
         is_gone = isinstance(request, Resumed) and call.store.kind(key) is not Kind.STREAM
         stream = None if is_gone else Stream.find(call, key)
@@ -91,7 +95,9 @@ async def xread(call: Call, request: Request) -> Reply:
 
 async def xreadgroup(call: Call, request: Request) -> Reply:
     """Deliver new entries to a consumer, or its pending entries again."""
-    read, groups, positions = _read_in(request), dict[bytes, Group](), list[int | None]()
+    read = _read_in(request)
+    groups = dict[bytes, Group]()
+    positions = list[int | None]()
     assert read.group is not None
     for key, word in zip(read.keys, request[-len(read.keys) :], strict=True):
         if isinstance(request, Resumed):
@@ -191,11 +197,15 @@ async def xpending(call: Call, request: Request) -> Reply:
         raise CommandError(SYNTAX_ERROR)
     idle_ms = 0
     if words[0].upper() == b"IDLE":
-        idle_ms, words = number_in(words[1]), words[2:]
+        idle_ms = number_in(words[1])
+        words = words[2:]
         if len(words) < 3:
             raise CommandError(SYNTAX_ERROR)
-    count, first, last = number_in(words[2]), first_in(words[0]), last_in(words[1])
-    consumer, until_ms = words[3] if len(words) > 3 else None, call.now_ms - idle_ms if idle_ms > 0 else None
+    count = number_in(words[2])
+    first = first_in(words[0])
+    last = last_in(words[1])
+    consumer = words[3] if len(words) > 3 else None
+    until_ms = call.now_ms - idle_ms if idle_ms > 0 else None
     group = await _group(call, request[1], request[2])
     pending = await group.pending(count, first, last, consumer=consumer, until_ms=until_ms)
     return [[text_of(entry_id), one.consumer, one.idle_ms(call.now_ms), one.count] for entry_id, one in pending.items()]
@@ -204,21 +214,26 @@ async def xpending(call: Call, request: Request) -> Reply:
 async def _summary(group: Group) -> Reply:
     if not group.state.pending:
         return [0, None, None, NO_LIST]
-    first, last = await group.outermost_pending(reverse=False), await group.outermost_pending(reverse=True)
+    first = await group.outermost_pending(reverse=False)
+    last = await group.outermost_pending(reverse=True)
     consumers = [[one.name, b"%d" % one.pending] for one in await group.consumers() if one.pending]
     return [group.state.pending, text_of(first), text_of(last), consumers]
 
 
 async def xclaim(call: Call, request: Request) -> Reply:
     """Give pending entries to another consumer."""
-    group, consumer = await _group(call, request[1], request[2]), request[3]
-    idle_ms, ids = _integer_in(request[4], "Invalid min-idle-time argument for XCLAIM"), _leading_ids(request[5:])
+    group = await _group(call, request[1], request[2])
+    consumer = request[3]
+    idle_ms = _integer_in(request[4], "Invalid min-idle-time argument for XCLAIM")
+    ids = _leading_ids(request[5:])
     options = _claim_options(request[5 + len(ids) :], call.now_ms)
     time_ms = options[b"TIME"] if 0 <= options[b"TIME"] <= call.now_ms else call.now_ms
     if options[b"LASTID"] > group.state.last:
         group.state.last = options[b"LASTID"]
         group.save()
-    entries, pending, claimed = await group.stream.get_many(ids), await group.deliveries(ids), list[int]()
+    entries = await group.stream.get_many(ids)
+    pending = await group.deliveries(ids)
+    claimed = list[int]()
     for entry_id in ids:
         old = pending.get(entry_id)
         if entry_id in entries and (old.idle_ms(call.now_ms) >= idle_ms if old else b"FORCE" in options):
@@ -232,7 +247,8 @@ async def xclaim(call: Call, request: Request) -> Reply:
 
 
 def _claim_options(arguments: Sequence[bytes], now_ms: int) -> dict[bytes, int]:
-    options, words = {b"TIME": now_ms, b"RETRYCOUNT": -1, b"LASTID": 0}, iter(arguments)
+    options = {b"TIME": now_ms, b"RETRYCOUNT": -1, b"LASTID": 0}
+    words = iter(arguments)
     for word in words:
         if (option := word.upper()) in (b"FORCE", b"JUSTID"):
             options[option] = True
@@ -248,8 +264,12 @@ def _claim_options(arguments: Sequence[bytes], now_ms: int) -> dict[bytes, int]:
 
 async def xautoclaim(call: Call, request: Request) -> Reply:
     """Give the next idle entries to another consumer."""
-    idle_ms, first = _integer_in(request[4], "Invalid min-idle-time argument for XAUTOCLAIM"), first_in(request[5])
-    consumer, count, only_ids, words = request[3], 100, False, iter(request[6:])
+    idle_ms = _integer_in(request[4], "Invalid min-idle-time argument for XAUTOCLAIM")
+    first = first_in(request[5])
+    consumer = request[3]
+    count = 100
+    only_ids = False
+    words = iter(request[6:])
     for word in words:
         if word.upper() == b"JUSTID":
             only_ids = True
@@ -260,7 +280,10 @@ async def xautoclaim(call: Call, request: Request) -> Reply:
     group = await _group(call, request[1], request[2])
     count = min(count, _keys_max(call) // 2)
     pending = await group.pending(ATTEMPTS_FACTOR * count + 1, first)
-    ids, entries, claimed, deleted = list(pending), dict[int, Entry](), dict[int, Delivery](), list[int]()
+    ids = list(pending)
+    entries = dict[int, Entry]()
+    claimed = dict[int, Delivery]()
+    deleted = list[int]()
     cursor = 0
     for at, (entry_id, old) in enumerate(pending.items()):
         if at == ATTEMPTS_FACTOR * count or len(claimed) + len(deleted) == count:
@@ -316,7 +339,8 @@ def _named_records(collection: Collection, requests: Sequence[Request]) -> Itera
         return
     stream = Stream(collection)
     for request in requests:
-        name, group = request[0].upper(), Group.new(stream, request[2])
+        name = request[0].upper()
+        group = Group.new(stream, request[2])
         yield group.subkey
         if name == b"XACK":
             yield from map(group.delivery_subkey, _leading_ids(request[3:]))

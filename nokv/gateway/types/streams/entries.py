@@ -39,7 +39,8 @@ async def xadd(call: Call, request: Request) -> Reply:
     if not options.creates and call.store.find(request[1], Kind.STREAM) is None:
         return None
     stream = Stream(call.store.open(request[1], Kind.STREAM))
-    entry_id, lowest = options.id, stream.state.last + 1
+    entry_id = options.id
+    lowest = stream.state.last + 1
     if lowest > ID_MAX:
         raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
     if entry_id is None:
@@ -82,24 +83,30 @@ async def _trim(stream: Stream, options: _Options) -> int:
 
 
 def _options(request: Request, *, is_add: bool) -> _Options:
-    options, at = _Options(), 2
+    options = _Options()
+    at = 2
     while at < len(request):
-        word, at = request[at].upper(), at + 1
+        word = request[at].upper()
+        at = at + 1
         if word in (b"MAXLEN", b"MINID") and at < len(request):
             if options.strategy:
                 raise CommandError(f"{SYNTAX_ERROR}, MAXLEN and MINID options at the same time are not compatible")
             if request[at] in (b"~", b"=") and at + 1 < len(request):
-                options.is_approximate, at = request[at] == b"~", at + 1
+                options.is_approximate = request[at] == b"~"
+                at = at + 1
             options.threshold = id_in(request[at]) if word == b"MINID" else _count_in(request[at], "MAXLEN")
-            options.strategy, at = word, at + 1
+            options.strategy = word
+            at = at + 1
         elif word == b"LIMIT" and at < len(request):
-            options.limit, at = _count_in(request[at], "LIMIT"), at + 1
+            options.limit = _count_in(request[at], "LIMIT")
+            at = at + 1
         elif not is_add:
             raise CommandError(SYNTAX_ERROR)
         elif word == b"NOMKSTREAM":
             options.creates = False
         else:
-            options.has_sequence, options.fields = not word.endswith(b"-*"), request[at:]
+            options.has_sequence = not word.endswith(b"-*")
+            options.fields = request[at:]
             options.id = None if word == b"*" else id_in(word if options.has_sequence else word[:-1] + b"0")
             break
     if options.limit and not options.strategy:
@@ -120,7 +127,9 @@ def _count_in(text: bytes, option: str) -> int:
 async def xrange(call: Call, request: Request) -> Reply:
     """XRANGE and XREVRANGE."""
     reverse = request[0].upper() == b"XREVRANGE"
-    first, last, count = first_in(request[3 if reverse else 2]), last_in(request[2 if reverse else 3]), ID_MAX
+    first = first_in(request[3 if reverse else 2])
+    last = last_in(request[2 if reverse else 3])
+    count = ID_MAX
     for at in range(4, len(request), 2):
         if request[at].upper() != b"COUNT" or at + 1 == len(request):
             raise CommandError(SYNTAX_ERROR)
@@ -147,7 +156,9 @@ def _deleted(collection: Collection, requests: Sequence[Request]) -> Iterable[by
 
 async def xsetid(call: Call, request: Request) -> Reply:
     """Set the last id and the counters of a stream."""
-    last, added, deleted_max = id_in(request[2]), None, 0
+    last = id_in(request[2])
+    added = None
+    deleted_max = 0
     too_small = "ERR The ID specified in XSETID is smaller than"
     for at in range(3, len(request), 2):
         if (word := request[at].upper()) not in (b"ENTRIESADDED", b"MAXDELETEDID") or at + 1 == len(request):
@@ -165,7 +176,9 @@ async def xsetid(call: Call, request: Request) -> Reply:
         raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     if not stream.length and last < state.last:
         state.epoch += 1
-    state.last, state.block_last, state.deleted_max = last, 0, deleted_max or state.deleted_max
+    state.last = last
+    state.block_last = 0
+    state.deleted_max = deleted_max or state.deleted_max
     state.added = state.added if added is None else added
     stream.save()
     return OK

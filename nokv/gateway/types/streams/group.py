@@ -96,7 +96,8 @@ class Group:
     async def used_ranges(cls, stream: Stream) -> list[tuple[bytes, bytes]]:
         """The ranges of subkeys that have the entries and groups of a stream. Trimmed entries and destroyed groups that
         wait for a sweep lie outside them."""
-        state, groups = stream.state, await cls.all_of(stream)
+        state = stream.state
+        groups = await cls.all_of(stream)
         ranges = [(stream.subkey(state.first), stream.subkey(state.last) + b"\0")] if stream.length else []
         ranges += [(one.subkey, one.subkey + b"\0") for one in groups]
         return ranges + [(one._prefix, one._prefix + END) for one in groups if one.state.consumers]
@@ -122,7 +123,8 @@ class Group:
 
     def lag(self) -> int | None:
         """The number of entries that the group has not read. None: deletions make it unknown."""
-        read, added = self.state.read, self.stream.state.added
+        read = self.state.read
+        added = self.stream.state.added
         if not added or read == UNKNOWN or self.stream.has_deletions_from(self.state.last):
             read = self.stream.added_until(self.state.last)
         return None if read == UNKNOWN else added - read
@@ -190,7 +192,8 @@ class Group:
                 is_idle = until_ms is None or delivery.time_ms <= until_ms
                 if len(found) < limit and is_idle and consumer in (None, delivery.consumer):
                     found[id_at(subkey)] = delivery
-            first, size = id_at(page[-1][0]) + 1, READ_AHEAD_FACTOR * len(page)
+            first = id_at(page[-1][0]) + 1
+            size = READ_AHEAD_FACTOR * len(page)
         return found
 
     async def outermost_pending(self, *, reverse: bool) -> int:

@@ -17,7 +17,8 @@ def id_of(text: bytes, default_sequence: int = 0) -> int | None:
     """Parse an id. None: the text is invalid."""
     if len(text) > TEXT_BYTES_MAX or (match := _ID.fullmatch(text)) is None:
         return None
-    time_ms, sequence = int(match[1]), int(match[2] or default_sequence)
+    time_ms = int(match[1])
+    sequence = int(match[2] or default_sequence)
     return time_ms << SEQUENCE_BITS | sequence if max(time_ms, sequence) <= SEQUENCE_MAX else None
 
 

@@ -91,7 +91,8 @@ class Stream:
 
     async def scan(self, limit: int, first: int = 0, last: int = ID_MAX, *, reverse: bool = False) -> list[Entry]:
         """The first entries with `first <= id <= last`."""
-        first, last = max(first, self.state.first), min(last, self.state.last)
+        first = max(first, self.state.first)
+        last = min(last, self.state.last)
         if first > last:
             return []
         start, end = self.subkey(first), self.subkey(last) + b"\0"
@@ -102,7 +103,8 @@ class Stream:
         """Add an entry whose id is above `State.last`."""
         self.collection.put(self.subkey(entry_id), encode(fields), is_new=True)
         self.collection.length += 1
-        self.state.first, self.state.last = self.state.first or entry_id, entry_id
+        self.state.first = self.state.first or entry_id
+        self.state.last = entry_id
         self.state.added += 1
 
     async def delete(self, ids: Sequence[int]) -> int:
@@ -120,9 +122,11 @@ class Stream:
         """The number of entries with lower ids. The count may stop when it exceeds `limit`."""
         if entry_id > self.state.last:
             return self.length
-        count, first = 0, 0
+        count = 0
+        first = 0
         while count <= limit and (page := await self.scan(PAGE_PAIRS_MAX, first, entry_id - 1)):
-            count, first = count + len(page), page[-1].id + 1
+            count = count + len(page)
+            first = page[-1].id + 1
         return count
 
     async def has_block_below(self, entry_id: int) -> bool:
@@ -148,7 +152,8 @@ class Stream:
         else:
             last = first - 1 if kept else self.state.last
             self.collection.discard(self.subkey(self.state.first), self.subkey(last) + b"\0")
-        self.collection.length, self.state.first = kept, first
+        self.collection.length = kept
+        self.state.first = first
 
     def has_deletions_from(self, entry_id: int) -> bool:
         """Whether XDEL may have left a gap at or after an id."""

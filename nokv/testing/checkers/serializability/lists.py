@@ -54,7 +54,8 @@ def _stale_gets(log: ListLog) -> Iterator[Anomaly]:
     for get in log.reads:
         if not _is_get(call := log.transactions[get.reader].call):
             continue
-        key, length = get.key, len(get.elements)
+        key = get.key
+        length = len(get.elements)
         writers = [log.writers[key, element] for element in log.versions.get(key, ())[length:]]
         readers = [read.reader for read in log.reads if read.key == key and len(read.elements) > length]
         for newer in (*writers, *log.unseen_writers(key), *readers):

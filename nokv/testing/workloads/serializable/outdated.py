@@ -48,7 +48,8 @@ async def pad_perhaps(site: Site, tx: "nokv.AsyncTxn", near: bytes, probability:
 
 async def outdate(site: Site, actor: Actor, near: bytes) -> None:
     """Run a transaction with an outdated read on new keys, in one region or in two."""
-    random, number = site.random, actor.new_value()
+    random = site.random
+    number = actor.new_value()
     read_key = near + b"read/%d" % number
     counter = near + b"counter/%d" % number if random.random() < 0.7 else key_of(f"counter{number}")
     planned = OutdatedRead(random.choice(get_args(ReadCall)), expires=random.random() < 0.5)
@@ -57,7 +58,8 @@ async def outdate(site: Site, actor: Actor, near: bytes) -> None:
 
 async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned: OutdatedRead) -> OutdatedRead:
     """Both keys are equal in every snapshot. So the bounds can only fail because the read is outdated."""
-    db, random = site.db, site.random
+    db = site.db
+    random = site.random
     await db.put_many({read_key: b"1", counter: b"1"}, ttl=TTL_S if planned.expires else None)
     if planned.expires:
         await _approach_expiry(db, read_key)

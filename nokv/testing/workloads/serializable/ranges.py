@@ -100,7 +100,8 @@ class SerialRanges:
         return slots[first : first + SLOTS_PER_REGION]
 
     def _plan(self, site: Site, actor: Actor) -> RangeTransaction:
-        random, slots = site.random, self._choose_slots(site)
+        random = site.random
+        slots = self._choose_slots(site)
         reading = random.choice(running.READ_SHARES)
         count = random.randint(2, STEPS_MAX) if reading == 0.5 else random.randint(1, 2)
         steps = [
@@ -247,7 +248,8 @@ async def _step(site: Site, target: "nokv.AsyncClient | nokv.AsyncTxn", step: Ra
 
 async def _scan(site: Site, source: running.Source, asked: ScanKeys) -> ScanKeys:
     """Read the range. A scan stops at its limit, or is left early. A single key is read without a scan."""
-    random, first = site.random, _key(asked.first)
+    random = site.random
+    first = _key(asked.first)
     if asked.end == asked.first + "\0":
         # A client's `get` is not part of the order of transactions.
         if isinstance(source, nokv.AsyncClient) or random.random() < 0.5:
@@ -256,7 +258,8 @@ async def _scan(site: Site, source: running.Source, asked: ScanKeys) -> ScanKeys
             is_present = await source.get(first) is not None
         return replace(asked, keys=(asked.first,) if is_present else ())
     limit = asked.limit if asked.limit and random.random() < 0.5 else None
-    page, keys_only = random.choice(PAGES), random.random() < 0.5
+    page = random.choice(PAGES)
+    keys_only = random.random() < 0.5
     pairs = source.scan(first, _key(asked.end), limit=limit, reverse=asked.reverse, keys_only=keys_only, page=page)
     return replace(asked, keys=await _names(pairs, 0 if limit else asked.limit))
 

@@ -75,7 +75,8 @@ async def run_client(site: Site, operations: int, operate: Operate) -> None:
 async def _run_lane(site: Site, operations: int, operate: Operate, beat_s: float) -> None:
     """Begin each operation shortly after a multiple of `beat_s`. The delay is at most the duration of a typical
     operation, so the operations of all clients overlap, however fast the cluster is."""
-    actor, now = Actor(site), asyncio.get_running_loop().time
+    actor = Actor(site)
+    now = asyncio.get_running_loop().time
     durations_s = deque([0.0], maxlen=9)
     for _ in range(operations):
         if beat_s:

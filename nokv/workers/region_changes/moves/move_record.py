@@ -117,7 +117,8 @@ def begin_log_at(log: RaftLog, base: SnapshotMetadata) -> None:
 def copy_log(source: RaftLog, target: RaftLog) -> None:
     """Copy a whole log into the buffer of an empty log."""
     begin_log_at(target, log_base(source))
-    index, end = source.first_index(), LogIndex(source.last_index() + 1)
+    index = source.first_index()
+    end = LogIndex(source.last_index() + 1)
     while index < end:
         entries = source.entries(index, end, LOG_BYTES)
         target.append(entries)
@@ -222,7 +223,8 @@ def recover_moves(
     Raises:
         StorageError: the disk failed.
     """
-    records, stored = read_move_records(engine), stored_regions(engine)
+    records = read_move_records(engine)
+    stored = stored_regions(engine)
     moved = [region for region in stored if region.id in elsewhere and region.state.is_here]  # tombstones have no data
     known = {*records, *(region.id for region in stored)}
     orphans = [id for id in sorted(wal.groups) if id in elsewhere and id not in known and not is_log_empty(wal, id)]
@@ -253,7 +255,8 @@ def recover_moves(
 def delete_range(engine: Engine, region_id: RegionId, record: MoveRecord, checkpoint_bytes: int) -> None:
     """Delete everything that belongs to a move record, in small transactions. REQUIRES: the log of its region is
     durably deleted."""
-    deletion, done = RangeDeletion(engine, region_id, record), False
+    deletion = RangeDeletion(engine, region_id, record)
+    done = False
     while not done:
         done = deletion.step(START_RECORDS, log_deleted=True)
         checkpoint_if_large(engine, checkpoint_bytes)

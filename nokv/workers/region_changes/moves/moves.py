@@ -203,7 +203,8 @@ class WorkerMoves(Job):
     @property
     def wants_checkpoint(self) -> bool:
         """Whether a move waits for a checkpoint."""
-        outgoing, incoming = self._outgoing, self._incoming
+        outgoing = self._outgoing
+        incoming = self._incoming
         if self._awaits_new_replica or (outgoing is not None and outgoing.wants_checkpoint):
             return True
         return any(copy.wants_checkpoint for copy in incoming.values())
@@ -327,7 +328,8 @@ class WorkerMoves(Job):
 
     def _end_outgoing(self, outgoing: OutgoingCopy) -> None:
         outgoing.end()
-        self._outgoing, self._refusal = None, None
+        self._outgoing = None
+        self._refusal = None
         self._reported.pop(outgoing.region_id, None)
 
     # ---- second half of a pass: changes of engine and log ----------------------------------------------------------
@@ -337,7 +339,8 @@ class WorkerMoves(Job):
         not blocked."""
         logged = self._follow_decisions(effects, now_ms)
         if self._start_move is not None:
-            message, self._start_move = self._start_move, None
+            message = self._start_move
+            self._start_move = None
             self._begin(message, effects, now_ms)
         outgoing = self._outgoing
         if outgoing is not None and not outgoing.stopped:
@@ -414,7 +417,9 @@ class WorkerMoves(Job):
 
     def _write_chunks(self, effects: Effects, now_ms: int) -> bool:
         """Write the next chunk, and acknowledge it. Returns whether the log has new records."""
-        logged, written, acknowledged = False, False, {}
+        logged = False
+        written = False
+        acknowledged = {}
         while self._chunks and not written and now_ms >= self._chunk_due_ms:
             address, chunk = self._chunks.popleft()
             copy = self._incoming.get(chunk.region_id)
@@ -462,10 +467,12 @@ class WorkerMoves(Job):
 
     def _follow_decisions(self, effects: Effects, now_ms: int) -> bool:
         """Carry out the decisions of the manifest. Returns whether the log has new records."""
-        decisions, self._decisions = self._decisions, []
+        decisions = self._decisions
+        self._decisions = []
         logged = False
         for decision in decisions:
-            outgoing, copy = self._outgoing, self._incoming.get(decision.region_id)
+            outgoing = self._outgoing
+            copy = self._incoming.get(decision.region_id)
             if outgoing is not None and outgoing.id == decision.id:
                 logged |= self._decided_as_source(outgoing, decision, effects, now_ms)
             elif copy is not None and copy.id == decision.id:
@@ -524,7 +531,8 @@ class WorkerMoves(Job):
         self._host.jobs.add(self)
 
     def _deletion_share(self) -> float:
-        pacer, awaited = self._host.pacer, any(deletion.awaited for deletion in self._deletions.values())
+        pacer = self._host.pacer
+        awaited = any(deletion.awaited for deletion in self._deletions.values())
         return pacer.move_target_share() if awaited else pacer.copy_share()
 
     def _delete_data(self) -> None:

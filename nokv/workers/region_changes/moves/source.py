@@ -211,7 +211,8 @@ class OutgoingCopy:
         Raises:
             MoveFailed: the replica has changed so that the copy is useless.
         """
-        replica, raft = self.replica, self._config.raft
+        replica = self.replica
+        raft = self._config.raft
         if not self.stopped and self._host.replicas.get(self.region_id) is not replica:
             raise MoveFailed("this worker no longer has the replica", temporary=True)
         if replica.region != self.region or replica.state is State.RESTORING:
@@ -223,12 +224,14 @@ class OutgoingCopy:
             raise MoveFailed("clients write to the region faster than the replica is copied")
 
     def _make_chunk(self) -> CopyChunk:
-        number, self._next_number = self._next_number, self._next_number + 1
+        number = self._next_number
+        self._next_number = self._next_number + 1
         if not number:
             return self._header_chunk()
         if self._position != END:
             return self._records_chunk(number)
-        log, end = self.replica.log, LogIndex(self._last_sendable + 1)
+        log = self.replica.log
+        end = LogIndex(self._last_sendable + 1)
         entries = self._entries_below(end) if self._next_entry < end else []
         self._next_entry = LogIndex(self._next_entry + len(entries))
         tail = None
@@ -246,7 +249,8 @@ class OutgoingCopy:
 
     def _entries_below(self, end: LogIndex) -> list[Entry]:
         """The entries of the next chunk: as many as the target can write and apply in one pass."""
-        first, size_bytes = self._next_entry, self._chunk_bytes
+        first = self._next_entry
+        size_bytes = self._chunk_bytes
         if first <= self._copied_index:
             limit = min(first + OLD_ENTRIES_MAX, self._copied_index + 1, end)
             return self.replica.log.entries(first, LogIndex(limit), size_bytes)
@@ -267,7 +271,8 @@ class OutgoingCopy:
             head = CopyHeader(self.region, applied, term, base, records_to_copy(self._view, self.region_id))
         except SnapshotExpiredError:
             raise MoveFailed(GREW, temporary=True) from None
-        self._next_entry, self._copied_index = LogIndex(base.index + 1), applied
+        self._next_entry = LogIndex(base.index + 1)
+        self._copied_index = applied
         return CopyChunk(self.id, self.region_id, 0, head)
 
     def _records_chunk(self, number: int) -> CopyChunk:

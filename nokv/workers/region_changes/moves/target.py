@@ -117,7 +117,8 @@ class IncomingCopy:
                 if origin.marker != COMPACT:
                     self._machine.apply(origin, entry.data, answer=False)
         assert self._machine.region == self.region, "the source has sent an entry that changes the region"
-        self._applied, self._term = LogIndex(entry.index), entry.term
+        self._applied = LogIndex(entry.index)
+        self._term = entry.term
 
     def checkpointed(self) -> None:
         """Handle a durable checkpoint, which contains everything that was written before the checkpoint began."""

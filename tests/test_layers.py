@@ -141,6 +141,20 @@ EXCEPTIONS: dict[str, frozenset[str]] = {
 node, and a backup can read its data. The store in memory uses the rules of real nodes, so that tests with it mean
 something."""
 
+ORDER: dict[str, str] = {
+    "workers": """
+        base environment process_setup transport fairness damage state replica waiting timestamps snapshots hibernation
+        leader_eviction replica_host metrics compaction region_changes region_host gc scrub transactions admission
+        status_report worker compactor loop __main__
+    """,
+    "gateway": """
+        resp arguments command_info metrics progress outcomes notes databases fairness clients request_timer security
+        lua data patterns waiting call requests types sweeping commands batching execution blocking session peers
+        listener server
+    """,
+}
+"""The folders and modules of a package, from the lowest layer to the highest. The package's docstring explains them."""
+
 WORLD = frozenset(
     {
         "asyncio",
@@ -183,46 +197,46 @@ PURE = [
     "runtime.fault_sites",
     "runtime.io_threads",
     "workers.admission",
-    "workers.change_tracker",
-    "workers.checkpoint",
+    "workers.base.change_tracker",
+    "workers.base.checkpoint",
     "workers.compaction.commands",
     "workers.compaction.idle_logs",
     "workers.compaction.policy",
-    "workers.disk_reserve",
-    "workers.effects",
+    "workers.base.disk_reserve",
+    "workers.base.effects",
     "workers.fairness",
     "workers.gc.collector",
-    "workers.gc.garbage_map",
+    "workers.state.garbage_map",
     "workers.gc.steps",
     "workers.gc.lock_age",
     "workers.hibernation.hibernation",
     "workers.hibernation.store_heartbeats",
     "workers.metrics.key_samples",
     "workers.metrics.load_watch",
-    "workers.metrics.meter",
+    "workers.base.meter",
     "workers.metrics.region_reports",
     "workers.metrics.size_watch",
-    "workers.metrics.status_report",
-    "workers.oracle_clock",
-    "workers.issued_timestamps",
-    "workers.jobs",
-    "workers.user_locks",
-    "workers.pacing",
-    "workers.region_changes.moves.move_record",
+    "workers.status_report",
+    "workers.timestamps.oracle_clock",
+    "workers.timestamps.issued_timestamps",
+    "workers.base.jobs",
+    "workers.transactions.user_locks",
+    "workers.base.pacing",
+    "workers.state.move_record",
     "workers.region_changes.moves.moves",
     "workers.region_changes.moves.source",
     "workers.region_changes.moves.target",
-    "workers.region_changes.conf_changes",
+    "workers.replica.conf_changes",
     "workers.region_changes.coordinator",
     "workers.region_changes.membership",
-    "workers.region_changes.merge_entries",
+    "workers.state.merge_entries",
     "workers.region_changes.merge_requests",
     "workers.region_changes.merges",
     "workers.region_changes.replica_removal",
-    "workers.region_changes.requests",
+    "workers.replica.requests",
     "workers.region_changes.scheduler_steps",
     "workers.region_changes.splits",
-    "workers.replica.apply_cost",
+    "workers.state.apply_cost",
     "workers.replica.freshness",
     "workers.replica.lease",
     "workers.replica.log_retention",
@@ -231,14 +245,14 @@ PURE = [
     "workers.replica.reads",
     "workers.replica.replica",
     "workers.replica.startup",
-    "workers.replica.state_machine",
+    "workers.state.state_machine",
     "workers.replica.states",
-    "workers.replica.stored_state",
+    "workers.state.stored_state",
     "workers.replica.timestamp_floor",
-    "workers.replica.wait_queues",
+    "workers.waiting.wait_queues",
     "workers.replica_host",
     "workers.region_host",
-    "workers.write_timestamps",
+    "workers.timestamps.write_timestamps",
     "workers.scrub.comparisons",
     "workers.scrub.participant",
     "workers.scrub.replica_hash",
@@ -369,9 +383,6 @@ PURE = [
 """Packages and modules whose results depend only on their arguments."""
 
 
-pytestmark = pytest.mark.xdist_group("layers")  # one process parses the sources for all tests
-
-
 def modules() -> dict[str, Path]:
     """Dotted name below nokv -> file, for every module of ours."""
     found = {}
@@ -460,6 +471,20 @@ def test_a_package_has_no_import_cycles(package: str) -> None:
         TopologicalSorter({name: [other for other, _ in imported_modules(name)] for name in names}).prepare()
     except CycleError as error:
         pytest.fail(" imports ".join(name or "nokv" for name in reversed(error.args[1])))
+
+
+@pytest.mark.parametrize("package", ORDER)
+def test_a_layer_of_a_package_imports_only_lower_layers(package: str) -> None:
+    order = ORDER[package].split()
+    layers = {name: name.split(".")[1] for name in MODULES if name.startswith(package + ".")}
+    assert sorted(order) == sorted(set(layers.values()))
+    wrong = [
+        f"{MODULES[name]}:{line} imports nokv.{other}"
+        for name, layer in layers.items()
+        for other, line in imported_modules(name)
+        if other in layers and order.index(layers[other]) > order.index(layer)
+    ]
+    assert not wrong, "\n".join(wrong)
 
 
 def test_pure_modules_have_no_side_effects() -> None:

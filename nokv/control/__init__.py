@@ -136,7 +136,8 @@ The start timestamp of such a write has two tasks. It identifies the write, for 
 safe point. And it lifts the commit above all acknowledged commits, for which it must be issued after the call began. A
 *prefetched* write separates the tasks. Its start timestamp S comes from a block that the client has fetched in advance
 (nokv.client.batching.write_ids). The region's leader requests a timestamp T after the write has arrived, and chooses
-the commit timestamp as for a write that began at T (nokv.workers.write_timestamps). The log entry has its usual form.
+the commit timestamp as for a write that began at T (nokv.workers.timestamps.write_timestamps). The log entry has its
+usual form.
 
 - Order. A write that was acknowledged before this call began has committed below every timestamp issued since, and so
   below T. This holds in all regions, so no snapshot shows the later write without the earlier one.

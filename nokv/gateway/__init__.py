@@ -3,25 +3,36 @@
     redis-cli, redis-py ... --RESP--> server.py -- resp.py: requests --> session.py --> commands/ --client--> nodes
                                           | <-------------- replies in order ------------- |
 
-    listener              accepts connections: their number, keepalive, TLS handshakes
-    server                one connection: bytes and their limits
-    session               the requests of a connection: pipelining, MULTI and WATCH
-    requests              checks a request, and puts its keys into their database
-    execution             turns requests into jobs, and runs their commands
-    batching/             lets the jobs that wait for the same keys share a transaction
-    commands/, types/     the table of commands, and the function of each command
-    data/                 strings and collections as keys of the store
-    lua/                  scripts, in child processes
-    waiting/              blocked commands and subscribers
-    notes                 shares cursors, scripts and the counts of subscribers with other gateways
-    peers                 tells Sentinel clients which other gateways are alive
-    security/             certificates, passwords, and the rights of the user who has logged in
-    call                  the arguments of these functions, with the state of the connection
-    outcomes              finds out whether a write without an answer was applied
-    request_timer         one deadline for requests that arrive together
-    clients/              whether a command may start or commit, and what a client may repeat
-    progress              whether the cluster makes progress while commands wait
-    fairness/             divides time, memory and connections between users and connections
+The layers, from the lowest to the highest. Each imports only those before it:
+
+    resp.py            parses requests and encodes replies
+    arguments.py       parses the arguments of commands
+    command_info.py    which arguments of a command are keys, and whether it writes
+    metrics.py         the counters of the gateway
+    progress.py        whether the cluster makes progress while commands wait
+    outcomes.py        finds out whether a write without an answer was applied
+    notes.py           shares cursors, scripts and the counts of subscribers with other gateways
+    databases.py       the prefixes of the numbered databases
+    fairness/          divides time, memory and connections between users and connections
+    clients/           whether a command may start or commit, and what a client may repeat
+    request_timer.py   one deadline for requests that arrive together
+    security/          certificates, passwords, and the rights of the user who has logged in
+    lua/               scripts, in child processes
+    data/              strings and collections as keys of the store
+    patterns.py        the patterns of KEYS, SCAN and PSUBSCRIBE
+    waiting/           wakes blocked commands and subscribers
+    call.py            the argument of each command's function, with the state of the connection
+    requests.py        checks a request, and puts its keys into their database
+    types/             the commands of each type
+    sweeping/          removes the elements of deleted collections
+    commands/          the other commands, and the table of all commands
+    batching/          lets the jobs that wait for the same keys share a transaction
+    execution.py       turns requests into jobs, and runs their commands
+    blocking.py        repeats a blocking command until it has a result
+    session.py         the requests of a connection: pipelining, MULTI and WATCH
+    peers.py           tells Sentinel clients which other gateways are alive
+    listener.py        accepts connections: their number, keepalive, TLS handshakes
+    server.py          one connection: bytes and their limits
 
 Guarantees
 - NoKV clients and Redis clients see the same strings, counters and expiry times.

@@ -17,8 +17,7 @@ from nokv.gateway.batching.queues import Queues
 from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.call import Blocked, Call, Identity, Request, Scope, Services, SessionState
 from nokv.gateway.clients.pipeline import can_repeat
-from nokv.gateway.commands.info import COMMAND_INFO
-from nokv.gateway.commands.strings import overwrites
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.key_counts import KeyCounts
@@ -34,6 +33,7 @@ from nokv.gateway.patterns import NO_NAME
 from nokv.gateway.progress import KEYS_PER_COMMAND
 from nokv.gateway.requests import check_words
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, size_of
+from nokv.gateway.types.strings import overwrites
 from nokv.gateway.waiting.channels import Channels
 from nokv.gateway.waiting.waiters import Waiters
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from nokv.gateway.clients.presence import CLOSED_S
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.resp import ClusterError, Reply
 
 REQUEST_S: Final = 3.0

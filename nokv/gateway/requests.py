@@ -5,7 +5,7 @@ from typing import Final
 
 from nokv.gateway.arguments import CommandError, subcommand_error, wrong_number
 from nokv.gateway.call import Request
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.databases import Database, copy_options
 from nokv.gateway.resp import Oversized
 

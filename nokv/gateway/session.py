@@ -19,10 +19,11 @@ from typing import Final
 import nokv
 from nokv.client.transactions.contention import tenant
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
+from nokv.gateway.blocking import BLOCKING, execute_blocking
 from nokv.gateway.call import Request, Scope, SessionState
 from nokv.gateway.clients.presence import Presence
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.connection import REDIS_VERSION, checked_name
-from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.commands.publish import SUBSCRIBING, answer_subscriber
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.databases import DEFAULT, Database, database_of
@@ -36,7 +37,6 @@ from nokv.gateway.resp import OBJECT_BYTES, OK, ClusterError, ErrorReply, Reply,
 from nokv.gateway.security.commands import PermissionRefusedError, check_keys
 from nokv.gateway.security.login import DEFAULT_USER, OUTDATED, Login, Logins
 from nokv.gateway.security.users import RETRY_S, Users
-from nokv.gateway.waiting.blocking import BLOCKING, execute_blocking
 from nokv.gateway.waiting.channels import NO_OUTLET, Outlet
 
 QUEUE_BYTES_MAX: Final = 256 << 20

@@ -42,8 +42,8 @@ from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.replica.startup import finish_restore, make_empty_replica, make_replica
-from nokv.workers.replica.stored_state import stored_region
 from nokv.workers.replica_host import NoNeighbours, ReplicaHost
+from nokv.workers.state.stored_state import stored_region
 
 
 class Founding(Struct, frozen=True):

@@ -7,7 +7,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import WorkerId
 from nokv.proto.placement.compaction import COMMANDS_MAX, CompactionReport, CompactReply, CompactRequest
 from nokv.proto.replication.link import worker_address
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 
 class CompactionRelay:

@@ -71,13 +71,13 @@ from nokv.status.cluster_state import CLUSTER_STATE_MS, REGIONS_MAX, ClusterStat
 from nokv.status.process_status import ManifestMetrics
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
-from nokv.workers.effects import Effects
-from nokv.workers.metrics.status_report import raft_metrics, totals_of
-from nokv.workers.pacing import NOTHING_DUE_MS
-from nokv.workers.region_changes.conf_changes import propose_change
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.pacing import NOTHING_DUE_MS
+from nokv.workers.replica.conf_changes import propose_change
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import PendingRead
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.status_report import raft_metrics, totals_of
 from nokv.workers.worker import frame_refusal
 
 _TIMESTAMP_KINDS: Final = frozenset({Kind.TSO, Kind.PEER_TSO})

@@ -33,7 +33,7 @@ from nokv.proto.stores import StoreStart
 from nokv.proto.vitals import StoreSpace
 from nokv.region.membership import without_peers
 from nokv.settings.cluster import Effective
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 DRAIN_SHARE: Final = 0.6
 """Share of the drain timeout in which workers transfer their leaderships. The remaining time is for checkpoints and
@@ -287,7 +287,7 @@ class Processes:
         return changed
 
     def _note_serving(self, heartbeat: control.WorkerHeartbeat, effects: Effects) -> None:
-        """Tell all workers when the node begins or ceases to serve requests (nokv.workers.pacing)."""
+        """Tell all workers when the node begins or ceases to serve requests (nokv.workers.base.pacing)."""
         was_serving = bool(self._serving)
         if heartbeat.serving:
             self._serving.add(heartbeat.worker_id)

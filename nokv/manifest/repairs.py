@@ -46,7 +46,7 @@ from nokv.proto.stats import Problem
 from nokv.proto.vitals import FRESH_MS, Space, space_of
 from nokv.region.membership import conf_state_of, is_majority
 from nokv.runtime.fault_sites import site
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
 
 DECIDE_MS: Final = 500

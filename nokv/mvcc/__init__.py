@@ -91,7 +91,7 @@ timestamp when it proposes the entry:
     timestamp of the oracle            start_ts or commit_ts can be equal to it (proto.ids.TS_STEP)
 
 The start_ts of a write may be seconds old, so the leader also commits the write above a timestamp that it has requested
-after the write arrived (nokv.workers.write_timestamps).
+after the write arrived (nokv.workers.timestamps.write_timestamps).
 
 A conflict (a commit above start_ts) refuses the request, unless it is blind. All mutations of a blind request are
 committed at max(commit_ts, newest commit + 1), as long as the result is at most `ts_limit`. Up to `ts_limit`, the
@@ -107,7 +107,8 @@ commits in one step (Gray's "last agent" optimisation):
                             assign_min_commit_ts
     client -> region of a   OnePhase a=1, at least 16  WRITE a@18: *this is the commit*. 18 is above every read
                                                        timestamp in both regions, and below every future timestamp
-    leader -> region of b   Commit b @10 -> 18         WRITE b@18, with the next log entry (nokv.workers.secondaries)
+    leader -> region of b   Commit b @10 -> 18         WRITE b@18, with the next log entry
+    (nokv.workers.transactions.secondaries)
 
 A one-phase commit saves one request and the timestamp from the oracle. A reader that meets the lock on b asks the
 region of a as usual. The region of a either has a commit record, or writes a rollback record so that the commit must
@@ -160,7 +161,7 @@ when its key is locked (two_phase/prewrite_updates.py).
 What is left out, and why
 -------------------------
 - Pessimistic locks: each needs a log entry. Contended transactions queue in the leader's memory instead
-  (nokv.workers.replica.wait_queues).
+  (nokv.workers.waiting.wait_queues).
 - Async commit, in which a transaction is committed as soon as all its locks are written: it saves one more round trip,
   but adds a second definition of "committed", and a reader has to ask for every lock before it knows the outcome. Older
   clients would roll back the expired primary of a committed transaction.

@@ -355,8 +355,9 @@ ControlCommand = (
 
 
 CONFIRMATION_TERM: Final = Term((1 << 64) - 1)
-"""The term in requests and grants that only tell a worker how far the oracle has come (nokv.workers.issued_timestamps).
-`version` is the number of the request, or 0 in a grant for which the worker has not asked."""
+"""The term in requests and grants that only tell a worker how far the oracle has come
+(nokv.workers.timestamps.issued_timestamps). `version` is the number of the request, or 0 in a grant for which the
+worker has not asked."""
 
 
 class PeerTsoRequest(Struct, array_like=True, frozen=True):

@@ -137,7 +137,7 @@ class Follow(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ValueLease(Struct, array_like=True, frozen=True, gc=False):
-    """A key has `value` at all timestamps from `since` and below `until` (nokv.workers.value_leases)."""
+    """A key has `value` at all timestamps from `since` and below `until` (nokv.workers.transactions.value_leases)."""
 
     value: bytes | None
     since: Ts
@@ -563,8 +563,9 @@ class TxnHeartbeatRequest(
 ):
     """Raise the primary lock's TTL to at least `advise_ttl_ms`.
 
-    The last fields need data format 6. `locked_keys` shows the progress of the commit (nokv.workers.user_locks).
-    `closes`: readers cannot raise the lock's min_commit_ts any more, which would outdate the commit timestamp.
+    The last fields need data format 6. `locked_keys` shows the progress of the commit
+    (nokv.workers.transactions.user_locks). `closes`: readers cannot raise the lock's min_commit_ts any more, which
+    would outdate the commit timestamp.
     """
 
     epoch: RegionEpoch

@@ -68,7 +68,7 @@ class Space(IntEnum):
     FULL = 1
     """Less than `storage.free_bytes_min`: the store accepts no new data from clients, and no new replicas."""
     EXHAUSTED = 2
-    """Only the reserve: the store takes no new data as a follower either (nokv.workers.disk_reserve)."""
+    """Only the reserve: the store takes no new data as a follower either (nokv.workers.base.disk_reserve)."""
 
 
 class StoreSpace(Struct, array_like=True, frozen=True):

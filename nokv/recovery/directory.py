@@ -34,8 +34,8 @@ from nokv.storage.lmdb_engine.head import restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.wal.log import Wal
-from nokv.workers.gc.garbage_map import garbage_map_of
 from nokv.workers.process_setup import open_part
+from nokv.workers.state.garbage_map import garbage_map_of
 
 
 class OpenPart(Struct, frozen=True):

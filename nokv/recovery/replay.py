@@ -32,18 +32,18 @@ from nokv.storage.engine import Engine
 from nokv.storage.keys import encode_bounds
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import FAMILIES
-from nokv.workers.metrics.meter import TxnStatistics
-from nokv.workers.region_changes.conf_changes import region_after
-from nokv.workers.region_changes.moves.move_record import (
+from nokv.workers.base.meter import TxnStatistics
+from nokv.workers.replica.conf_changes import region_after
+from nokv.workers.replica.startup import restore_all
+from nokv.workers.state.move_record import (
     LOG_BYTES,
     START_DIRTY_BYTES_MAX,
     START_RECORDS,
     checkpoint_if_large,
     recover_moves,
 )
-from nokv.workers.replica.startup import restore_all
-from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica.stored_state import stored_applied, stored_regions, write_applied, write_region
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.state.stored_state import stored_applied, stored_regions, write_applied, write_region
 
 
 class StoppedStore(Struct, frozen=True):

@@ -36,9 +36,9 @@ from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine, Reader, decode_stored
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
-from nokv.workers.region_changes.moves.move_record import START_RECORDS, checkpoint_if_large, delete_log
 from nokv.workers.replica.startup import make_replica
-from nokv.workers.replica.stored_state import write_applied, write_region
+from nokv.workers.state.move_record import START_RECORDS, checkpoint_if_large, delete_log
+from nokv.workers.state.stored_state import write_applied, write_region
 
 _META: Final = ColumnFamily.META
 _REPLICA_PREFIXES: Final = (

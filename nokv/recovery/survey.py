@@ -36,9 +36,9 @@ from nokv.recovery.replay import (
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.raft_log import RaftLog
-from nokv.workers.region_changes.conf_changes import region_after
+from nokv.workers.replica.conf_changes import region_after
 from nokv.workers.replica.startup import finish_restore
-from nokv.workers.replica.stored_state import stored_applied, stored_region, stored_regions
+from nokv.workers.state.stored_state import stored_applied, stored_region, stored_regions
 
 COMMITS_MAX: Final = 100_000
 """Number of commit records that a survey lists. This keeps surveys and plans at about 10 MB."""

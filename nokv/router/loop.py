@@ -284,7 +284,8 @@ class Loop:
     # ---- sending ----------------------------------------------------------------------------------------------------
 
     def _send_batches(self, name: bytes, batches: list[Batch], now_ms: int) -> None:
-        """A worker gets the newest timestamp before the requests that may use it (nokv.workers.issued_timestamps)."""
+        """A worker gets the newest timestamp before the requests that may use it
+        (nokv.workers.timestamps.issued_timestamps)."""
         dispatcher = self._dispatcher
         link = self._sockets.link.named.get(name)
         ts = dispatcher.timestamps.last_ts

@@ -17,7 +17,7 @@ Count it with `host.meter.late_ticks += 1`. The value then appears in the status
   their fields hold the released metrics. `nokv-node stats` shows the other values for nodes on its own machine.
 
 A metric of the router, the supervisor, the oracle or the cluster is one `yield` in metrics.py instead. Counts by kind
-of request and by outcome of transaction are tables in nokv/workers/metrics/meter.py.
+of request and by outcome of transaction are tables in nokv/workers/base/meter.py.
 """
 
 # ruff: noqa: RUF009 (the calls in defaults return dataclass fields)

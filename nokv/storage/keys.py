@@ -34,7 +34,7 @@ Grammar (column family: key):
               "E" u32(number)           a page of that index
               "B"                       the transaction that the sizes match (nokv.storage.sizes.buckets)
               "B" "p" key               a page of these sizes, from a key of WRITE or its enc(user_key) on
-              "G" key                   a section of the map of garbage (nokv.workers.gc.garbage_map)
+              "G" key                   a section of the map of garbage (nokv.workers.state.garbage_map)
 
     u64(n)  = 8 bytes, big-endian
     desc(t) = u64(2**64 - 1 - t), so that later timestamps sort first

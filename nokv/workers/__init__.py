@@ -13,10 +13,10 @@ The main classes, from the outside to the inside:
           Replica (replica/replica.py)  one member of a Raft group
 
 The loop owns the sockets, clocks and threads. All other classes take the time, messages, an engine and a log, and
-return Effects (effects.py). The simulator runs the same objects. Three files have the rules that all parts share:
+return Effects (base/effects.py). The simulator runs the same objects. Three files have the rules that all parts share:
 
     replica/states.py                   the states of a replica, and what ends each one
-    checkpoint.py                       the phases of a checkpoint, and what may run in each one
+    base/checkpoint.py                  the phases of a checkpoint, and what may run in each one
     region_changes/coordinator.py       which changes of a region exclude each other
 
 The loop handles all messages that have arrived in one pass:
@@ -24,7 +24,7 @@ The loop handles all messages that have arrived in one pass:
     1. receive   Admission checks the requests of clients and gives them to their replicas. Raft messages go to the Raft
                  node of their replica.
     2. propose   Each replica batches its queued writes into a few log entries (replica/proposals.py). Prefetched writes
-                 first wait for a timestamp of the oracle (write_timestamps.py).
+                 first wait for a timestamp of the oracle (timestamps/).
     3. collect   Each Raft node returns its new records and messages.
     4. flush     The records of all replicas are written to the log at once. A helper thread syncs the log.
     5. send      Messages that do not depend on the sync are sent now, such as a leader's entries for its followers
@@ -42,21 +42,37 @@ that wait for the log are sent in the pass after the sync. So a put on a leader 
 From time to time the loop commits the open transaction as a checkpoint. After a crash, the log is replayed from the
 last checkpoint.
 
-The sub-packages:
+The layers, from the lowest to the highest. Each imports only those before it:
 
-    replica/         proposals, reads, leases, state machine and stored state of one replica
-    fairness/        the order in which the requests of several clients are admitted
-    transport/       which Raft messages leave when, and the connections to routers and other stores
-    hibernation/     idle replicas get no ticks and send nothing; one heartbeat for all groups replaces theirs
-    region_changes/  splits, merges, changes of members, and moves of replicas between the workers of a store
-    scrub/           checks of all files, and comparisons of replicas
-    snapshots/       snapshots for replicas whose log entries are already truncated
-    gc/              garbage collection of old versions and abandoned locks
-    compaction/      returns the free space of the data file and of idle logs to the file system
-    metrics/         counters, loads, sizes and reports
+    base/               effects, checkpoints, background jobs and counters
+    environment.py      the loop's interface to the machine: clocks, wake-ups and syncs
+    process_setup.py    opens the files of the process
+    transport/          which Raft messages leave when, and the connections to routers and other stores
+    fairness/           the order in which the requests of several clients are admitted
+    damage/             what a worker does when its files fail a check
+    state/              the state machine and the stored records of a replica
+    replica/            proposals, reads and the lease of one replica
+    waiting/            clients that wait for a key or for a change
+    timestamps/         timestamps from the oracle
+    snapshots/          snapshots for replicas whose log entries are already truncated
+    hibernation/        idle replicas get no ticks and send nothing; one heartbeat for all groups replaces theirs
+    leader_eviction.py  moves leaderships away from a bad disk or network
+    replica_host.py     see above
+    metrics/            loads and sizes of regions
+    compaction/         when to return the free space of the data file and of idle logs
+    region_changes/     splits, merges, changes of members, and moves of replicas between the workers of a store
+    region_host.py      see above
+    gc/                 garbage collection of old versions and abandoned locks
+    scrub/              checks of all files, and comparisons of replicas
+    transactions/       commits of secondaries, leases on values, and limits of locks
+    admission.py        checks the requests of clients
+    status_report.py    collects the state of the worker for its status file
+    worker.py           see above
+    compactor.py        runs the compactions
+    loop.py             see above
 
-Background work takes part in a pass only while it has something to do (jobs.py). Snapshots, moves, compactions and
-deletions of replicas yield to requests (pacing.py).
+Background work takes part in a pass only while it has something to do (base/jobs.py). Snapshots, moves, compactions
+and deletions of replicas yield to requests (base/pacing.py).
 
 All modules of this package follow these rules:
 

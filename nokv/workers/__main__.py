@@ -20,8 +20,8 @@ from nokv.storage.damage import record_damage
 from nokv.storage.datadir import DataDirRefusedError, DirectoryKind, worker_directory
 from nokv.storage.engine import CorruptionError, InconsistentDataError, OtherVersionError, OutOfSpaceError, StorageError
 from nokv.workers.admission import mvcc_limits
-from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
+from nokv.workers.compactor import Compactor
 from nokv.workers.damage.findings import Findings
 from nokv.workers.damage.process import AsideFiles, load_findings, offer_files, settle_damage, with_repair_hint
 from nokv.workers.loop import Loop

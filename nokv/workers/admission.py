@@ -65,26 +65,26 @@ from nokv.proto.kv import (
 )
 from nokv.proto.region import KEY_BYTES_MAX, Region
 from nokv.proto.replication import memory
-from nokv.workers.disk_reserve import DiskReserve
-from nokv.workers.effects import Effects
+from nokv.workers.base.disk_reserve import DiskReserve
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.meter import Meter
 from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.fairness.reply_budget import Allowance, ReplyBudget
 from nokv.workers.gc.lock_cleanup import sparing_large_commits
 from nokv.workers.gc.old_versions import LARGE_BYTES, OldVersions
-from nokv.workers.issued_timestamps import IssuedTimestamps
-from nokv.workers.metrics.meter import Meter
 from nokv.workers.metrics.watchers import Watchers
-from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.reads import PendingRead, StaleRead, reply_frame
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica.undecided import UndecidedTxns
-from nokv.workers.replica.wait_queues import WaitQueues
-from nokv.workers.secondaries import Secondaries
-from nokv.workers.user_locks import LOCK_LIFE_MS_MAX, UserLocks, above_earlier_reads
-from nokv.workers.value_leases import GrantedLeases, HeldLeases
-from nokv.workers.write_timestamps import WriteTimestamps
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.state.undecided import UndecidedTxns
+from nokv.workers.timestamps.issued_timestamps import IssuedTimestamps
+from nokv.workers.timestamps.oracle_clock import OracleClock
+from nokv.workers.timestamps.write_timestamps import WriteTimestamps
+from nokv.workers.transactions.secondaries import Secondaries
+from nokv.workers.transactions.user_locks import LOCK_LIFE_MS_MAX, UserLocks, above_earlier_reads
+from nokv.workers.transactions.value_leases import GrantedLeases, HeldLeases
+from nokv.workers.waiting.wait_queues import WaitQueues
 
 ORACLE_WAIT_MS: Final = 50
 """Time after which a client should repeat a request whose timestamp the oracle must confirm first."""

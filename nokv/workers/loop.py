@@ -29,14 +29,14 @@ from nokv.status.process_status import OUTCOMES
 from nokv.storage.engine import Engine, OutOfSpaceError
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
-from nokv.workers.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_BYTES_MAX, Phase
-from nokv.workers.compaction.compactor import Compactor
-from nokv.workers.effects import NO_EFFECTS, Effects
+from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR, TRANSACTION_BYTES_MAX, Phase
+from nokv.workers.base.effects import NO_EFFECTS, Effects
+from nokv.workers.base.meter import SlowRequest
+from nokv.workers.base.pacing import NOTHING_DUE_MS
+from nokv.workers.compactor import Compactor
 from nokv.workers.environment import Environment, Link, RealEnvironment
-from nokv.workers.metrics.meter import SlowRequest
-from nokv.workers.metrics.status_report import LagTracker
-from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.status_report import LagTracker
 from nokv.workers.transport.connections import Transport
 
 log = logging.getLogger("nokv.loop")

@@ -29,7 +29,7 @@ from nokv.storage.engine import StorageError
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name
-from nokv.workers.metrics.meter import Meter
+from nokv.workers.base.meter import Meter
 
 storage_log: Final = logging.getLogger("nokv.storage")
 status_log: Final = logging.getLogger("nokv.status")

@@ -23,19 +23,19 @@ from nokv.region.route_table import RouteTable
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
-from nokv.workers.change_tracker import Change
+from nokv.workers.base.change_tracker import Change
 from nokv.workers.damage.findings import Findings
 from nokv.workers.hibernation.hibernation import Hibernation
-from nokv.workers.issued_timestamps import IssuedTimestamps
-from nokv.workers.oracle_clock import OracleClock
 from nokv.workers.region_changes.coordinator import Operation, RegionChanges
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import Activity, State
-from nokv.workers.replica.stored_state import stored_region
-from nokv.workers.replica.undecided import UndecidedTxns
 from nokv.workers.replica_host import READS_PASS_MS, ReplicaHost
-from nokv.workers.write_timestamps import NO_TERM, WriteTimestamps
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.state.stored_state import stored_region
+from nokv.workers.state.undecided import UndecidedTxns
+from nokv.workers.timestamps.issued_timestamps import IssuedTimestamps
+from nokv.workers.timestamps.oracle_clock import OracleClock
+from nokv.workers.timestamps.write_timestamps import NO_TERM, WriteTimestamps
 
 _grant_decoder: Final = msgspec.msgpack.Decoder(PeerTsoGrant)
 

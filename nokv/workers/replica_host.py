@@ -23,22 +23,22 @@ from nokv.proto.region import Region
 from nokv.proto.vitals import HUNG_CHECKPOINT_US
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
-from nokv.workers.change_tracker import Change, ChangeTracker
-from nokv.workers.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
-from nokv.workers.disk_reserve import DiskReserve
-from nokv.workers.effects import NO_EFFECTS, Effects, Pending
+from nokv.workers.base.change_tracker import Change, ChangeTracker
+from nokv.workers.base.checkpoint import TRANSACTION_BYTES_MAX, Checkpoint, Phase, Progress
+from nokv.workers.base.disk_reserve import DiskReserve
+from nokv.workers.base.effects import NO_EFFECTS, Effects, Pending
+from nokv.workers.base.jobs import Jobs
+from nokv.workers.base.meter import Meter
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pacer
 from nokv.workers.fairness.reply_budget import ReplyBudget
-from nokv.workers.jobs import Jobs
-from nokv.workers.metrics.meter import Meter
-from nokv.workers.pacing import NOTHING_DUE_MS, Pacer
-from nokv.workers.region_changes.leader_eviction import LeaderEviction
+from nokv.workers.leader_eviction import LeaderEviction
 from nokv.workers.replica.events import Event
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import open_replica
-from nokv.workers.replica.state_machine import StateMachine
 from nokv.workers.replica.states import Activity
 from nokv.workers.snapshots.receiver import Neighbours, SnapshotReceiver
 from nokv.workers.snapshots.sender import SnapshotSender
+from nokv.workers.state.state_machine import StateMachine
 from nokv.workers.transport.store_ranking import StoreRanking
 
 READS_PASS_MS: Final = 20

@@ -60,9 +60,10 @@ from nokv.storage.engine import CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission, mvcc_limits
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.pacing import NOTHING_DUE_MS
 from nokv.workers.compaction.commands import CompactionCommands
 from nokv.workers.damage.findings import Findings
-from nokv.workers.effects import Effects
 from nokv.workers.fairness.arrivals import Arrivals
 from nokv.workers.fairness.costs import REQUEST_KEYS, SMALL_COST_MAX, known_cost
 from nokv.workers.fairness.large_requests import LargeRequests
@@ -71,21 +72,20 @@ from nokv.workers.gc.collector import GarbageCollector
 from nokv.workers.metrics.load_watch import LoadWatch
 from nokv.workers.metrics.region_reports import RegionReports, status_of
 from nokv.workers.metrics.size_watch import SizeWatch
-from nokv.workers.metrics.status_report import ReplicaTotals, WorkerReporter
-from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.region_changes.scheduler_steps import request_in, send_outcomes
 from nokv.workers.region_host import RegionHost
-from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.startup import make_empty_replica, prepare_assigned
-from nokv.workers.replica.state_machine import CheckedScan, RegionStateMachine
 from nokv.workers.replica.states import Activity
-from nokv.workers.replica.stored_state import stored_region, stored_regions
-from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.scrub.replica_hash import answer_replica_hash
 from nokv.workers.scrub.scrubber import Scrubber
-from nokv.workers.secondaries import Secondaries
-from nokv.workers.value_leases import GrantedLeases, HeldLeases
+from nokv.workers.state.state_machine import CheckedScan, RegionStateMachine
+from nokv.workers.state.stored_state import stored_region, stored_regions
+from nokv.workers.status_report import ReplicaTotals, WorkerReporter
+from nokv.workers.transactions.secondaries import Secondaries
+from nokv.workers.transactions.value_leases import GrantedLeases, HeldLeases
+from nokv.workers.waiting.change_waits import ChangeWaits
+from nokv.workers.waiting.wait_queues import WaitQueues
 
 _assign_decoder: Final = msgspec.msgpack.Decoder(Assign)
 _stores_decoder: Final = msgspec.msgpack.Decoder(Stores)

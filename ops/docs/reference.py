@@ -19,7 +19,7 @@ import click
 from nokv.cli.data import data
 from nokv.cli.node import node
 from nokv.config import NodeConfig
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.node.runtime_settings import CHANGEABLE
 from nokv.runtime import exit_codes
 from nokv.settings.descriptions import USUAL, descriptions

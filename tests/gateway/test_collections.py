@@ -9,8 +9,8 @@ from unittest.mock import patch
 import pytest
 
 from nokv.gateway.data.keyspace import Keyspace
-from nokv.gateway.data.sweeper import sweep
 from nokv.gateway.resp import OK
+from nokv.gateway.sweeping.sweeper import sweep
 from nokv.gateway.types import lists
 from nokv.proto.access import Role
 from tests.gateway.memory_gateway import MemoryGateway

@@ -8,7 +8,7 @@ import pytest
 import nokv
 from nokv.client.hooks import Hooks
 from nokv.gateway.clients.pipeline import can_repeat
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.execution import Commands
 from nokv.gateway.lua.cache import Script

@@ -8,9 +8,9 @@ import pytest
 from nokv.client.limits import Limits
 from nokv.gateway.data.chunks import CHUNK_BYTES
 from nokv.gateway.data.layout import MARK
-from nokv.gateway.data.sweeper import sweep
-from nokv.gateway.data.usage import checked_collections
 from nokv.gateway.resp import NO_LIST, OK
+from nokv.gateway.sweeping.sweeper import sweep
+from nokv.gateway.sweeping.usage import checked_collections
 from nokv.proto.access import Role
 from nokv.testing.memory import store
 from tests.gateway.memory_gateway import MemoryGateway, answers

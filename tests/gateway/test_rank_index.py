@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from nokv import AsyncTxn
 from nokv.client.lookup import Found, Query
 from nokv.gateway.data.layout import END, GENERATION_BYTES, MARK
-from nokv.gateway.data.sweeper import sweep
+from nokv.gateway.sweeping.sweeper import sweep
 from nokv.gateway.types.sorted_sets import ranges, rank_index, sorted_set
 from nokv.proto.gateway_keys import COUNTS
 from nokv.region.structures import tracks_collection

@@ -6,8 +6,8 @@ import pytest
 
 import nokv
 from nokv.gateway.data.layout import RECORDS, SWEEPS
-from nokv.gateway.data.sweeper import sweep
 from nokv.gateway.resp import OK
+from nokv.gateway.sweeping.sweeper import sweep
 from tests.gateway.memory_gateway import MemoryGateway
 
 

@@ -15,7 +15,7 @@ from nokv.mvcc.key_state import read_lock
 from nokv.proto.control import HelloReply
 from nokv.proto.frame import VERSION, Kind, split
 from nokv.proto.replication.link import FROM_CLIENT
-from nokv.workers.value_leases import LEASE_MS
+from nokv.workers.transactions.value_leases import LEASE_MS
 from nokv.workers.worker import Worker
 from tests.sim.environment.loop import US_PER_S
 from tests.sim.world import World, calm

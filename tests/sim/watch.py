@@ -25,9 +25,9 @@ from nokv.region.split import FIRST_INDEX
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.sizes.buckets import Buckets
-from nokv.workers.gc.garbage_map import GarbageMap
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
+from nokv.workers.state.garbage_map import GarbageMap
 from tests.server.control.builders import snapshot_of
 from tests.server.storage.sizes.true_size import true_size
 from tests.sim.cluster import Cluster

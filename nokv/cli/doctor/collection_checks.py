@@ -6,7 +6,7 @@ import msgspec
 
 import nokv
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown
-from nokv.gateway.data.usage import checked_collections
+from nokv.gateway.sweeping.usage import checked_collections
 from nokv.proto.key_text import escaped
 
 CHECK: Final = "collections"

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 
 _TAKING: Final = frozenset(
     b"LPOP RPOP BLPOP BRPOP LMPOP BLMPOP LMOVE BLMOVE RPOPLPUSH BRPOPLPUSH LREM HDEL SPOP SREM SMOVE "

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Final
 
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.resp import ClusterError, Reply
 
 Request = Sequence[bytes]

@@ -1,7 +1,6 @@
 """The Redis commands that the gateway supports. The table names the function of each command.
 
     table        the table of commands
-    strings      commands on values, such as GET, SET and INCR
     keys         deletion, renaming, expiry, inspection and listing of keys
     connection   commands about the connection and the server
     scripts      EVAL and SCRIPT
@@ -9,7 +8,6 @@
     sort         the command SORT
     publish      PUBLISH and PUBSUB
     lcs          the command LCS
-    info         the information that COMMAND returns
 
 The arguments of these functions are described in nokv.gateway.call.
 """

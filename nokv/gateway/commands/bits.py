@@ -6,9 +6,9 @@ from typing import Final, NamedTuple
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 from nokv.gateway.call import Call, Command, Request
-from nokv.gateway.commands.strings import VALUE_BYTES_MAX
 from nokv.gateway.resp import Reply
 from nokv.gateway.types.counts import chunks
+from nokv.gateway.types.strings import VALUE_BYTES_MAX
 from nokv.proto.kv import integer_of
 
 _OPERATORS: Final[dict[bytes, Callable[[int, int], int]]] = {

@@ -13,8 +13,8 @@ import nokv
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in, subcommand_error, subcommand_syntax_error
 from nokv.gateway.call import Call, Command, Request, Scope, SessionState
 from nokv.gateway.clients.libraries import library_of
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands import sort
-from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.databases import DATABASES, database_of
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import pattern_of

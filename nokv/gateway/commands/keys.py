@@ -17,12 +17,12 @@ from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import Keyspace
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.data.listing import PAGE_KEYS, Listed, current_names, stored_names
-from nokv.gateway.data.usage import used_ranges
 from nokv.gateway.databases import DATABASES, Database, copy_options, database_of
 from nokv.gateway.fairness.share import Buffer
 from nokv.gateway.patterns import literal_prefix, pattern_of
 from nokv.gateway.resp import OBJECT_BYTES, OK, Reply, Status
 from nokv.gateway.security.commands import check_keys
+from nokv.gateway.sweeping.usage import used_ranges
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import prefix_end
 

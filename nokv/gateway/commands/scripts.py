@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import nokv
 from nokv.gateway.arguments import CommandError, number_in, subcommand_error
 from nokv.gateway.call import Call, Command, Request, Scope
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.read_ahead import ReadAhead
 from nokv.gateway.databases import database_of
 from nokv.gateway.lua.cache import TRACE_BYTES_MAX, Script, sha_of

@@ -9,7 +9,6 @@ from typing import Final
 
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 from nokv.gateway.call import Call, Command, Request
-from nokv.gateway.commands.strings import float_in
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.keyspace import WRONG_TYPE
 from nokv.gateway.data.layout import LONG_NAME_BYTES_MAX, Kind
@@ -17,6 +16,7 @@ from nokv.gateway.resp import Reply
 from nokv.gateway.security.commands import check_keys
 from nokv.gateway.types import hashes, lists, sets, sorted_sets
 from nokv.gateway.types.counts import chunks
+from nokv.gateway.types.strings import float_in
 
 LOOKUPS_MAX: Final = 1 << 18
 """Elements times GET patterns. Without a limit, a short request could build a reply of any length."""

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from nokv.gateway.call import Command
-from nokv.gateway.commands import bits, connection, keys, lcs, publish, scripts, sort, strings
-from nokv.gateway.types import hashes, lists, sets, sorted_sets, streams
+from nokv.gateway.commands import bits, connection, keys, lcs, publish, scripts, sort
+from nokv.gateway.types import hashes, lists, sets, sorted_sets, streams, strings
 
 COMMANDS: Final[Mapping[bytes, Command]] = {
     **strings.COMMANDS,

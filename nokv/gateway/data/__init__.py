@@ -6,6 +6,4 @@ collection       the elements of one collection, as an ordered map
 chunks           stores large elements as several values
 guesses          lets a transaction skip its reads
 listing          the names of all keys of a range
-usage            which stored elements a collection uses
-sweeper          removes the elements of deleted and expired collections
 """

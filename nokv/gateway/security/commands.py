@@ -11,7 +11,7 @@ from typing import Final
 
 from nokv.access.rights import KeySet, Rights
 from nokv.gateway.arguments import CommandError
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.databases import Database
 from nokv.proto.region import printable
 

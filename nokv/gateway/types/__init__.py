@@ -1,1 +1,1 @@
-"""The commands on collections. Each type keeps its elements in a `nokv.gateway.data.collection.Collection`."""
+"""The commands on strings and collections. A collection keeps its elements in `nokv.gateway.data.collection`."""

@@ -17,7 +17,6 @@ import msgspec
 
 from nokv.gateway.arguments import CommandError, number_in, wrong_number
 from nokv.gateway.call import Call, Command, Request
-from nokv.gateway.commands.strings import float_in, float_sum
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import DIGEST_BYTES, Kind, encode
 from nokv.gateway.patterns import pattern_of
@@ -30,6 +29,7 @@ from nokv.gateway.types.counts import (
     element_scan_options,
     random_indexes,
 )
+from nokv.gateway.types.strings import float_in, float_sum
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 
 FIELD: Final = b"f"

@@ -28,11 +28,11 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term
 from nokv.proto.replication import region_changes
 from nokv.proto.replication.link import TO_OWN_STORE
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import PendingRead
 from nokv.workers.replica.replica import Replica
-from nokv.workers.write_timestamps import NO_TERM
+from nokv.workers.timestamps.write_timestamps import NO_TERM
 
 RELAYED: Final = 1
 """Request id of frames that a manifest has forwarded for another store."""
@@ -129,7 +129,7 @@ class Grants:
             self._propose([control.AllocIds(request.count)], Waiter(address, self._next_id, until_ms))
 
     def announce(self, reply: control.TsoReply, effects: Effects) -> None:
-        """Tell the listening workers the timestamps that clients get (nokv.workers.issued_timestamps)."""
+        """Tell the listening workers the timestamps that clients get (nokv.workers.timestamps.issued_timestamps)."""
         for (store_id, region_id), left in tuple(self._listeners.items()):
             effects.to_store(store_id, self._tso_grant(reply, region_id, control.CONFIRMATION_TERM, 0))
             if left > 1:

@@ -22,7 +22,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import Incarnation, StoreId, Ts, physical_ms
 from nokv.proto.replication.link import TO_OWN_STORE, worker_address
 from nokv.proto.stats import HOLDS_SHOWN_MAX, GcStats
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 PUSH_MS: Final = 1000
 """Interval in which the safe point is repeated to the workers."""

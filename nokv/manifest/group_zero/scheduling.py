@@ -72,7 +72,7 @@ from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreInfo, StoreState
 from nokv.proto.vitals import FRESH_MS
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.region_changes.scheduler_steps import outcome_frame
 from nokv.workers.replica.replica import Replica
 

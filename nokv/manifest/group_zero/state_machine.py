@@ -1,6 +1,6 @@
 """Connects group 0's replica with its state: applies the commands of log entries to `ControlState`.
 
-The interface is `nokv.workers.replica.state_machine.Machine`. All replicas refuse an entry without the marker CONTROL.
+The interface is `nokv.workers.state.state_machine.Machine`. All replicas refuse an entry without the marker CONTROL.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ from nokv.proto.replication.command import CONTROL, ORIGIN_BYTES, EntryError, Or
 from nokv.proto.replication.region_changes import CommitMerge
 from nokv.proto.stores import DecommissionReply, JoinReply, StoreInfo, StoreRecord
 from nokv.runtime.fault_sites import site
-from nokv.workers.replica.state_machine import Result
+from nokv.workers.state.state_machine import Result
 
 
 class ControlMachine:

@@ -3,7 +3,7 @@
 The number of workers belongs to the machine and can differ at each start. Nothing is copied from other nodes. Each
 replica moves in these steps; each one is durable before the next one begins:
 
-1. The target gets a MoveRecord (nokv.workers.region_changes.moves.move_record), which reserves the range.
+1. The target gets a MoveRecord (nokv.workers.state.move_record), which reserves the range.
 2. The records are copied, in transactions of limited size, and then the complete log.
 3. The MoveRecord says that the copy is complete.
 4. The catalog assigns the replica to the target. This write is the *decision*: it commits the move.
@@ -41,8 +41,9 @@ from nokv.storage.raft_log import RaftLog
 from nokv.storage.sizes.size_map import Budget, SizeMap
 from nokv.storage.snapshot import FAMILIES
 from nokv.storage.wal.log import Wal
-from nokv.workers.region_changes.merge_entries import end_absorbed, read_absorbed
-from nokv.workers.region_changes.moves.move_record import (
+from nokv.workers.replica.startup import restore_all
+from nokv.workers.state.merge_entries import end_absorbed, read_absorbed
+from nokv.workers.state.move_record import (
     LOG_BYTES,
     MoveRecord,
     activate_copy,
@@ -55,8 +56,7 @@ from nokv.workers.region_changes.moves.move_record import (
     retire_replica,
     write_move_record,
 )
-from nokv.workers.replica.startup import restore_all
-from nokv.workers.replica.stored_state import stored_applied, stored_region, stored_regions
+from nokv.workers.state.stored_state import stored_applied, stored_region, stored_regions
 
 SIMPLE: Final = frozenset({RegionState.NEW, RegionState.RUNNING})
 """In these states a region does not depend on others, unless its log contains a split or merge that is not applied

@@ -25,8 +25,8 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.datadir import GONE, DataDirRefusedError, DirectoryKind, worker_directory
 from nokv.storage.disk import raise_os_error, sync_directory
 from nokv.storage.engine import CorruptionError, OtherVersionError, StorageError
-from nokv.workers.gc.garbage_map import garbage_map_of
 from nokv.workers.process_setup import Opened, open_part
+from nokv.workers.state.garbage_map import garbage_map_of
 
 PRINT_INTERVAL_S: Final = 0.5
 """Shortest time between two lines about the progress."""

@@ -35,7 +35,7 @@ from nokv.proto.placement.moves import (
 )
 from nokv.proto.replication.link import worker_address
 from nokv.runtime.fault_sites import site
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 QUEUE_MAX: Final = 64
 """Maximum number of moves in the queue."""

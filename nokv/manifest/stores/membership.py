@@ -27,7 +27,7 @@ from nokv.proto.ids import GROUP_ZERO, StoreId
 from nokv.proto.stats import Problem
 from nokv.proto.stores import StoreRemoved
 from nokv.storage.engine import Engine
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 EXTRA_STORE_MS: Final = 10_000
 """How long a connection to a store that is not in the registry stays open after its last heartbeat."""

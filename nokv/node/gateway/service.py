@@ -21,7 +21,6 @@ import uvloop
 import nokv
 from nokv.config import PORT_MAX, NodeConfig, RedisSection, is_loopback
 from nokv.gateway.call import Identity
-from nokv.gateway.data.sweeper import sweep_for_ever
 from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.patterns import NO_NAME
@@ -29,6 +28,7 @@ from nokv.gateway.peers import Peers
 from nokv.gateway.security.tls import Tls, TlsFileError, TlsFiles
 from nokv.gateway.security.users import Users
 from nokv.gateway.server import Server
+from nokv.gateway.sweeping.sweeper import sweep_for_ever
 from nokv.proto.access import AccessReply
 from nokv.runtime import clocks
 from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_PORT, EXIT_UNREACHABLE, EXIT_USAGE

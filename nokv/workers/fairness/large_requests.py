@@ -19,10 +19,10 @@ from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint, footprint_of
 from nokv.proto.frame import HEADER, Frame, Kind
 from nokv.proto.kv import DeleteRangeRequest, ScanRequest
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.pacing import NOTHING_DUE_MS, SHARE_MAX
 from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost
 from nokv.workers.fairness.fair_queue import FORGET_MS, FairQueue, Queued, Refuse, UserOf
-from nokv.workers.pacing import NOTHING_DUE_MS, SHARE_MAX
 
 SHARE: Final = 0.45
 """Share of the time for large requests beside small ones. Below a half, the median small request finds no large one."""

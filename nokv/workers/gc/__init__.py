@@ -35,7 +35,7 @@ If something fails:
 - The leader changes or restarts: each replica has a map of its garbage, so the next leader continues with the keys that
   are left. The next leader starts the scans for locks again.
 
-Modules: `collector` has steps 1 and 3 and their pace, `garbage_map` knows where garbage is, `steps` turns it into
+Modules: `collector` has steps 1 and 3 and their pace, `steps` turns nokv.workers.state.garbage_map into
 requests, `lock_cleanup` has step 2 and expired locks, `lock_age` measures the age of the oldest lock for the metrics.
 Which records may be removed is decided in `nokv.mvcc.gc`.
 """

@@ -18,16 +18,16 @@ from nokv.proto.kv import GcRequest
 from nokv.proto.region import RegionEpoch
 from nokv.storage.engine import Engine
 from nokv.storage.keys import encode_bounds
-from nokv.workers.change_tracker import Change
-from nokv.workers.effects import Effects
-from nokv.workers.gc.garbage_map import garbage_map_of
+from nokv.workers.base.change_tracker import Change
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
+from nokv.workers.base.pacing import NOTHING_DUE_MS
 from nokv.workers.gc.lock_cleanup import RETRY_MS, LockCleanup, propose_command
 from nokv.workers.gc.steps import StepLimits, plan_step
-from nokv.workers.jobs import Job
-from nokv.workers.pacing import NOTHING_DUE_MS
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.state.garbage_map import garbage_map_of
+from nokv.workers.state.state_machine import RegionStateMachine
 
 CHECKS_MAX: Final = 128
 """Number of hibernating regions that one tick visits after a decision of group 0."""

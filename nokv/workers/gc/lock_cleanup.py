@@ -29,10 +29,10 @@ from nokv.proto.region import Region, RegionEpoch
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import decode_key, encode_bounds
-from nokv.workers.effects import Effects, ask_control_plane
+from nokv.workers.base.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import PendingWrite
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.undecided import OVERDUE_MS, UndecidedTxns
+from nokv.workers.state.undecided import OVERDUE_MS, UndecidedTxns
 
 QUERIES_MAX: Final = 256
 """Maximum number of pending status queries of one region."""

@@ -15,7 +15,7 @@ from nokv.proto.kv import GcRequest
 from nokv.proto.region import Region
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import TS_BYTES, after_versions, decode_key, encode_bounds, encode_ts, next_key
-from nokv.workers.gc.garbage_map import GarbageMap
+from nokv.workers.state.garbage_map import GarbageMap
 
 SURVEY_COST: Final = 32
 """A survey takes about as long as the collection of this many keys."""

@@ -64,7 +64,7 @@ from nokv.proto.ids import Incarnation, LogIndex, PeerId, RegionId, StoreId, Ter
 from nokv.proto.raft import NO_INDEX, Message, MessageType
 from nokv.proto.region import Peer, PeerRole, RegionState
 from nokv.proto.replication.group_heartbeats import GroupHeartbeats, GroupMessage, GroupMessageKind
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.hibernation.store_heartbeats import RemoteWorker, StoreHeartbeats, message_of
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity, State

@@ -32,7 +32,7 @@ from nokv.proto.replication.group_heartbeats import (
     HeartbeatEcho,
     encode_group_heartbeats,
 )
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.transport.stalls import StallDetector
 
 Address = tuple[StoreId, WorkerId]

@@ -23,7 +23,7 @@ from nokv.proto.kv import READ_KINDS, LookupRequest
 from nokv.proto.placement.scheduling import RegionLoad
 from nokv.proto.region import printable
 from nokv.proto.stats import HotKey, Skew
-from nokv.workers.change_tracker import Change
+from nokv.workers.base.change_tracker import Change
 from nokv.workers.metrics.key_samples import CallSamples, KeySamples
 from nokv.workers.metrics.size_watch import SizeWatch
 from nokv.workers.replica.replica import Replica

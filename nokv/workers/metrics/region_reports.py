@@ -20,7 +20,7 @@ from nokv.proto.control import RegionStatus
 from nokv.proto.ids import Incarnation, RegionId, WorkerId
 from nokv.proto.region import Region
 from nokv.raft import Role
-from nokv.workers.change_tracker import Change
+from nokv.workers.base.change_tracker import Change
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity
 from nokv.workers.replica_host import ReplicaHost

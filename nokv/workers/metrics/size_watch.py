@@ -23,9 +23,9 @@ from nokv.storage.engine import SCAN_COST_BYTES, Bucket, ColumnFamily, Engine
 from nokv.storage.keys import TS_BYTES, encode_ts, has_timestamp
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX
 from nokv.storage.sizes.size_map import CALL_COST, PART_MIN, SCAN_COST_MAX, Budget, RangeSize, SizeMap
-from nokv.workers.change_tracker import Change
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job
+from nokv.workers.base.change_tracker import Change
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
 from nokv.workers.metrics.role_sizes import RoleSizes
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost

@@ -28,8 +28,8 @@ A split (`splits`)
 - A store misses the split, because the entry is no longer in any log: the store's manifest finds the new region in the
   directory and lets a worker create a replica without data. The leader of the new region sends it a snapshot.
 
-A merge (`merge_requests`, `merges`, `merge_entries`)
------------------------------------------------------
+A merge (`merge_requests`, `merges`, `state.merge_entries`)
+-----------------------------------------------------------
 The *source* disappears, and its neighbour, the *target*, gets its keys. Both have replicas on the same stores::
 
     leader of the source                                     leader of the target
@@ -57,8 +57,8 @@ No process stores the state of a merge. Each step follows from what the logs of 
 
 `merges` explains why reads stay linearizable.
 
-A change of members (`membership`, `conf_changes`)
---------------------------------------------------
+A change of members (`membership`, `replica.conf_changes`)
+----------------------------------------------------------
 ::
 
     client                      leader of the region
@@ -96,10 +96,4 @@ removal, it resumes the removal from the tombstone and the move record of the ra
 Moves between workers (`moves`)
 -------------------------------
 A replica can move to another worker of its store. A move changes only one store, so it needs no entry in the log.
-
-Leaderships (`leader_eviction`)
--------------------------------
-Heartbeats need no disk, so followers do not notice that the disk of their leader is slow, blocked or full. A store that
-detects a problem of its disk transfers its leaderships to stores with better disks. So does a store whose network
-loses packets.
 """

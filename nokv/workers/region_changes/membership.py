@@ -45,13 +45,13 @@ from nokv.proto.replication.region_changes import (
 from nokv.raft import ProposalDropped
 from nokv.raft.peers.progress import Flow
 from nokv.region.membership import Fault, change_fault, quorum_fault, remaining_changes, takes_vote_of, with_changes
-from nokv.workers.disk_reserve import DiskReserve
-from nokv.workers.effects import Effects, ask_control_plane
-from nokv.workers.region_changes.conf_changes import propose_change
-from nokv.workers.region_changes.requests import decode_or_refuse, refuse
+from nokv.workers.base.disk_reserve import DiskReserve
+from nokv.workers.base.effects import Effects, ask_control_plane
+from nokv.workers.replica.conf_changes import propose_change
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.requests import decode_or_refuse, refuse
 
 WAIT_MS_MAX: Final = 1500
 """Longest time that a request waits until it can be proposed. This is longer than an election timeout plus a heartbeat

@@ -30,12 +30,12 @@ from nokv.proto.replication.region_changes import (
     decode_merge_request,
 )
 from nokv.region.merge import fault_passes, merge_fault
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job
-from nokv.workers.region_changes.requests import decode_or_refuse, refuse
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.requests import decode_or_refuse, refuse
 from nokv.workers.replica.states import State
 from nokv.workers.replica_host import ReplicaHost
 

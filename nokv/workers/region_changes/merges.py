@@ -53,17 +53,17 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Reader
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import Wal
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
 from nokv.workers.metrics.region_reports import TOMBSTONES_MAX
-from nokv.workers.region_changes.merge_entries import read_absorbed
 from nokv.workers.region_changes.merge_requests import MergeRequests, propose
-from nokv.workers.region_changes.moves.move_record import delete_log
 from nokv.workers.replica.events import RangeChanged
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica.stored_state import stored_region, stored_regions
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.state.merge_entries import read_absorbed
+from nokv.workers.state.move_record import delete_log
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.state.stored_state import stored_region, stored_regions
 
 COMMIT_BYTES_MAX: Final = 16 * MIB
 """Maximum size of the source's entries in one CommitMerge, which is one entry of the target's log. The limit is above

@@ -33,11 +33,11 @@ from nokv.region.membership import tombstone_of, was_removed
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
 from nokv.workers.replica.states import State
-from nokv.workers.replica.stored_state import write_region
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.state.stored_state import write_region
 
 NOTICES_MAX: Final = 1024
 """Maximum number of removal notices that wait for the end of a checkpoint. The manifest repeats dropped notices."""

@@ -11,7 +11,7 @@ from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode, encode_body, sp
 from nokv.proto.ids import GROUP_ZERO, StoreId
 from nokv.proto.placement.scheduling import OperationOutcome, decode_step
 from nokv.proto.replication.link import TO_OWN_STORE
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 STEP_ADDRESS: Final = Layout(">cQQ")
 """The reply address of a scheduler's request, instead of a client's address: STEP_MARK, the store that waits for the

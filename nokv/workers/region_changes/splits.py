@@ -29,12 +29,12 @@ from nokv.proto.replication.region_changes import (
     decode_split_request,
 )
 from nokv.region.split import ids_needed, split_fault
-from nokv.workers.effects import Effects, ask_control_plane
-from nokv.workers.jobs import Job, Jobs
-from nokv.workers.region_changes.requests import decode_or_refuse, refuse
+from nokv.workers.base.effects import Effects, ask_control_plane
+from nokv.workers.base.jobs import Job, Jobs
 from nokv.workers.replica.proposals import Waiter
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import PAUSED, Replica
+from nokv.workers.replica.requests import decode_or_refuse, refuse
 
 RETRY_TICKS: Final = 3
 """Ticks between two requests for ids. Group 0 may be electing a leader."""

@@ -1,1 +1,1 @@
-"""One replica: proposals, reads, leases, waits for changes, its state machine and its stored state."""
+"""One member of a Raft group: its start, proposals, reads and lease. nokv.workers.state has what it stores."""

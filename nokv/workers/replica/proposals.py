@@ -9,8 +9,8 @@ answered.
 - A prefetched write commits in the step of its own timestamp, and the writes of an entry are in the order of these
   timestamps. So its reads and conditions count as a read only for the following entries.
 - A new leader proposes nothing before it has a timestamp floor (timestamp_floor.py).
-- A prefetched write is gathered only when it has a new timestamp (nokv.workers.write_timestamps). It counts towards
-  the limits while it waits.
+- A prefetched write is gathered only when it has a new timestamp (nokv.workers.timestamps.write_timestamps). It counts
+  towards the limits while it waits.
 - Each write gets one reply: its result, a refusal, or OutcomeUnknown if the leadership is lost or the deadline
   passes.
 - An entry is identified by (incarnation, sequence). So a replica never mistakes an entry of another store, or one from
@@ -32,7 +32,7 @@ from nokv.proto.ids import TS_STEP, Incarnation, LogIndex, RegionId, Ts
 from nokv.proto.region import RegionEpoch
 from nokv.proto.replication import command
 from nokv.raft import ProposalDropped, RawNode
-from nokv.workers.metrics.meter import Meter
+from nokv.workers.base.meter import Meter
 from nokv.workers.replica.waiters import PendingWrite as PendingWrite
 from nokv.workers.replica.waiters import Waiter as Waiter
 

@@ -29,7 +29,7 @@ from nokv.proto.replication.memory import LARGE_BYTES
 from nokv.workers.fairness.reply_budget import Allowance, ReplyBudget
 from nokv.workers.replica.freshness import Freshness, age_limit_ms
 from nokv.workers.replica.lease import Lease
-from nokv.workers.replica.state_machine import RegionStateMachine, StateMachine
+from nokv.workers.state.state_machine import RegionStateMachine, StateMachine
 
 _LEASE: Final = ReadMode.LEASE
 _OK: Final = int(Kind.OK)

@@ -41,13 +41,12 @@ from nokv.raft import (
 )
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
-from nokv.workers.change_tracker import Change, ChangeTracker
-from nokv.workers.checkpoint import Checkpoint
-from nokv.workers.effects import Effects
+from nokv.workers.base.change_tracker import Change, ChangeTracker
+from nokv.workers.base.checkpoint import Checkpoint
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.meter import CONFLICTS, Meter, Traffic
 from nokv.workers.fairness.reply_budget import ReplyBudget
-from nokv.workers.metrics.meter import CONFLICTS, Meter, Traffic
-from nokv.workers.region_changes.conf_changes import apply_change, removes
-from nokv.workers.replica.apply_cost import apply_cost_bytes
+from nokv.workers.replica.conf_changes import apply_change, removes
 from nokv.workers.replica.events import Event, MembersChanged, MergeAwaited, RangeChanged
 from nokv.workers.replica.lease import Lease
 from nokv.workers.replica.log_conflict import conflicting_index
@@ -55,10 +54,11 @@ from nokv.workers.replica.log_retention import LogRetention
 from nokv.workers.replica.pending_sync import PendingSync
 from nokv.workers.replica.proposals import PendingWrite, Proposals, Waiter
 from nokv.workers.replica.reads import PendingRead, ReadQueue, StaleRead, evaluate_reads
-from nokv.workers.replica.state_machine import Result, StateMachine
 from nokv.workers.replica.states import ACCEPTS_REQUESTS, NEXT_ACTIVITIES, NEXT_STATES, Activity, State
-from nokv.workers.replica.stored_state import commit_up_to, stored_difference, write_applied, write_region
 from nokv.workers.replica.timestamp_floor import TimestampFloor
+from nokv.workers.state.apply_cost import apply_cost_bytes
+from nokv.workers.state.state_machine import Result, StateMachine
+from nokv.workers.state.stored_state import commit_up_to, stored_difference, write_applied, write_region
 from nokv.workers.transport.raft_sender import RaftSender
 from nokv.workers.transport.store_ranking import StoreRanking
 
@@ -498,8 +498,8 @@ class Replica:
         return self.reads.ask_for_timestamps() + self.proposals.ask_for_timestamps()
 
     def receive_write_timestamps(self, timestamps: Iterator[int], effects: Effects, now_ms: int) -> None:
-        """Handle the timestamps of that request (nokv.workers.write_timestamps). The lookups get the lower ones, so
-        that each write can commit in its own step."""
+        """Handle the timestamps of that request (nokv.workers.timestamps.write_timestamps). The lookups get the lower
+        ones, so that each write can commit in its own step."""
         for read in self.reads.take_asked():
             assert isinstance(read.request, LookupRequest)
             read.request = replace(read.request, ts=(ts := Ts(next(timestamps))))

@@ -25,13 +25,13 @@ from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, Engine, Inconsis
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import SnapshotInstaller, Staged, read_staged
 from nokv.storage.wal.log import Wal
-from nokv.workers.region_changes.conf_changes import conf_state_at_start
-from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
-from nokv.workers.region_changes.moves.move_record import START_RECORDS, checkpoint_if_large, recover_moves
+from nokv.workers.replica.conf_changes import conf_state_at_start
 from nokv.workers.replica.replica import Host, Replica
-from nokv.workers.replica.state_machine import StateMachine
 from nokv.workers.replica.states import Activity
-from nokv.workers.replica.stored_state import (
+from nokv.workers.state.merge_entries import absorbed_of, end_absorbed
+from nokv.workers.state.move_record import START_RECORDS, checkpoint_if_large, recover_moves
+from nokv.workers.state.state_machine import StateMachine
+from nokv.workers.state.stored_state import (
     commit_up_to,
     stored_applied,
     stored_region,

@@ -21,7 +21,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, StoreId, Term, Ts
 from nokv.proto.region import Region
 from nokv.region.split import FIRST_TERM
-from nokv.workers.effects import Effects, ask_control_plane
+from nokv.workers.base.effects import Effects, ask_control_plane
 from nokv.workers.replica.proposals import Proposals
 
 REQUEST_EVERY_TICKS: Final = 3

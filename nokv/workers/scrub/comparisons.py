@@ -9,7 +9,7 @@ from typing import Final
 
 from nokv.proto.ids import Incarnation, RegionId, StoreId
 from nokv.proto.replication.scrub import ComparisonResult, PageReply, PageRequest
-from nokv.workers.pacing import NOTHING_DUE_MS, PAUSE_MS_MAX
+from nokv.workers.base.pacing import NOTHING_DUE_MS, PAUSE_MS_MAX
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.scrub.participant import Send

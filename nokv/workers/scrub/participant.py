@@ -10,7 +10,7 @@ from nokv.proto.ids import RegionId, StoreId
 from nokv.proto.region import RegionEpoch
 from nokv.proto.replication.scrub import ComparisonResult, Difference, PageReply, PageRequest, ScrubMessage
 from nokv.storage.engine import ColumnFamily, Engine
-from nokv.workers.pacing import Pace
+from nokv.workers.base.pacing import Pace
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State

@@ -28,11 +28,11 @@ from nokv.proto.region import Region
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.snapshot import FAMILIES
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.reads import reply_frame
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.state.state_machine import RegionStateMachine
 
 RECORDS_MAX: Final = 8192
 """Maximum number of records in one page, whatever the request says. Hashing a page of this size takes about 10 ms."""

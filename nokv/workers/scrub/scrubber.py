@@ -27,15 +27,15 @@ from nokv.proto.replication.scrub import (
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, decode_stored
 from nokv.storage.keys import SCRUB_KEY
 from nokv.storage.wal.log import Wal
-from nokv.workers.change_tracker import Change
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job
-from nokv.workers.pacing import NOTHING_DUE_MS, Pace
+from nokv.workers.base.change_tracker import Change
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.stored_state import write_difference
 from nokv.workers.scrub.comparisons import Comparisons
 from nokv.workers.scrub.participant import Participant
+from nokv.workers.state.stored_state import write_difference
 
 START_DELAY_MS: Final = 60_000
 """Time after its start in which a worker begins no scrub by itself, so that its replicas catch up first."""

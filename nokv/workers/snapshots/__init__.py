@@ -32,6 +32,6 @@ What survives a crash:
 - A chunk or an acknowledgement is lost: the message is repeated after a second without a response.
 
 Modules: `sender` and `receiver` transfer snapshots, and a token bucket keeps their rates below
-`raft.snapshot_bytes_per_s`. nokv.workers.pacing makes them yield to requests. nokv.storage.snapshot has the format of
-the chunks and the installation.
+`raft.snapshot_bytes_per_s`. nokv.workers.base.pacing makes them yield to requests. nokv.storage.snapshot has the format
+of the chunks and the installation.
 """

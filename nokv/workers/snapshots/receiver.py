@@ -59,14 +59,14 @@ from nokv.storage.snapshot import (
     stage_chunk,
     write_staged,
 )
-from nokv.workers.checkpoint import Checkpoint
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job, Jobs
-from nokv.workers.metrics.meter import Meter
-from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
-from nokv.workers.region_changes.merge_entries import absorbed_of, end_absorbed
+from nokv.workers.base.checkpoint import Checkpoint
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job, Jobs
+from nokv.workers.base.meter import Meter
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
+from nokv.workers.state.merge_entries import absorbed_of, end_absorbed
 
 REPEAT_ACK_MS: Final = 1000
 """Time without a chunk after which the receiver requests the next chunk again."""

@@ -34,12 +34,12 @@ from nokv.region.membership import conf_state_of
 from nokv.storage.engine import Engine, SnapshotExpiredError
 from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, Position, checksum_of, extent_of, read_chunk, read_records
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job, Jobs
-from nokv.workers.metrics.meter import Meter
-from nokv.workers.pacing import NOTHING_DUE_MS, Pace, Pacer
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job, Jobs
+from nokv.workers.base.meter import Meter
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace, Pacer
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.stored_state import stored_applied, stored_region
+from nokv.workers.state.stored_state import stored_applied, stored_region
 from nokv.workers.transport.large_frame import LargeFrame
 
 RESEND_MS: Final = 1000

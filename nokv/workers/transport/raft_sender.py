@@ -23,7 +23,7 @@ from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.group_heartbeats import GroupMessage, GroupMessageKind
 from nokv.raft import RawNode
 from nokv.raft.storage import payload_bytes
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.transport.large_frame import LargeFrame
 from nokv.workers.transport.store_ranking import StoreRanking
 

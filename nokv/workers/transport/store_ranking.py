@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from nokv.proto.ids import U64_MAX, LogIndex, RegionId, StoreId
 from nokv.proto.raft import Message
 from nokv.proto.region import Peer
-from nokv.workers.metrics.meter import Meter
+from nokv.workers.base.meter import Meter
 
 SAMPLES_MAX: Final = 16
 """Round trips that are kept for each store. Under steady writes, they cover more time than a checkpoint takes."""

@@ -16,11 +16,12 @@ from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
-from nokv.gateway.data import keyspace, sweeper
+from nokv.gateway.data import keyspace
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import MARK, decode_metadata
-from nokv.gateway.data.sweeper import sweep
-from nokv.gateway.data.usage import ReadOnlyStore, checked_collections, used_ranges
+from nokv.gateway.sweeping import sweeper
+from nokv.gateway.sweeping.sweeper import sweep
+from nokv.gateway.sweeping.usage import ReadOnlyStore, checked_collections, used_ranges
 from nokv.gateway.types import lists
 from nokv.gateway.types.sorted_sets import rank_index
 from nokv.gateway.types.streams import stream

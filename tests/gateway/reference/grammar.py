@@ -6,8 +6,8 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands import sort
-from nokv.gateway.commands.info import COMMAND_INFO
 from nokv.gateway.data.collection import PAGE_PAIRS_MAX
 from nokv.gateway.data.keyspace import SMALL_LENGTH_MAX
 from nokv.gateway.data.layout import NAME_BYTES_MAX, PLAIN_BYTES_MAX

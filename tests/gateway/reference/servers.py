@@ -12,10 +12,10 @@ from typing import Final
 
 from nokv.gateway.data.chunks import CHUNKS, chunks_of
 from nokv.gateway.data.layout import GENERATION_BYTES, MARK, SWEEPS, decode_metadata
-from nokv.gateway.data.sweeper import sweep
-from nokv.gateway.data.usage import checked_collections
 from nokv.gateway.resp import encode
 from nokv.gateway.server import Server
+from nokv.gateway.sweeping.sweeper import sweep
+from nokv.gateway.sweeping.usage import checked_collections
 from tests.gateway.memory_gateway import MemoryGateway, answers
 from tests.gateway.reference.grammar import Request
 from tests.gateway.reference.replies import Parsed, comparable, read_reply

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from msgspec.structs import replace
 
 from nokv.gateway.call import Scope
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data import chunks, keyspace, layout
 from nokv.gateway.databases import Database

@@ -8,7 +8,7 @@ import pytest
 
 import nokv
 from nokv.client.transactions.contention import identity_of
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.scripts import SCRIPTS
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, encode
 from nokv.gateway.security.users import OUTDATED_S

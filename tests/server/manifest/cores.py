@@ -33,7 +33,7 @@ from nokv.router.frames import FROM_REMOVED_STORES
 from nokv.storage.datadir import JoinRecord
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from tests.server.control.builders import region, store
 from tests.sim.environment.memory_disk import MemoryDisk
 

@@ -20,7 +20,7 @@ from nokv.proto.stats import RouterStats, WorkerStats
 from nokv.proto.stores import StoreStart
 from nokv.settings.cluster import effective
 from nokv.storage.memory_engine import MemoryEngine
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from tests.server.control.builders import region, store
 from tests.server.manifest.cores import Cores
 

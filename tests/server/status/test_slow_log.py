@@ -7,8 +7,8 @@ import pytest
 
 from nokv.proto.frame import Kind
 from nokv.runtime.process import JsonLines, TextLines
+from nokv.workers.base.meter import SlowRequest
 from nokv.workers.loop import log_slow_request
-from nokv.workers.metrics.meter import SlowRequest
 
 
 def test_a_slow_request_is_logged_on_one_line_with_its_ids(caplog: pytest.LogCaptureFixture) -> None:

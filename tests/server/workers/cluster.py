@@ -22,7 +22,7 @@ from nokv.proto.replication import region_changes
 from nokv.storage.engine import OutOfSpaceError
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.wal.log import Wal
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.loop import TickTimer
 from nokv.workers.worker import Worker
 from tests.sim.environment.memory_disk import MemoryDisk

@@ -7,7 +7,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.kv import GcRequest
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication.command import COMMANDS, Origin, encode_commands
-from nokv.workers.replica.apply_cost import apply_cost_bytes
+from nokv.workers.state.apply_cost import apply_cost_bytes
 
 TURN_BYTES = LimitsSection().apply_turn_bytes
 

@@ -1,6 +1,6 @@
 """Each background job learns about the changes that it has subscribed to."""
 
-from nokv.workers.change_tracker import Change, ChangeTracker
+from nokv.workers.base.change_tracker import Change, ChangeTracker
 
 
 def test_each_subscription_gets_its_kinds_of_changes_once() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.workers.checkpoint import Checkpoint, Phase, Progress
+from nokv.workers.base.checkpoint import Checkpoint, Phase, Progress
 
 
 def after(*steps: Progress) -> Checkpoint:

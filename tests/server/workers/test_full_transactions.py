@@ -4,7 +4,7 @@ import pytest
 
 from nokv.proto.ids import RegionId
 from nokv.workers import replica_host
-from nokv.workers.checkpoint import SMALL_CHECKPOINT_DIVISOR
+from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR
 from tests.server.workers.cluster import Cluster
 
 ONE = RegionId(1)

@@ -5,9 +5,9 @@ from types import FrameType
 
 import pytest
 
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job, Jobs
-from nokv.workers.pacing import NOTHING_DUE_MS
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job, Jobs
+from nokv.workers.base.pacing import NOTHING_DUE_MS
 from tests.server.workers.cluster import Cluster
 
 pytestmark = pytest.mark.pure_python

@@ -18,7 +18,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.log import SEGMENT_BYTES_MIN, Wal
 from nokv.storage.wal.reclaimer import LogReclaimer
-from nokv.workers.checkpoint import SMALL_CHECKPOINT_DIVISOR
+from nokv.workers.base.checkpoint import SMALL_CHECKPOINT_DIVISOR
 from nokv.workers.environment import LogSyncer
 from nokv.workers.loop import DISK_CHECK_MS, Loop, TickTimer, join_frames
 from tests.server.storage.logs import entries, region, small_wal

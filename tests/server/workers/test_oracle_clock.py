@@ -4,7 +4,7 @@ from nokv.proto import kv
 from nokv.proto.frame import Kind
 from nokv.proto.ids import physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
-from nokv.workers.oracle_clock import EXTRAPOLATED_MS_MAX, TOLERANCE_MS, OracleClock
+from nokv.workers.timestamps.oracle_clock import EXTRAPOLATED_MS_MAX, TOLERANCE_MS, OracleClock
 from tests.server.workers.cluster import Cluster
 
 WALL_MS = 1_000_000

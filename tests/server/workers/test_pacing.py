@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from nokv.workers.pacing import (
+from nokv.workers.base.pacing import (
     MOVE_SHARE,
     NOTHING_DUE_MS,
     PAUSE_MS_MAX,

@@ -13,7 +13,7 @@ import nokv.workers
 from nokv.proto import kv
 from nokv.proto.frame import Kind
 from nokv.raft import RawNode
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.proposals import Proposals
 from tests.server.workers.cluster import Cluster
 

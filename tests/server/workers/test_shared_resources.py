@@ -16,9 +16,9 @@ from nokv.proto.replication.link import TO_MANIFEST, TO_ROUTER, caller_tag, clie
 from nokv.proto.waiting.changes import AwaitChangeRequest, decode_await_reply
 from nokv.proto.waiting.reservations import ReserveRequest
 from nokv.workers.gc.lock_cleanup import NEW_LEADER_MS
-from nokv.workers.issued_timestamps import UNCONFIRMED
-from nokv.workers.replica import change_waits, wait_queues
-from nokv.workers.user_locks import OLD_MS
+from nokv.workers.timestamps.issued_timestamps import UNCONFIRMED
+from nokv.workers.transactions.user_locks import OLD_MS
+from nokv.workers.waiting import change_waits, wait_queues
 from tests.server.workers.cluster import Cluster
 
 ANN, BOB = (client_prefix(0) + caller_tag(name * 40, is_node=False) for name in "ab")

@@ -7,7 +7,7 @@ from nokv.proto import errors, kv
 from nokv.proto.frame import Kind
 from nokv.proto.ids import physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
-from nokv.workers.value_leases import LEASE_MS, is_lease
+from nokv.workers.transactions.value_leases import LEASE_MS, is_lease
 from tests.server.workers.cluster import Cluster, region
 
 DEFINITION, RECORD = b"_table/t/", b"_table/t/r/1"

@@ -11,7 +11,7 @@ from nokv.proto.ids import LATEST, TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication import command
 from nokv.proto.replication.link import TO_ROUTER
-from nokv.workers.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, REPEAT_MS, SILENCE_MS, SILENT
+from nokv.workers.timestamps.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, REPEAT_MS, SILENCE_MS, SILENT
 from tests.server.workers.cluster import Cluster, Store, region
 
 Token = tuple[bytes, int]

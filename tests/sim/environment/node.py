@@ -33,10 +33,10 @@ from nokv.storage.engine import CorruptionError, Engine, StorageError
 from nokv.storage.wal.log import Wal
 from nokv.storage.worker_files import begin_log
 from nokv.workers.admission import mvcc_limits
+from nokv.workers.base.meter import Meter
 from nokv.workers.damage.findings import Findings
 from nokv.workers.damage.quarantine import Quarantine
 from nokv.workers.loop import Core, Loop
-from nokv.workers.metrics.meter import Meter
 from nokv.workers.transport.connections import Transport
 from nokv.workers.worker import Worker
 from tests.sim.environment.clock import NodeClock

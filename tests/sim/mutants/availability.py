@@ -6,8 +6,8 @@ from unittest.mock import patch
 from nokv.proto.replication.link import TO_MANIFEST
 from nokv.raft import replication
 from nokv.status import health, problems
-from nokv.workers.metrics.meter import Meter
-from nokv.workers.region_changes.leader_eviction import LeaderEviction
+from nokv.workers.base.meter import Meter
+from nokv.workers.leader_eviction import LeaderEviction
 from nokv.workers.replica import timestamp_floor
 from tests.sim.mutants.kinds import Patches, mutant
 

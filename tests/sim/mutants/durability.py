@@ -8,7 +8,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.wal.reclaimer import LogReclaimer
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.loop import Loop
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost

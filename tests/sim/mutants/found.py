@@ -8,7 +8,7 @@ from nokv.manifest.processes import Processes
 from nokv.mvcc import scan
 from nokv.proto.ids import Ts
 from nokv.raft import RawNode
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica import log_retention
 from nokv.workers.replica.proposals import Pipeline, Waiter
 from nokv.workers.replica.timestamp_floor import CHECK_VALID_MS, FutureTimestampCheck

@@ -12,10 +12,10 @@ from nokv.proto.replication.region_changes import CommitMerge
 from nokv.region.merge import merged
 from nokv.storage.engine import Engine
 from nokv.workers import region_host
-from nokv.workers.region_changes import merge_entries, merges
-from nokv.workers.replica import state_machine
+from nokv.workers.region_changes import merges
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.stored_state import stored_region, write_region
+from nokv.workers.state import merge_entries, state_machine
+from nokv.workers.state.stored_state import stored_region, write_region
 from tests.sim.mutants.kinds import Patches, mutant
 
 CHANGES = "merge,split,transfer-leader"

@@ -7,13 +7,13 @@ from unittest.mock import patch
 from nokv.manifest.moves import rehoming
 from nokv.proto.placement.moves import CopyChunk
 from nokv.proto.raft import HardState
-from nokv.workers.region_changes.moves import move_record
 from nokv.workers.region_changes.moves.source import OutgoingCopy
 from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica import startup
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import State
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.state import move_record
 from tests.sim.mutants.kinds import Patches, mutant
 
 MOVES = "move-worker,move-kill,other-workers,transfer-leader"

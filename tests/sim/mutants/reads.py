@@ -10,7 +10,7 @@ from nokv.config import election_timeout_ms
 from nokv.proto.ids import LogIndex
 from nokv.proto.kv import ReadMode
 from nokv.proto.raft import Message, MessageType
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.freshness import Freshness
 from nokv.workers.replica.lease import Lease

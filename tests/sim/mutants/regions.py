@@ -11,8 +11,8 @@ from nokv.proto.region import Region
 from nokv.region import split as region_split
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.replica.proposals import Proposals
-from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.snapshots import sender
+from nokv.workers.state.state_machine import RegionStateMachine
 from tests.sim.mutants.kinds import Patches, mutant
 
 
@@ -25,7 +25,7 @@ def split_keeps_the_version() -> Patches:
         parts = cut(region, keys, first_id, automatic=automatic)
         return tuple(msgspec.structs.replace(part, epoch=region.epoch) for part in parts)
 
-    return [patch("nokv.workers.replica.state_machine.split", patched)]
+    return [patch("nokv.workers.state.state_machine.split", patched)]
 
 
 @mutant(faults="change-members,disk-stall,isolate", workload="bank", seed=14, seconds=10)

@@ -12,8 +12,8 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.kv import OnePhaseReply
 from nokv.workers.replica.proposals import Pipeline
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.secondaries import Secondaries
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.transactions.secondaries import Secondaries
 from tests.sim.mutants.kinds import Patches, mutant
 
 short_mutant = partial(mutant, faults="", short=True, data_format=NEWEST_FORMAT)

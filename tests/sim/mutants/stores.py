@@ -11,7 +11,7 @@ from tests.sim.mutants.kinds import Patches, mutant
 @mutant(faults="join,power-off,kill-node", workload="registers")
 def members_forgotten_at_a_restart() -> Patches:
     """A membership change is applied but not stored. After a restart, the replica uses the old members."""
-    return [patch("nokv.workers.region_changes.conf_changes.write_region", lambda _engine, _region: None)]
+    return [patch("nokv.workers.replica.conf_changes.write_region", lambda _engine, _region: None)]
 
 
 @mutant(faults="join,net", workload="registers")

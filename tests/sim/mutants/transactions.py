@@ -25,10 +25,10 @@ from nokv.proto.ids import Ts
 from nokv.router.timestamps import TimestampCombiner
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.gc.lock_cleanup import LockCleanup
 from nokv.workers.replica.proposals import Proposals
-from nokv.workers.write_timestamps import WriteTimestamps
+from nokv.workers.timestamps.write_timestamps import WriteTimestamps
 from tests.sim.mutants.kinds import Patches, mutant
 
 
@@ -166,7 +166,7 @@ def old_snapshots_are_not_refused() -> Patches:
     def patched(*given: Any, safe_point: Ts, **named: Any) -> Any:
         return read(*given, **named)
 
-    return [patch("nokv.workers.replica.state_machine.evaluate_read", patched)]
+    return [patch("nokv.workers.state.state_machine.evaluate_read", patched)]
 
 
 @mutant(faults="", workload="lists", seed=1, seconds=9)

@@ -8,7 +8,7 @@ The first key of a write is its *primary*. A *blind* write has no snapshot, beca
 may depend on *stable* keys, which seldom change, such as the definition of a table.
 
 1. If all keys of the write lie in one region, **one request** checks and commits it (one_phase.py). Stable keys in
-   other regions do not count while the leader has leases on their values (nokv.workers.value_leases).
+   other regions do not count while the leader has leases on their values (nokv.workers.transactions.value_leases).
 2. Otherwise the write takes the **general protocol**. So does a write that is too large for one log entry, or whose
    conditions an older data format cannot check:
 

@@ -2,7 +2,7 @@
 # fmt: off
 # ruff: noqa
 """Reserves contended keys at the leaders of their regions, so that the oldest call proceeds and the others wait without
-polling. nokv.workers.replica.wait_queues has the rules of the leaders.
+polling. nokv.workers.waiting.wait_queues has the rules of the leaders.
 
 - A transaction waits between two attempts, so it holds no locks while it waits. Only updates wait during the commit.
 - A reservation only avoids conflicts. If a leader does not answer or belongs to an older version, the call continues

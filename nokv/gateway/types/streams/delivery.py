@@ -10,7 +10,7 @@ from typing import Final
 from nokv.client.limits import Limits
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError, number_in
 from nokv.gateway.call import Blocked, Call, Command, Request, Resumed
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.data.collection import Collection
 from nokv.gateway.data.layout import Kind
 from nokv.gateway.fairness.share import Buffer

@@ -3,7 +3,7 @@
 - A worker copies one replica at a time to another worker.
 - A stopped replica, and a copy that is ready, wait for the manifest's decision as long as necessary, and
   request it in every tick. In any other state, a failure ends the move.
-- One pass writes at most one chunk. Records are copied and deleted at the pace of nokv.workers.pacing.
+- One pass writes at most one chunk. Records are copied and deleted at the pace of nokv.workers.base.pacing.
 - The state of a move is stored only in engine and log. After a restart, `recover_moves` completes or undoes the
   move.
 """
@@ -33,10 +33,15 @@ from nokv.proto.replication.link import TO_MANIFEST, worker_address
 from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job
-from nokv.workers.pacing import NOTHING_DUE_MS, Pace
-from nokv.workers.region_changes.moves.move_record import (
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace
+from nokv.workers.region_changes.moves.source import RECORDS_WINDOW, MoveFailed, OutgoingCopy, move_fault
+from nokv.workers.region_changes.moves.target import IncomingCopy
+from nokv.workers.replica.replica import Replica
+from nokv.workers.replica.states import Activity, State
+from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.state.move_record import (
     MoveRecord,
     RangeDeletion,
     activate_copy,
@@ -45,11 +50,6 @@ from nokv.workers.region_changes.moves.move_record import (
     retire_replica,
     write_move_record,
 )
-from nokv.workers.region_changes.moves.source import RECORDS_WINDOW, MoveFailed, OutgoingCopy, move_fault
-from nokv.workers.region_changes.moves.target import IncomingCopy
-from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.states import Activity, State
-from nokv.workers.replica_host import ReplicaHost
 
 REPORT_MS: Final = 1000
 """Time between two progress reports while a copy continues."""

@@ -27,13 +27,13 @@ from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine, Reader, SnapshotExpiredError
 from nokv.storage.engine import Snapshot as View
 from nokv.storage.snapshot import BEGIN, END, extent_of, read_chunk
-from nokv.workers.pacing import NOTHING_DUE_MS, Pace
-from nokv.workers.region_changes.moves.move_record import log_base
-from nokv.workers.replica.apply_cost import apply_cost_bytes
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica.states import Activity, State
-from nokv.workers.replica.stored_state import stored_applied, stored_region
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.state.apply_cost import apply_cost_bytes
+from nokv.workers.state.move_record import log_base
+from nokv.workers.state.stored_state import stored_applied, stored_region
 
 WINDOW: Final = 8
 """Maximum number of chunks without an acknowledgement. The source keeps chunks in memory until they

@@ -22,9 +22,9 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.engine import ColumnFamily, Engine
 from nokv.storage.snapshot import put_runs, runs_of
 from nokv.storage.wal.log import Wal
-from nokv.workers.metrics.meter import TxnStatistics
-from nokv.workers.region_changes.moves.move_record import MoveRecord, begin_copy, begin_log_at, write_move_record
-from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.base.meter import TxnStatistics
+from nokv.workers.state.move_record import MoveRecord, begin_copy, begin_log_at, write_move_record
+from nokv.workers.state.state_machine import RegionStateMachine
 
 
 class IncomingCopy:

@@ -12,7 +12,7 @@ from nokv.proto.settings import ChangeSettingsRequest
 from nokv.proto.stats import WorkerStats
 from nokv.proto.stores import JoinReply, JoinRequest, ReadmitRequest, StoreRefusalReason
 from nokv.proto.vitals import ABSENT_MS
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from tests.server.control.builders import store
 from tests.server.manifest.cores import GROUP, TICK_MS, Cores
 

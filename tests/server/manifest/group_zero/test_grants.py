@@ -11,8 +11,8 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term, Ts
 from nokv.proto.replication import region_changes
 from nokv.proto.replication.link import oracle_address
-from nokv.workers.effects import Effects
-from nokv.workers.write_timestamps import NO_TERM
+from nokv.workers.base.effects import Effects
+from nokv.workers.timestamps.write_timestamps import NO_TERM
 from tests.server.manifest.cores import Cores
 
 REGION = RegionId(7)

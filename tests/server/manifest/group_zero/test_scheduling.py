@@ -40,7 +40,7 @@ from nokv.proto.stats import NodeStatus, RouterStats
 from nokv.proto.stores import StoreRecord
 from nokv.region.membership import with_changes, without_joint
 from nokv.storage.memory_engine import MemoryEngine
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from tests.server.control.builders import region, store
 
 OWN = StoreId(2)

@@ -9,7 +9,7 @@ from nokv.proto.ids import Incarnation, WorkerId
 from nokv.proto.placement.scheduling import SchedulersReply, SchedulersRequest
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 from nokv.proto.settings import ChangeSettingsRequest, SettingsReply, SettingsRequest
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from tests.server.manifest.cores import Cores
 
 

@@ -45,10 +45,10 @@ from nokv.storage.snapshot import (
     write_staged,
 )
 from nokv.storage.wal.log import Wal
-from nokv.workers.region_changes.merge_entries import write_absorbed
-from nokv.workers.region_changes.moves.move_record import read_move_records, recover_moves
 from nokv.workers.replica.startup import begin_log
-from nokv.workers.replica.stored_state import (
+from nokv.workers.state.merge_entries import write_absorbed
+from nokv.workers.state.move_record import read_move_records, recover_moves
+from nokv.workers.state.stored_state import (
     conf_state_of,
     stored_applied,
     stored_region,

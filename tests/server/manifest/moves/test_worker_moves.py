@@ -26,7 +26,7 @@ from nokv.proto.placement.moves import (
 from nokv.proto.region import FIRST_EPOCH, Peer, Region, RegionEpoch
 from nokv.proto.replication.link import worker_address
 from nokv.storage.memory_engine import MemoryEngine
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 REGION = RegionId(7)
 W0, W1, W2 = WorkerId(0), WorkerId(1), WorkerId(2)

@@ -22,7 +22,7 @@ from nokv.proto.stores import (
     StoresRequest,
     StoreState,
 )
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from tests.server.control.builders import region, snapshot_of, store
 from tests.server.manifest.cores import CLUSTER, GROUP, TICK_MS, Cores
 

@@ -15,11 +15,11 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
 from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
 from nokv.storage.sizes.buckets import buckets_of
-from nokv.workers.checkpoint import Checkpoint
+from nokv.workers.base.checkpoint import Checkpoint
+from nokv.workers.base.effects import Effects
 from nokv.workers.compaction.commands import CompactionCommands
-from nokv.workers.compaction.compactor import Compactor
 from nokv.workers.compaction.turn import Turn
-from nokv.workers.effects import Effects
+from nokv.workers.compactor import Compactor
 
 
 def worker_on_a_full_disk() -> MagicMock:

@@ -7,7 +7,7 @@ from nokv.client.priority import LOW_PRIORITY_TRACE
 from nokv.mvcc.footprint import footprint_of
 from nokv.proto import kv
 from nokv.proto.frame import Kind, split
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.fairness.large_requests import LOW_PRIORITY_SHARE, SHARE, LargeRequests
 from tests.server.workers.cluster import FIRST_EPOCH
 

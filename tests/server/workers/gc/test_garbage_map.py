@@ -19,8 +19,8 @@ from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.sizes.size_map import Budget, SizeMap
-from nokv.workers.gc.garbage_map import GarbageMap, MapLimits
 from nokv.workers.gc.steps import SURVEY_COST, StepLimits, plan_step
+from nokv.workers.state.garbage_map import GarbageMap, MapLimits
 from tests.server.storage.sizes.true_size import true_size
 from tests.server.workers.cluster import region
 

@@ -17,8 +17,8 @@ from nokv.proto.replication.region_changes import SplitRequest
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.gc import collector
 from nokv.workers.gc.lock_cleanup import EXPIRED_SCAN_MS, GRACE_MS
-from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.snapshots.sender import SnapshotSender
+from nokv.workers.state.state_machine import RegionStateMachine
 from tests.server.workers.cluster import WALL_MS, Cluster, region
 
 CONFIG = NodeConfig(

@@ -13,8 +13,8 @@ from nokv.proto.kv import GetRequest, Mutation, MutationOp, OnePhaseRequest
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.stats import Skew
+from nokv.workers.base.meter import Meter
 from nokv.workers.metrics.load_watch import QUIET_MS, SAMPLES_PER_S, LoadWatch
-from nokv.workers.metrics.meter import Meter
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.region_changes.members import ADD, MemberCluster
 

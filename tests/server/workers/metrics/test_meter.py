@@ -5,8 +5,8 @@ from nokv.proto.errors import encode_error, tag_of
 from nokv.proto.frame import Kind, encode
 from nokv.proto.ids import RegionId
 from nokv.status.process_status import OUTCOMES
-from nokv.workers.effects import Effects
-from nokv.workers.metrics.meter import CONFLICTS, SLOW_KEPT_MAX, Meter, outcome_of
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.meter import CONFLICTS, SLOW_KEPT_MAX, Meter, outcome_of
 
 
 def test_the_outcome_is_read_from_the_reply_frame() -> None:

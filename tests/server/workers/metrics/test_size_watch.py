@@ -21,7 +21,7 @@ from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.storage.sizes.size_map import Budget, RangeSize, SizeMap
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.metrics import role_sizes, size_watch
 from nokv.workers.metrics.size_watch import PAUSE_FACTOR, SizeWatch
 from nokv.workers.replica.replica import Replica

@@ -10,8 +10,8 @@ from nokv.proto.frame import Kind
 from nokv.proto.ids import PeerId, RegionId, StoreId, WorkerId
 from nokv.proto.region import FIRST_EPOCH, Peer, PeerRole, Region
 from nokv.status.process_status import LagMetrics
-from nokv.workers.metrics.status_report import LAG_MS, LagTracker, Totals, totals_of, traffic_of
 from nokv.workers.replica.replica import PAUSED
+from nokv.workers.status_report import LAG_MS, LagTracker, Totals, totals_of, traffic_of
 from tests.server.workers.cluster import Cluster, region
 
 CONFIG = NodeConfig(raft=RaftSection(hibernate_ticks=5))

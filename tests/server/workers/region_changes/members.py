@@ -16,9 +16,9 @@ from nokv.proto.replication.region_changes import (
     PeerRemoved,
 )
 from nokv.region.membership import was_removed
-from nokv.workers.region_changes.moves.move_record import is_log_empty, read_move_records
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.stored_state import stored_region
+from nokv.workers.state.move_record import is_log_empty, read_move_records
+from nokv.workers.state.stored_state import stored_region
 from tests.server.workers.cluster import WORKER, Answer, Cluster, Store, region
 from tests.server.workers.regions import FAMILIES, ONE, SHORT_LOGS
 

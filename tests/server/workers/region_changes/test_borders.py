@@ -8,7 +8,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.region import Region
 from nokv.proto.replication.region_changes import MergeRequest, SplitRequest
 from nokv.region.split import with_fixed_start
-from nokv.workers.replica.stored_state import write_region
+from nokv.workers.state.stored_state import write_region
 from tests.server.workers.cluster import Cluster, region
 from tests.server.workers.regions import (
     LEFT,

@@ -12,8 +12,8 @@ from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily
 from nokv.workers.region_changes.moves import moves
-from nokv.workers.region_changes.moves.move_record import read_move_records
 from nokv.workers.replica.states import State
+from nokv.workers.state.move_record import read_move_records
 from tests.server.workers.cluster import region
 from tests.server.workers.region_changes.members import (
     ADD,

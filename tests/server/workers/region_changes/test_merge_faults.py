@@ -24,12 +24,12 @@ from nokv.region.membership import with_changes, without_peers
 from nokv.region.merge import thawed
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import encode_bounds, merge_target_key
-from nokv.workers.region_changes.merge_entries import merged_gc_state
 from nokv.workers.replica.proposals import PendingWrite, Waiter
 from nokv.workers.replica.replica import PAUSED
-from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.states import State
-from nokv.workers.replica.stored_state import stored_region
+from nokv.workers.state.merge_entries import merged_gc_state
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.state.stored_state import stored_region
 from tests.server.workers.cluster import WORKER, Cluster, Store, region
 from tests.server.workers.regions import (
     FAMILIES,

@@ -15,7 +15,7 @@ from nokv.storage.keys import region_records_bounds
 from nokv.workers.metrics.region_reports import TOMBSTONES_MAX, RegionReports
 from nokv.workers.region_changes.merge_requests import BUSY_RETRY_MS, RESERVED_MS
 from nokv.workers.replica.replica import PAUSED
-from nokv.workers.replica.stored_state import stored_region
+from nokv.workers.state.stored_state import stored_region
 from tests.server.workers.cluster import Cluster, Store, region
 from tests.server.workers.regions import (
     LEFT,

@@ -24,10 +24,10 @@ from nokv.proto.replication.link import worker_address
 from nokv.storage.engine import ColumnFamily, SnapshotExpiredError
 from nokv.storage.keys import encode_key
 from nokv.workers.region_changes.moves import source
-from nokv.workers.region_changes.moves.move_record import MoveRecord, RangeDeletion, read_move_records
 from nokv.workers.region_changes.moves.moves import DELETED_RECORDS_MAX, DISK_FULL, WorkerMoves
 from nokv.workers.region_changes.moves.target import IncomingCopy
 from nokv.workers.replica.replica import Replica
+from nokv.workers.state.move_record import MoveRecord, RangeDeletion, read_move_records
 from tests.server.storage.read_engine import ReadEngine
 from tests.server.workers.cluster import Cluster, Store, region
 from tests.server.workers.regions import put, request_split, split_regions, undo_split_on_one_store

@@ -8,7 +8,7 @@ from nokv.proto.placement.scheduling import OperationOutcome, OperationStep, dec
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication.link import TO_OWN_STORE
 from nokv.proto.replication.region_changes import SplitRequest
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.region_changes.scheduler_steps import (
     ALLOWED_KINDS,
     STEP_ADDRESS,

@@ -10,8 +10,8 @@ from nokv.proto.ids import RegionId, Ts, physical_ms
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, Turn, decode_await_reply
 from nokv.storage.keys import encode_key
-from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica.waiting_ranges import Waiting, WaitingRanges
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.waiting.waiting_ranges import Waiting, WaitingRanges
 from tests.server.workers.cluster import NEVER, Cluster
 from tests.server.workers.regions import replica_on, request_split, split_regions, transfer_leadership
 

@@ -1,7 +1,7 @@
 """The proposal pipeline gives each waiting client exactly one answer."""
 
 from nokv.proto.ids import Incarnation
-from nokv.workers.metrics.meter import Meter
+from nokv.workers.base.meter import Meter
 from nokv.workers.replica.proposals import Pipeline, Waiter
 
 OURS, THEIRS = Incarnation(11), Incarnation(22)

@@ -16,9 +16,9 @@ from nokv.storage.lmdb_engine.engine import PREALLOCATE_BYTES, LmdbEngine
 from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import Staged, write_staged
 from nokv.storage.wal.log import Wal
-from nokv.workers.region_changes.moves.move_record import MoveRecord, delete_range, read_move_records, write_move_record
 from nokv.workers.replica.startup import finish_restore
-from nokv.workers.replica.stored_state import stored_applied, write_applied, write_region
+from nokv.workers.state.move_record import MoveRecord, delete_range, read_move_records, write_move_record
+from nokv.workers.state.stored_state import stored_applied, write_applied, write_region
 from tests.server.workers.cluster import region
 from tests.sim.environment.memory_disk import MemoryDisk
 

@@ -8,7 +8,7 @@ import pytest
 
 from nokv.proto.ids import LogIndex, PeerId, RegionId, StoreId, Term
 from nokv.proto.raft import Entry, Message, MessageType
-from nokv.workers.metrics.meter import Meter
+from nokv.workers.base.meter import Meter
 from nokv.workers.transport.store_ranking import SAMPLES_MAX, UNANSWERED_US, StoreRanking
 from tests.server.workers.cluster import Cluster, region
 

@@ -44,13 +44,13 @@ from nokv.proto.kv import (
 )
 from nokv.region.structures import defines_table
 from nokv.storage.engine import Reader
-from nokv.workers.effects import ask_control_plane
+from nokv.workers.base.effects import ask_control_plane
 from nokv.workers.fairness.fair_queue import Queued
 from nokv.workers.fairness.large_requests import Admit
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
 from nokv.workers.replica.waiters import PendingWrite
+from nokv.workers.state.state_machine import RegionStateMachine
 
 LEASE_MS: Final = 1000
 """The usual duration of a lease. Clients of versions 0.4 and 0.5 share only locks of this duration."""

@@ -23,12 +23,12 @@ from nokv.status.process_status import (
 from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.admission import Admission
-from nokv.workers.change_tracker import Change
+from nokv.workers.base.change_tracker import Change
 from nokv.workers.gc.lock_age import LockWatch
 from nokv.workers.metrics.load_watch import LoadWatch
-from nokv.workers.replica.change_waits import ChangeWaits
 from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
+from nokv.workers.waiting.change_waits import ChangeWaits
 
 
 class Totals(NamedTuple):

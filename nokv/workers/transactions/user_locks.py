@@ -19,7 +19,7 @@ from nokv.proto.errors import LimitExceeded
 from nokv.proto.frame import Frame, encode, encode_body
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KvRequest, PrewriteRequest, TxnHeartbeatRequest
-from nokv.workers.replica.undecided import UndecidedTxns
+from nokv.workers.state.undecided import UndecidedTxns
 
 LOCK_LIFE_MS_MAX: Final = 25_000
 """Longest time from a prewrite to the expiry of its lock while access rights are enabled. Clients ask for at most 20 s,

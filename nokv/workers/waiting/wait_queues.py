@@ -56,10 +56,10 @@ from nokv.proto.waiting.reservations import (
     decode_reserve,
 )
 from nokv.storage.engine import Engine
-from nokv.workers.effects import Effects
-from nokv.workers.region_changes.requests import decode_or_refuse, refuse
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.requests import decode_or_refuse, refuse
+from nokv.workers.state.state_machine import RegionStateMachine
 
 WAITING_MAX: Final = 4096
 """Reservations and waits for locks in one region. Each takes about 500 bytes."""

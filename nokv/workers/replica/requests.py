@@ -1,11 +1,11 @@
-"""Functions for all requests that change regions: checks at the arrival of a request, and refusals."""
+"""Checks and refuses the requests that do not pass the admission, such as waits and changes of regions."""
 
 from collections.abc import Callable
 from typing import TypeVar
 
 from nokv.proto import errors
 from nokv.proto.frame import DECODE_ERRORS, Frame, Kind, encode
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 
 T = TypeVar("T")
 

@@ -31,7 +31,7 @@ from nokv.gateway.data.layout import (
     encode,
     sweeps_at,
 )
-from nokv.gateway.data.usage import ReadOnlyStore, used_ranges
+from nokv.gateway.sweeping.usage import ReadOnlyStore, used_ranges
 from nokv.proto.gateway_keys import FENCE
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.region import KEY_BYTES_MAX

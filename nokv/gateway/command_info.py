@@ -1,4 +1,4 @@
-"""The information that COMMAND returns about the supported commands. `info.txt` has the values of Redis 7.
+"""The information that COMMAND returns about the supported commands. `command_info.txt` has the values of Redis 7.
 
 The gateway, client libraries and proxies use it to find the keys in a request, and to distinguish reads from writes.
 """
@@ -64,7 +64,7 @@ class KeySpec:
 
 
 class Info:
-    """Information about one command, from its line of `info.txt`."""
+    """Information about one command, from its line of `command_info.txt`."""
 
     def __init__(self, line: str) -> None:
         name, words, flags, categories, keys, specs, tips = line.split("|")
@@ -107,5 +107,5 @@ class Info:
 
 
 COMMAND_INFO: Final[Mapping[bytes, Info]] = {
-    info.name: info for info in map(Info, files(__package__).joinpath("info.txt").read_text().splitlines()[1:])
+    info.name: info for info in map(Info, files(__package__).joinpath("command_info.txt").read_text().splitlines()[1:])
 }

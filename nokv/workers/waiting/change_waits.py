@@ -32,13 +32,13 @@ from nokv.proto.kv import are_within
 from nokv.proto.region import RegionEpoch
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, decode_await
 from nokv.storage.engine import CorruptionError, Engine
-from nokv.workers.change_tracker import Change, ChangeTracker
-from nokv.workers.effects import Effects
-from nokv.workers.region_changes.requests import decode_or_refuse, refuse
+from nokv.workers.base.change_tracker import Change, ChangeTracker
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import PAUSED, Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
+from nokv.workers.replica.requests import decode_or_refuse, refuse
 from nokv.workers.replica.states import State
-from nokv.workers.replica.waiting_ranges import Waiting, WaitingRanges
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.waiting.waiting_ranges import Waiting, WaitingRanges
 
 ENTRIES_MAX: Final = 65_536
 """Maximum number of entries in all change records of a worker. An entry takes 200 to 450 bytes plus the length of its

@@ -31,7 +31,7 @@ from nokv.storage.raft_log import RaftLog
 from nokv.storage.snapshot import FAMILIES
 from nokv.storage.wal.groups import NO_CONF_STATE, NO_HARD_STATE
 from nokv.storage.wal.log import Wal
-from nokv.workers.replica.stored_state import stored_regions, write_applied, write_region
+from nokv.workers.state.stored_state import stored_regions, write_applied, write_region
 
 START_RECORDS: Final = 250
 """Number of records that a starting worker deletes between two checks of the size of the open transaction."""

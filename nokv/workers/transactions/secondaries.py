@@ -19,9 +19,9 @@ from nokv.proto.ids import RegionId, StoreId, Ts
 from nokv.proto.kv import SECONDARIES_MAX, DecidingRequest, OnePhaseReply, ResolveLockRequest
 from nokv.workers.region_host import RegionHost
 from nokv.workers.replica.replica import Replica
-from nokv.workers.replica.state_machine import RegionStateMachine
-from nokv.workers.replica.wait_queues import WaitQueues
 from nokv.workers.replica.waiters import PendingWrite
+from nokv.workers.state.state_machine import RegionStateMachine
+from nokv.workers.waiting.wait_queues import WaitQueues
 
 WAIT_MS: Final = 3000
 """Longest wait for a place in the log. By then the locks have expired, and gc/lock_cleanup.py resolves them."""

@@ -29,7 +29,7 @@ from nokv.region.merge import Merging, absorbed_with, frozen, merge_fault, merge
 from nokv.runtime.fault_sites import site
 from nokv.storage import keys
 from nokv.storage.engine import ColumnFamily, Engine, Reader, decode_stored
-from nokv.workers.replica.stored_state import stored_region, write_region
+from nokv.workers.state.stored_state import stored_region, write_region
 
 _META: Final = ColumnFamily.META
 _encode: Final = msgspec.msgpack.Encoder().encode

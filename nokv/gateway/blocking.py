@@ -16,7 +16,7 @@ from typing import Final
 
 from nokv.gateway.call import Blocked, Request, SessionState
 from nokv.gateway.clients.pipeline import invites_repetition
-from nokv.gateway.commands.info import COMMAND_INFO
+from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.data.layout import Kind, encode
 from nokv.gateway.fairness.share import PAGE_KEYS, Buffer
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply

@@ -66,15 +66,15 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
 from nokv.storage.keys import TS_BYTES, encode_bounds
 from nokv.storage.overlay_engine import OverlayEngine
+from nokv.workers.base.meter import TxnStatistics, ends_primary
 from nokv.workers.damage.findings import Findings
 from nokv.workers.fairness.reply_budget import Allowance
-from nokv.workers.gc.garbage_map import GarbageMap
-from nokv.workers.metrics.meter import TxnStatistics, ends_primary
-from nokv.workers.region_changes import merge_entries
-from nokv.workers.replica.claim_replies import ClaimReplies
-from nokv.workers.replica.short_reader import LongValueError, ShortReader
-from nokv.workers.replica.stored_state import write_applied, write_region
-from nokv.workers.replica.undecided import UndecidedTxns
+from nokv.workers.state import merge_entries
+from nokv.workers.state.claim_replies import ClaimReplies
+from nokv.workers.state.garbage_map import GarbageMap
+from nokv.workers.state.short_reader import LongValueError, ShortReader
+from nokv.workers.state.stored_state import write_applied, write_region
+from nokv.workers.state.undecided import UndecidedTxns
 
 _ANYTHING: Final = Allowance.ANYTHING
 
@@ -175,7 +175,8 @@ class RegionStateMachine:
         self.recent: RecentChanges | None = None
         """The recent changes, while clients watch keys of the region (change_waits.py)."""
         self.decided: Final[dict[Ts, ResolveLockRequest]] = {}
-        """The locks of committed transactions that wait for a log entry, by start_ts (nokv.workers.secondaries)."""
+        """The locks of committed transactions that wait for a log entry, by start_ts
+        (nokv.workers.transactions.secondaries)."""
 
         self.region = region
         self.gc_state = read_gc_state(engine, region.id)

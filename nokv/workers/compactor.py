@@ -23,12 +23,12 @@ from nokv.proto.placement.compaction import CompactionStage
 from nokv.storage.engine import FileUse, StorageError
 from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.sizes.buckets import buckets_of
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.jobs import Job
+from nokv.workers.base.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.compaction.idle_logs import IdleLogs
 from nokv.workers.compaction.policy import RETRY_MS, CompactionPolicy
 from nokv.workers.compaction.turn import Turn
-from nokv.workers.effects import Effects
-from nokv.workers.jobs import Job
-from nokv.workers.pacing import NOTHING_DUE_MS, Pace
 from nokv.workers.worker import Worker
 
 log = logging.getLogger("nokv.compaction")

@@ -28,7 +28,7 @@ from nokv.runtime.fault_sites import site
 from nokv.storage.engine import Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.replica.proposals import Proposals
-from nokv.workers.replica.stored_state import write_region
+from nokv.workers.state.stored_state import write_region
 
 
 def propose_change(region: Region, changes: Sequence[PeerChange], node: RawNode, proposals: Proposals) -> bool:

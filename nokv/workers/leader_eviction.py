@@ -155,9 +155,8 @@ class LeaderEviction:
             self._last_indexes.clear()
         if self.unavailable:
             for replica in self._replicas.values():
-                # A hibernating leader transfers its leadership only if the log is full, because then the writes that would.
-
-                # wake it are refused. A slow disk does not affect a hibernating region.
+                # A hibernating leader transfers its leadership only if the log is full, because then the writes
+                # that would wake it are refused. A slow disk does not affect a hibernating region.
                 successor = (
                     replica.transfer_target() if replica.leads and (log_full or not replica.hibernating) else None
                 )

@@ -27,7 +27,7 @@ from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, RegionId, StoreId, Term, WorkerId
 from nokv.proto.kv import ORACLE_IS_SILENT
 from nokv.proto.replication.link import oracle_address
-from nokv.workers.effects import Effects
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
 
 NO_TERM: Final = Term(0)

@@ -20,7 +20,7 @@ from nokv.storage.engine import ColumnFamily, Reader
 
 OVERDUE_MS: Final = 500
 """Age from which a live lock that blocks a reader causes an inquiry, which takes a log entry. The announcement of its
-commit may be lost (nokv.workers.secondaries)."""
+commit may be lost (nokv.workers.transactions.secondaries)."""
 TXNS_MAX: Final = 256
 """Transactions that a worker remembers."""
 

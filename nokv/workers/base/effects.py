@@ -12,7 +12,7 @@ from nokv.proto.ids import StoreId
 from nokv.proto.region import Region
 from nokv.proto.replication.group_heartbeats import GroupMessage
 from nokv.proto.replication.link import TO_MANIFEST
-from nokv.workers.metrics.meter import Ended, outcome_of
+from nokv.workers.base.meter import Ended, outcome_of
 
 Pending = dict[tuple[bytes, int], tuple[int, int, int, int]]
 """(client address, request id) -> (kind, arrival time of the meter in us, trace, number of calls that it contains)."""

@@ -20,9 +20,9 @@ from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, StoreId, Ts, end_of_step
 from nokv.proto.kv import READ_KINDS
 from nokv.proto.region import Region
-from nokv.workers.effects import Effects, ask_control_plane
-from nokv.workers.region_changes.requests import refuse
-from nokv.workers.write_timestamps import REPEAT_MS, SILENCE_MS
+from nokv.workers.base.effects import Effects, ask_control_plane
+from nokv.workers.replica.requests import refuse
+from nokv.workers.timestamps.write_timestamps import REPEAT_MS, SILENCE_MS
 
 WAITING_BYTES_MAX: Final = 64 << 20
 REQUEST_BYTES: Final = 4096

@@ -8,8 +8,8 @@ only the jobs on this list, so an idle job costs nothing.
 
 from typing import Final
 
-from nokv.workers.effects import Effects
-from nokv.workers.pacing import NOTHING_DUE_MS
+from nokv.workers.base.effects import Effects
+from nokv.workers.base.pacing import NOTHING_DUE_MS
 
 
 class Job:

@@ -1,0 +1,10 @@
+"""What all parts of a worker use. These modules know nothing about replicas.
+
+effects          the messages and replies that a pass returns to the loop
+checkpoint       the phases of a checkpoint
+jobs             when background work takes part in a pass
+pacing           how background work yields to requests
+change_tracker   which replicas a background job must look at
+disk_reserve     the disk space that a follower keeps free
+meter            the counters and histograms of the process
+"""

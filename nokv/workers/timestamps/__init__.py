@@ -1,0 +1,1 @@
+"""What a worker requests from the oracle and knows about its time."""

@@ -108,7 +108,7 @@ commits in one step (Gray's "last agent" optimisation):
     client -> region of a   OnePhase a=1, at least 16  WRITE a@18: *this is the commit*. 18 is above every read
                                                        timestamp in both regions, and below every future timestamp
     leader -> region of b   Commit b @10 -> 18         WRITE b@18, with the next log entry
-    (nokv.workers.transactions.secondaries)
+                                                       (nokv.workers.transactions.secondaries)
 
 A one-phase commit saves one request and the timestamp from the oracle. A reader that meets the lock on b asks the
 region of a as usual. The region of a either has a commit record, or writes a rollback record so that the commit must

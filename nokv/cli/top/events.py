@@ -2,6 +2,9 @@
 
 Events depend only on the two samples. A node that does not answer is one event, not one for each worker and region.
 Restarts are never missed, because nodes count them. Other changes are missed if they are undone between two samples.
+
+Nodes record events too (nokv.status.events), and `top` shows them. It compares samples in addition, because a node that
+does not answer reports nothing, and because nodes combine the changes of many regions into one event.
 """
 
 from collections.abc import Iterator

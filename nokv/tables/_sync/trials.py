@@ -20,7 +20,7 @@ from nokv.tables.errors import log, subject
 from nokv.tables.history import Suspect
 from nokv.tables.inference import Inference
 from nokv.tables.releases.declaration import stored_or_new
-from nokv.tables.releases.rehearsal import Rehearsal
+from nokv.tables.releases.dry_run import DryRun
 from nokv.tables.releases.release import Release
 from nokv.tables.releases.trial import Trial
 from nokv.tables.results import Difference
@@ -45,13 +45,13 @@ def try_release(
     """
     release = _read_release(db, schema, restored)
     in_full = in_full or (is_strict and release.is_new)
-    rehearses = bool(release.definition.created_ts) and (in_full or release.needs_rehearsal)
-    if not rehearses and not release.to_compare:
-        return _collect(db, release, rehearses=False)
+    with_dry_run = bool(release.definition.created_ts) and (in_full or release.needs_dry_run)
+    if not with_dry_run and not release.to_compare:
+        return _collect(db, release, with_dry_run=False)
     with db.snapshot() as snapshot:
-        trial = _collect(snapshot, _read_release(snapshot, schema, restored), rehearses=rehearses)
+        trial = _collect(snapshot, _read_release(snapshot, schema, restored), with_dry_run=with_dry_run)
     if in_full:
-        for indexer, seen in trial.rehearsal.seen.items():
+        for indexer, seen in trial.dry_run.seen.items():
             if error := find_duplicates(db, schema, indexer, seen):
                 trial.duplicates.append(error)
     return trial
@@ -63,20 +63,20 @@ def _read_release(view: Readable, schema: Schema[Any, R], restored: set[str]) ->
     return Release(schema, *stored_or_new(schema, found), restored)
 
 
-def _collect(view: Readable, release: Release[R], *, rehearses: bool) -> Trial[R]:
+def _collect(view: Readable, release: Release[R], *, with_dry_run: bool) -> Trial[R]:
     schema = release.schema
     inference = Inference(schema.versions, release.definition, release.history)
-    rehearsal = Rehearsal(release, inference.add)
+    dry_run = DryRun(release, inference.add)
     names = release.to_compare
-    if rehearses:
+    if with_dry_run:
         for key, raw in Walk(view, schema.layout.record_place, page=PAGE):
-            rehearsal.add(key[len(schema.layout.records) :], raw)
-        names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in rehearsal.tried)
-    converts = rehearses or release.may_convert
+            dry_run.add(key[len(schema.layout.records) :], raw)
+        names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in dry_run.tried)
+    converts = with_dry_run or release.may_convert
     mismatches = _find_mismatches(view, release, names) if names and converts else {}
     suspects = _find_suspects(view, release, names) if names and not converts else []
-    inferred = inference.result(rehearsal.paths, release.indexed_fields() if release.is_new or rehearsal.older else ())
-    return Trial(release, rehearsal, inferred, mismatches, suspects, [], has_compared=converts or not release.unproved)
+    inferred = inference.result(dry_run.paths, release.indexed_fields() if release.is_new or dry_run.older else ())
+    return Trial(release, dry_run, inferred, mismatches, suspects, [], has_compared=converts or not release.unproved)
 
 
 def _find_mismatches(view: Readable, release: Release[R], names: set[str]) -> dict[str, Difference]:

@@ -1,7 +1,7 @@
 """Decides whether a release of a program may use a table. `_async/trials.py` runs these steps in this order:
 
 release        the release beside the stored table: its new indexes, and what `create` must read
-rehearsal      tries the release on each stored record
+dry_run        tries the release on each stored record
 trial          judges the findings, and adds the release to the history
 
 declaration    the next definition, from what a program declares

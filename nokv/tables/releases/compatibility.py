@@ -1,7 +1,7 @@
 """Decides whether two releases can use a table side by side. docs/reference/table-changes.md shows all RULES.
 
 `obstacles` compares what the releases declare. It reads no record and runs no code of a program, so it cannot see what
-a validator or a migration does. rehearsal.py tries these on the stored records.
+a validator or a migration does. dry_run.py tries these on the stored records.
 
 Each release reads what the other one writes. So the rules for fields hold in both directions, and at every level.
 The primary key and the codec cannot change at all: `Schema.accept` refuses that.
@@ -279,6 +279,7 @@ def _may_be_alike(*fields: TypeField) -> bool:
 
 
 def _without_limits(text: str) -> str:
+    """Remove limits such as "(ge=0)" from a type. Histories store types only as text, so the text must be parsed."""
     quoted = r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'"""  # a constant or a pattern, which may have parentheses
     return re.sub(rf"({quoted})|\(\w+=(?:{quoted}|[^)])*\)", r"\1", text)
 

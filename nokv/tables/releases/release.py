@@ -79,7 +79,7 @@ class Release(Generic[R]):
         return not self._has_started
 
     @property
-    def needs_rehearsal(self) -> bool:
+    def needs_dry_run(self) -> bool:
         """Whether `create` tries the release on all records. A program that declares `changes` leaves this to
         `plan`."""
         has_doubts = bool(self.doubtful) and not self.schema.versions.has_declarations
@@ -92,7 +92,7 @@ class Release(Generic[R]):
 
     @property
     def to_compare(self) -> set[str]:
-        """The indexes that `create` compares with the records if it needs no rehearsal."""
+        """The indexes that `create` compares with the records if it needs no dry run."""
         return self.unproved if self.may_convert else self.changed_indexes
 
     @cached_property

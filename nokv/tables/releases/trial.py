@@ -17,7 +17,7 @@ from nokv.tables.history import RELEASES_MAX, History, StoredType, Suspect
 from nokv.tables.inference import Inferred
 from nokv.tables.releases import compatibility
 from nokv.tables.releases.compatibility import IndexChange, Severity
-from nokv.tables.releases.rehearsal import Rehearsal
+from nokv.tables.releases.dry_run import DryRun
 from nokv.tables.releases.release import Release
 from nokv.tables.results import Difference, TablePlan
 
@@ -33,7 +33,7 @@ class Trial(Generic[R]):
     """The findings about a release."""
 
     release: Release[R]
-    rehearsal: Rehearsal[R]
+    dry_run: DryRun[R]
     inferred: Inferred
     mismatches: dict[str, Difference]
     """The first wrong entry of each index."""
@@ -51,7 +51,7 @@ class Trial(Generic[R]):
 
     def admit(self, *, is_strict: bool) -> None:
         """Judge a call of `create`. Failed records and obstacles are logged, or with `is_strict` refused."""
-        failures = list(self.rehearsal.failures.values())
+        failures = list(self.dry_run.failures.values())
         if refusals := self._refusals():
             raise refusals[0]
         if failures and is_strict:
@@ -65,14 +65,14 @@ class Trial(Generic[R]):
         for to in sorted(self.inferred.reconfigured):
             log.warning("the migration to version %d gives other results, because a variable has changed", to)
         if failures:
-            log.warning("%d records fail in this release, such as: %s", self.rehearsal.failed, failures[0])
+            log.warning("%d records fail in this release, such as: %s", self.dry_run.failed, failures[0])
 
     def admit_migration(self) -> None:
         """Judge a call of `migrate`. A migration that has begun may continue despite wrong records and entries,
         because the conversion names these records and corrects these entries."""
         errors = self._wrong_migrations()
         if self.release.is_newer:
-            errors = [*self.rehearsal.failures.values(), *errors, *self.wrong_indexes(), *self.duplicates]
+            errors = [*self.dry_run.failures.values(), *errors, *self.wrong_indexes(), *self.duplicates]
         if errors:
             raise errors[0]
 
@@ -80,12 +80,12 @@ class Trial(Generic[R]):
         """The result of `plan`."""
         return TablePlan(
             self._table,
-            records=self.rehearsal.records,
-            to_convert=self.rehearsal.older,
+            records=self.dry_run.records,
+            to_convert=self.dry_run.older,
             builds=tuple(self.release.added),
             waiting=self.release.waiting,
-            failed=self.rehearsal.failed,
-            failures={key: str(error) for key, error in self.rehearsal.failures.items()},
+            failed=self.dry_run.failed,
+            failures={key: str(error) for key, error in self.dry_run.failures.items()},
             refusals=tuple(map(str, self._refusals())),
             obstacles=tuple(self._obstacles()),
         )
@@ -129,7 +129,7 @@ class Trial(Generic[R]):
         """The errors for the indexes that the release declares or converts, and whose entries it does not compute."""
         errors: list[NokvError] = []
         for name, first in self.mismatches.items():
-            if self.rehearsal.older or name in self.release.schema.indexes:
+            if self.dry_run.older or name in self.release.schema.indexes:
                 text = (
                     f"disagrees with this program about the record {first.key!r} under the value {first.detail}, "
                     "because a migration, default or function has changed it: drop the index, or add a reversible "
@@ -139,17 +139,17 @@ class Trial(Generic[R]):
         return errors
 
     def _wrong_migrations(self) -> list[NokvError]:
-        rehearsal = self.rehearsal
-        errors = rehearsal.moved.copy()
-        fails_for_all = rehearsal.older and rehearsal.unknown is None
+        dry_run = self.dry_run
+        errors = dry_run.moved.copy()
+        fails_for_all = dry_run.older and dry_run.unknown is None
         if self.release.is_newer and fails_for_all:
-            errors += [error for error in rehearsal.failures.values() if isinstance(error, RecordError)][:1]
-        if self.release.is_newer and rehearsal.unknown:
-            names = ", ".join(sorted(rehearsal.unknown))
+            errors += [error for error in dry_run.failures.values() if isinstance(error, RecordError)][:1]
+        if self.release.is_newer and dry_run.unknown:
+            names = ", ".join(sorted(dry_run.unknown))
             text = f"has stored fields that the record type lacks after the migrations ({names}): rename or remove them"
             errors.append(TableError(f"{text} in a migration, by their stored names", table=self._table))
         for to in sorted(self.inferred.edited):
-            if to <= rehearsal.highest:
+            if to <= dry_run.highest:
                 text = f"has run a migration to version {to} with other results: restore it, and add a new version"
                 errors.append(TableError(text, table=self._table, code="version"))
         return errors
@@ -164,20 +164,20 @@ class Trial(Generic[R]):
     # ---- obstacles --------------------------------------------------------------------------------------------------
 
     def _obstacles(self) -> dict[str, Severity]:
-        found = dict(self.rehearsal.obstacles.values())
+        found = dict(self.dry_run.obstacles.values())
         for error in self.release.write_errors:
             found[f"this release cannot write, because {error}"] = Severity.RISK
         return found | self._by_rules() | dict.fromkeys(self._by_records(), Severity.STOPS)
 
     def _by_records(self) -> Iterator[str]:
-        for name, is_stored in self.rehearsal.renamed.items():
+        for name, is_stored in self.dry_run.renamed.items():
             if not is_stored and not any(name in one.fields for one in self.release.history.types):
                 yield f"no record has the field {name!r} of a Rename, so the name may be mistyped"
         for name, text in self.inferred.changed_indexes.items():
             yield f"the index {name!r} {text}, so each lookup in it reads all records until migrate()"
         for name in sorted(self.mismatches.keys() - self.release.schema.indexes.keys()):
             yield f"this release computes other entries for the index {name!r}, which it does not declare"
-        if count := self.rehearsal.unstable:
+        if count := self.dry_run.unstable:
             yield f"a migration gives {count:,} records other values in each read, so they need migrate()"
 
     def _by_rules(self) -> dict[str, Severity]:

@@ -22,7 +22,7 @@ PATHS_MAX: Final = 1000
 """Changed fields that are noted for each migration. Their paths may contain keys of dicts."""
 
 
-class Rehearsal(Generic[R]):
+class DryRun(Generic[R]):
     """The findings of one pass over the records. `on_step` gets a version, and a record before and after its
     migration."""
 

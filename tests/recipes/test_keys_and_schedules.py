@@ -185,12 +185,17 @@ def test_a_restore_that_keeps_newer_keys_does_not_double_a_schedule(db, queue, c
     assert list(db.scan(prefix=b"queue:")) == []
 
 
-def test_the_same_arguments_repair_a_schedule_that_has_lost_its_next_job(db, queue, clock):
+@pytest.mark.parametrize("by", ["schedule", "worker"])
+def test_a_schedule_that_has_lost_its_next_job_is_repaired(db, queue, clock, by):
     queue.schedule("s", 1, cron="* * * * *")
     db.delete_many([key for key, _ in db.scan(prefix=b"queue:") if b"label" not in key])
-    queue.schedule("s", 1, cron="* * * * *")
-    clock.advance(60)
-    assert drain(queue) == [1]
+    if by == "schedule":
+        queue.schedule("s", 1, cron="* * * * *")
+    else:
+        assert drain(queue) == []
+    for _ in range(2):
+        clock.advance(60)
+        assert drain(queue) == [1]
 
 
 def test_a_postponement_that_is_rolled_back_has_no_effect(db, queue):

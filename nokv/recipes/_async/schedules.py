@@ -8,6 +8,7 @@ workers need no timers or requests for schedules that are not due.
 """
 
 from datetime import UTC, datetime
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -15,6 +16,8 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
+from nokv.client.lookup import Query
+from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.proto.ids import Ts, physical_ms
 from nokv.recipes._async.job_writes import add_job, remove_job
 from nokv.recipes._async.retries import log
@@ -32,6 +35,9 @@ from nokv.recipes.queue_layout import (
     job_id_at,
 )
 
+CHECKED_SCHEDULES: Final = 128
+"""The schedules that one call of `revive` reads. A worker does this between two jobs."""
+
 
 async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
     """Store a schedule unless it is stored already. A job that is due stays.
@@ -43,8 +49,7 @@ async def set_schedule(tx: AsyncTxn, keys: QueueKeys, wanted: Label) -> None:
     if stored is not None and stored.name != wanted.name:
         raise UsageError(f"the schedules {wanted.name!r} and {stored.name!r} have the same hash: choose another name")
     first_ms = next_time_ms(wanted.cron, wanted.zone, now_ms(tx))
-    # A restore beside running workers may remove the next job and keep the label.
-    if stored is None or not await tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):
+    if stored is None or not await tx.exists(keys.label_times + stored.job_id, isolation="snapshot"):  # see `revive`
         await _add_next_job(tx, keys, wanted, first_ms)
         return
     wanted = replace(wanted, job_id=stored.job_id)
@@ -87,6 +92,23 @@ async def continue_schedule(tx: AsyncTxn, keys: QueueKeys, schedule: Label, take
     await tx.delete(keys.label_times + schedule.job_id)
     await _add_next_job(tx, keys, schedule, time_ms)
     return True
+
+
+async def revive(tx: AsyncTxn, keys: QueueKeys, start: bytes) -> bytes:
+    """Check one page of schedules, and give a next job to those that have none. Returns the start of the next page.
+
+    If a worker continues a schedule during a restore, the restore may remove the new job and keep the label.
+    """
+    first = keys.labels + SCHEDULED
+    page = await tx.lookup(Query((), KeyRange(start or first, prefix_end(first)), CHECKED_SCHEDULES))
+    schedules = [decode_label(pair.value) for pair in page.pairs]
+    if not schedules:
+        return first
+    listed = await tx.get_many(keys.label_times + schedule.job_id for schedule in schedules)
+    for schedule in schedules:
+        if keys.label_times + schedule.job_id not in listed:
+            await _add_next_job(tx, keys, schedule, due_ms(schedule.job_id))
+    return page.pairs[-1].key + b"\0" if len(schedules) == CHECKED_SCHEDULES else first
 
 
 async def list_schedules(db: AsyncClient, keys: QueueKeys) -> list[Schedule]:

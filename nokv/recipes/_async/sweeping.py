@@ -16,7 +16,7 @@ from nokv.client.routing.key_range import KeyRange, prefix_end
 from nokv.proto.ids import Ts, physical_ms
 from nokv.recipes._async.job_writes import read_label
 from nokv.recipes._async.retries import transact
-from nokv.recipes._async.schedules import continue_schedule, following_ms, now_ms
+from nokv.recipes._async.schedules import continue_schedule, following_ms, now_ms, revive
 from nokv.recipes.queue_layout import KIND, SCHEDULED, Label, QueueKeys, due_ms
 
 PERIOD_S: Final = 3.0
@@ -25,6 +25,8 @@ PLAIN_PERIOD_S: Final = 30.0
 """The same for a queue that had no labels."""
 DENIED_PERIOD_S: Final = 600.0
 """The same for a user whose rights cover only the other keys of the queue."""
+REVIVE_PERIOD_S: Final = 30.0
+"""How often a sweep also checks a page of the schedules that are not due."""
 PAGE_SIZES: Final = (4, 32, *[128] * 16)
 """The labels that the transactions of one sweep read. Their number limits how long a sweep delays a worker."""
 
@@ -52,6 +54,8 @@ class Sweeper:
         self._may_have_labels = True
         self._allowed_at = 0.0
         self._start = keys.label_times
+        self._revive_at = 0.0
+        self._revive_start = b""
 
     @property
     def pause_s_max(self) -> float:
@@ -85,6 +89,7 @@ class Sweeper:
         self._allowed_at = 0.0
         self.due_at = now + PERIOD_S
         try:
+            await self._revive_if_due(now)
             swept = await self._sweep_pages()
         except PermissionDeniedError:
             self.due_at = self._allowed_at = now + DENIED_PERIOD_S
@@ -94,6 +99,13 @@ class Sweeper:
         elif not self._may_have_labels:
             self.due_at = now + PLAIN_PERIOD_S
         return swept
+
+    async def _revive_if_due(self, now: float) -> None:
+        if not self._revive_at:
+            self._revive_at = now + REVIVE_PERIOD_S
+        elif now >= self._revive_at:
+            self._revive_at = now + REVIVE_PERIOD_S
+            self._revive_start = await transact(self._db, revive, self._keys, self._revive_start)
 
     async def _sweep_pages(self) -> Page:
         start = self._start

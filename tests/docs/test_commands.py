@@ -6,6 +6,7 @@ Commands are parsed, but not run. Words in capitals are placeholders and get sam
 import re
 import shlex
 import subprocess
+import tomllib
 from collections.abc import Iterator
 
 import click
@@ -18,7 +19,7 @@ from nokv.node.settings import file_layer, merge
 from nokv.runtime.topology import parse as parse_topology
 from nokv.settings.values import flatten
 from ops.cluster_tests.__main__ import PROGRAMS as CLUSTER_PROGRAMS
-from tests.docs.pages import NAMES, ROOT, blocks, prose
+from tests.docs.pages import NAMES, ROOT, blocks, prose, read
 
 GROUPS = {"nokv": data, "nokv-node": node}
 SAMPLES = {"REGION": "1", "SOURCE": "1", "TARGET": "2", "STORE": "1", "ID": "1", "N": "1", "PUBLIC_KEY": "k", "S": "1"}
@@ -88,6 +89,12 @@ def parse(group: click.Command, words: list[str], *, where: str, whole: bool) ->
     except click.UsageError as error:
         if "does not exist" not in error.format_message():
             pytest.fail(f"{where}: {error.format_message()}")
+
+
+def test_the_installation_page_has_a_command_for_each_extra_of_users() -> None:
+    extras = set(tomllib.loads(read("pyproject.toml"))["project"]["optional-dependencies"])
+    shown = set(re.findall(r"pip install '\.\[(\w+)\]'", read("docs/installation.md")))
+    assert shown == extras - {"dev", "docs", "bench"}
 
 
 def test_tasks_of_run_that_are_named_exist() -> None:

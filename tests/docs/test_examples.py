@@ -41,13 +41,24 @@ FIXTURES = {
 RUN_BY_PYTEST = {"docs/testing.md": 4, "docs/reference/testing.md": 3}
 """Pages whose examples are tests, and the number of these tests."""
 NEEDS_CURVE = "docs/operate/access.md"
+HOME = "docs/README.md"
 TUTORIAL = "docs/tutorial/"  # see test_tutorial.py
-PLAIN = [name for name in NAMES if name != NEEDS_CURVE and not name.startswith(TUTORIAL)]
+PLAIN = [name for name in NAMES if name not in (HOME, NEEDS_CURVE) and not name.startswith(TUTORIAL)]
 PLUGIN = (
     ()
     if any(one.value == "nokv.testing.pytest_plugin" for one in entry_points(group="pytest11"))
     else ("-p", "nokv.testing.pytest_plugin")
 )
+
+
+def test_the_example_of_the_home_page_prints_what_the_page_shows(
+    node: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    program, output = blocks(HOME, "python", "text")
+    exec(compile(program.text.replace(DEFAULT_URL, node.url), HOME, "exec"), {"__name__": "example"})
+    with nokv.Client(node.url) as db:
+        db.delete_range(b"")
+    assert capsys.readouterr().out == output.text
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # earlier tests of the process may have left threads

@@ -1,11 +1,14 @@
 """The checks of continuous integration besides the tests: lint, types, and compatibility with the last release. The
-checks are written as tests, so that they run in parallel with the other tests and appear in the same summary."""
+checks are written as tests, so that they run in parallel with the other tests and appear in the same summary. The
+longest come first, so that each begins at once in a process of its own."""
 
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
 RELEASED = ROOT.parent / "shared" / "compat"
@@ -17,11 +20,6 @@ def check(*command: str | Path) -> None:
     """Run a command in the project. The command must exit with 0."""
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-@pytest.mark.parametrize("command", ["ruff check .", "ruff format --check .", "mypy"])
-def test_the_sources_pass_lint_and_type_checks(command: str) -> None:
-    check(sys.executable, "-m", *command.split())
 
 
 @NEEDS_RELEASED
@@ -37,3 +35,8 @@ def test_programs_and_data_of_the_last_release_work(program: str) -> None:
 @pytest.mark.xdist_group("released")
 def test_the_released_interface_is_still_complete() -> None:
     check(sys.executable, RELEASED / "surface.py", ROOT, "--compare", RELEASED / "surface.json")
+
+
+@pytest.mark.parametrize("command", ["mypy", "ruff check .", "ruff format --check ."])
+def test_the_sources_pass_lint_and_type_checks(command: str) -> None:
+    check(sys.executable, "-m", *command.split())

@@ -46,12 +46,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 LONG_FIRST: Final = (
-    "sim/test_seeds",
     ".ci/test_checks",
+    "sim/test_seeds",
     "mutants/test_mutants",
     "impairments/test_availability",
     "processes/test_essentials",
-    "node/test_real_node",
 )
 """Test modules whose single tests take longest, in this order."""
 

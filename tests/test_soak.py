@@ -16,6 +16,8 @@ from ops.cluster_tests.program import SKIPPED, parse
 from tests import other_versions, soak
 from tests.soak import Command, Outcome
 
+pytestmark = pytest.mark.slow
+
 
 def passing(_rng: Random) -> Iterator[Command]:
     """Work without end."""

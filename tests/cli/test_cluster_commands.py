@@ -112,6 +112,7 @@ def test_wait_ready_warns_of_a_silent_address_that_has_not_joined(
     assert warning.startswith(f"warning: {silent} does not answer")
 
 
+@pytest.mark.slow
 def test_a_bundle_has_the_findings_about_the_machine_despite_a_faulty_configuration_file(
     nodes: list[FakeNode], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

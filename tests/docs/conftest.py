@@ -24,7 +24,7 @@ def is_reported_ready(cluster: LocalCluster) -> bool:
         return False
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def node() -> Iterator[LocalCluster]:
     """A cluster of one node. Examples clean up or use keys of their own."""
     with LocalCluster(nodes=1, workers=1, regions=2, http=True) as cluster:
@@ -34,7 +34,7 @@ def node() -> Iterator[LocalCluster]:
         running.clear()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def redis_port(node: LocalCluster) -> Iterator[int]:
     """Port of a Redis gateway to `node`."""
     lease = PortLease(1)

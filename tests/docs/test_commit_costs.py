@@ -3,6 +3,8 @@
 import re
 from collections.abc import Sequence
 
+import pytest
+
 from nokv.proto.formats import NEWEST_FORMAT
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import LATENCY_S, Simulation
@@ -50,6 +52,7 @@ def test_small_commits_take_the_round_trips_that_the_page_lists() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_large_commits_take_the_listed_round_trips_at_both_ends_of_each_range() -> None:
     large = [(kind, count) for kind, count in listed() if kind[0].isdigit()]
     assert len(large) == 4

@@ -24,7 +24,7 @@ from ops.cluster_tests.load import unequal_regions
 from tests.docs.pages import blocks
 from tests.processes.waiting import retry, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("recovery")]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.xdist_group("recovery")]
 
 PLAN, CONFIRM, SURVEY, COMBINE, CARRY_OUT, RESCUE, FILL = (
     block.text.replace("/backup/", "") for block in blocks("docs/operate/recovery.md", "sh")

@@ -12,7 +12,7 @@ from markdown_it import MarkdownIt
 from ops.docs.mkdocs_hooks import github_anchors, navigation
 from tests.docs.pages import NAMES, ROOT, read
 
-pytestmark = pytest.mark.xdist_group("site")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("site")]
 
 
 def build(root: Path, site: Path) -> subprocess.CompletedProcess[str]:

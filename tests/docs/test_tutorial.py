@@ -130,6 +130,7 @@ def terminals(tmp_path: Path) -> Iterator[Terminals]:
         yield Terminals(tmp_path, lease.ports, stack)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_each_step_prints_what_the_tutorial_shows(terminals: Terminals) -> None:
     for page in PAGES:

@@ -20,7 +20,7 @@ from nokv.testing.ports import PortLease
 from tests.docs.pages import blocks, read
 from tests.processes.waiting import settled, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 
 PAGE = "docs/operate/zones.md"
 ADDRESS = re.compile(r"127\.0\.0\.1:70\d\d")

@@ -87,6 +87,7 @@ def test_all_types_and_databases_are_copied(source, target, monkeypatch, capsys,
     assert copy(source, target, "--replace") == 0 and "written" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_each_change_of_the_source_is_found_and_copied(source, target, capsys) -> None:
     changes = f"""text: PEXPIREAT text {LATER_MS + 1} | text: APPEND text s | hash: PERSIST hash | hash: HSET hash a 2 |
         hash: HDEL hash b | list: LSET list 4 x | set: SREM set 1; SADD set 4 | zset: ZADD zset 0.10000000000000002 b |

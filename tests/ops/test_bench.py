@@ -29,6 +29,8 @@ from ops.bench.systems import postgres_cluster
 from ops.bench.systems.etcd_load import parse_report
 from ops.bench.systems.nokv_peer import NokvPeer, Version, parse_version
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

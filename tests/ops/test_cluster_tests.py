@@ -12,6 +12,8 @@ from ops.cluster_tests.__main__ import PROGRAMS, main, program_of
 from ops.cluster_tests.program import SETTINGS, SKIPPED, Log, Program, execute, parse, settings_of
 from ops.cluster_tests.upgrade import client as upgrade_client
 
+pytestmark = pytest.mark.slow
+
 
 class Options(Struct, frozen=True):
     rounds: int = 2

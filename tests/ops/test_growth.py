@@ -9,6 +9,8 @@ from ops.cluster_tests.growth.data import Distribution, distribution, key_of
 from ops.cluster_tests.growth.joins import PROGRAM, Operations, distribution_faults
 from ops.cluster_tests.program import parse
 
+pytestmark = pytest.mark.slow
+
 
 def region(start: bytes, end: bytes, *voters: int, learner: int = 0) -> Region:
     peers = [Peer(PeerId(store), StoreId(store)) for store in voters]

@@ -18,6 +18,8 @@ from ops.bench.published.render import rendered
 from ops.bench.published.run import ROOT, Machine, Measurement, Report, Run, load, save
 from ops.bench.systems.nokv_peer import parse_version
 
+pytestmark = pytest.mark.slow
+
 MACHINE = Machine("cpu", 2, 8, "ext4", "6.1", "3.11.2")
 COMMIT = "0123abcd"
 EARLIER = Measurement("python -m earlier", COMMIT, "2030-01-02", 0.0, 1.0, [{"rounds": 3}])

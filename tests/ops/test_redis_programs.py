@@ -13,6 +13,8 @@ from ops.redis_programs.faults.writes import Finding, Step, findings
 from ops.redis_programs.servers import running
 from tests import soak
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def worker(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:

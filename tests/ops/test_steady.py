@@ -6,6 +6,8 @@ from nokv.testing import MemoryClient
 from ops.cluster_tests.steady.costs import Minute, missed_limits, ratios_of, with_sum
 from ops.cluster_tests.steady.loads import QueueLoad, WrongResultError
 
+pytestmark = pytest.mark.slow
+
 
 def minutes(count: int, worker: float, delivered: float = 1.0) -> list[Minute]:
     return [Minute(100, 0.5, {"queue": delivered}, {"rss_mib": with_sum({"worker": worker, "client": 500})})] * count

@@ -6,6 +6,8 @@ import pytest
 
 from ops.cluster_tests.web_apps.run import GROWTH_MAX, Load, Options, ServerReport, faults_of_growth
 
+pytestmark = pytest.mark.slow
+
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n"
 
 

@@ -17,6 +17,8 @@ from nokv.runtime.variant import COMPILED_LIBRARY, variant
 from ops.wheel.modules import CLIENT, compiled_modules, python_only
 from tests.sim.runner import Job, one
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 HOT = """
 client/_async/request_sender client/batching/async_coalescer client/call_context client/connections/async_net

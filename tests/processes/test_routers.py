@@ -37,6 +37,7 @@ def connections_of(router: psutil.Process) -> set[int]:
     return {one.raddr.port for one in router.net_connections("tcp4") if one.raddr}
 
 
+@pytest.mark.slow
 def test_all_routers_serve_and_the_end_of_one_leaves_the_connections_of_the_others(cluster: LocalCluster) -> None:
     (node,) = cluster.nodes
     routers = node.children("router")

@@ -11,6 +11,8 @@ from tests.released.interface import Interface
 from tests.released.selection import RELEASES, Exclusion, Selection, read_exclusions
 from tests.released.sources import Sources
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 import nokv
 from nokv.client.moved import Client

@@ -46,6 +46,7 @@ async def repeat(world: World, seat: int, call: Call, seconds: float) -> list[fl
     return times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reads", [False, True], ids=["put_many", "increment"])
 def test_many_writers_of_the_same_keys_share_the_rate_of_one_writer(reads: bool) -> None:
     async def scenario(world: World, keys: list[bytes]) -> None:
@@ -198,6 +199,7 @@ def test_a_write_inside_a_transaction_does_not_wait_for_its_reservation() -> Non
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_every_client_of_hot_keys_makes_progress_after_random_faults(seed: int) -> None:

@@ -10,6 +10,7 @@ from tests.sim.dying import MortalClient
 from tests.sim.runner import Job, one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workload", "seed"), [("strict-lists", 0), ("table", 1), ("watch", 7)])
 def test_the_checks_hold_while_clients_die_in_their_commits(workload: str, seed: int) -> None:
     job = Job(workload, dying=True)

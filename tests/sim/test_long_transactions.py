@@ -57,6 +57,7 @@ async def keep_adding(db: nokv.AsyncClient, keys: list[bytes], added: list[bytes
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "way", "event"),
     [

@@ -54,6 +54,7 @@ def check(reports: Sequence[Report]) -> None:
     assert len(void) <= BATCH // 5, "\n".join(void)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("repeated", [3, pytest.param(BATCH, marks=pytest.mark.soak)])
 def test_the_first_seeds_pass_and_do_not_depend_on_the_hash_seed(repeated: int) -> None:
@@ -70,6 +71,7 @@ def test_clusters_keep_their_promises_under_random_faults(first: int) -> None:
     check([one(seed, SHORT) for seed in range(first, first + BATCH)])
 
 
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("seed", "job"), [*((seed, Job()) for seed in FOUND), *FOUND_BY_JOBS])
@@ -86,6 +88,7 @@ def test_watches_return_each_change_once_under_random_faults() -> None:
     assert not report.failure, report.failure
 
 
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(BATCH))
@@ -94,6 +97,7 @@ def test_commits_keep_their_order_across_regions_under_random_faults(seed: int) 
     assert not report.failure, report.failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workload", ["snapshot-lists", "snapshot-ranges"])
 def test_the_serializable_workloads_have_cycles_with_snapshot_isolation(workload: str) -> None:
     failures = (one(seed, Job(workload, faults="", seconds=4)).failure for seed in range(BATCH))
@@ -115,12 +119,14 @@ def test_reads_are_at_most_as_stale_as_allowed_under_random_faults() -> None:
     assert not failed, "\n".join(failed)
 
 
+@pytest.mark.slow
 def test_no_run_starts_after_the_time_limit() -> None:
     """The option `./run sim --minutes` limits the time of a run. The first seeds run in any case."""
     reports = list(many(range(1000), Job(workload="registers", faults="", seconds=1), jobs=1, minutes=1e-6))
     assert 0 < len(reports) < 20
 
 
+@pytest.mark.slow
 def test_printing_a_trace_does_not_change_the_run(capsys: pytest.CaptureFixture[str]) -> None:
     """A trace is useful only if it shows exactly the run that has failed."""
     job = Job(workload="registers", seconds=4)
@@ -144,6 +150,7 @@ def test_without_faults_operations_fail_only_because_of_conflicts(workload: str)
     assert report.faults == {}
 
 
+@pytest.mark.slow
 def test_every_fault_is_left_out_of_half_of_the_seeds() -> None:
     """Of 1,000 seeds, each fault occurs in 40 to 60 %, and each pair of faults in at least 15 %."""
     drawn = [set(draw(seed, kinds=KINDS, workload="").rates) for seed in range(1000)]
@@ -163,6 +170,7 @@ def test_faults_are_chosen_by_group_and_name() -> None:
         kinds_of("nonsense")
 
 
+@pytest.mark.slow
 def test_a_run_without_any_of_the_chosen_faults_is_void() -> None:
     """In this test, faults were chosen and none occurred."""
     report = one(0, Job(workload="registers", faults="power-off", seconds=2))

@@ -375,6 +375,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selection, "REJECTED_PER_RECORD", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", [25, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
 def test_a_table_behaves_like_sqlite(examples: int) -> None:
     run(examples)
@@ -484,6 +485,7 @@ def roll_out_and_back(seed: int, changes: str | None = None) -> None:
                     assert list(map(msgspec.structs.astuple, table.find(one.index_name, own))) == expected.fetchall()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [12, pytest.param(300, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("changes", [None, "state"])
 def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: int, changes: str | None) -> None:
@@ -491,6 +493,7 @@ def test_each_change_of_indexed_values_is_refused_or_behaves_like_sqlite(seeds: 
         roll_out_and_back(seed, changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "guard", [(Trial, "_refusals"), (Indexers, "changed_defaults"), (Inference, "_changed_values")]
 )

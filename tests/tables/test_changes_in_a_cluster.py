@@ -32,6 +32,7 @@ def sell(product: Product) -> None:
     product.sold += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3000, pytest.param(200_000, marks=pytest.mark.soak)])
 def test_an_update_changes_each_record_once_and_loses_no_other_write(count: int) -> None:
     settings = {"gc.lifetime_ms": 10_000, "gc.interval_ms": 1000}

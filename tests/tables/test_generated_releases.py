@@ -196,6 +196,7 @@ def play(seed: int) -> Counter[str]:
     return outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(16), pytest.param(range(16, 400), marks=pytest.mark.soak)])
 def test_releases_without_obstacles_read_and_write_each_others_records(seeds: range) -> None:
     outcomes = Counter[str]()

@@ -197,12 +197,14 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(samples, "SAMPLE_RECORDS", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [8, pytest.param(400, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
 def test_every_lookup_is_right_or_raises_an_error(seeds):
     seen = run(range(seeds))
     assert seen["answers"] > seen["lookups"] / 2 and seen["migrated declared"] and seen["migrated undeclared"]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "fault", [(JudgedRelease, "to_compare", set()), (samples, "check_suspects", print), (jobs.JobCall, "covers", bool)]

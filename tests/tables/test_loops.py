@@ -47,6 +47,7 @@ def in_pages(selection: Callable[[], Any]) -> Iterator[Item]:
         yield from (page := selection().page(7, after=page.next_token)).records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", INDEXES)
 @pytest.mark.parametrize("way", ["iteration", "pages", "delete and insert"])
 def test_a_loop_that_moves_records_changes_each_once(db: MemoryClient, index: str, way: str) -> None:

@@ -110,6 +110,7 @@ def outcome(call: Call, table: nokv.Table[Any, Any]) -> object:
         return type(error), str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 100), marks=pytest.mark.soak)])
 def test_local_and_global_indexes_give_the_same_results(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in seeds:

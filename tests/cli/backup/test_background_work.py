@@ -221,6 +221,7 @@ async def garbage_in(db: nokv.AsyncClient) -> list[bytes]:
     return [key for key in elements if not any(start <= key < end for start, end in used)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "rounds"), [(0, 4), (1, 4), *(pytest.param(seed, 25, marks=pytest.mark.soak) for seed in range(2, 14))]
 )

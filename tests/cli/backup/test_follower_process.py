@@ -33,6 +33,7 @@ from tests.processes.waiting import wait_until
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_manual_undo_a_mistake(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -164,6 +164,7 @@ async def test_a_follower_continues_after_commits_that_span_json_lacks(db: Async
     assert_sound(place, moments + await history(db, place, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("client", "stride"), [("memory", 1), pytest.param("server", 13, marks=REAL.marks)], indirect=["client"]
 )

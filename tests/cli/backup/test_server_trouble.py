@@ -78,6 +78,7 @@ def append(place: Location, commits: list[KeyChange], end: LogEnd | None = None)
     return end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 24))])
 async def test_no_command_fails_or_loses_data_with_random_faults(
     db: AsyncMemoryClient, bucket: HttpBucket, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -223,6 +224,7 @@ def test_the_log_is_intact_whichever_of_two_followers_with_different_limits_cont
     assert list(Log(place).changes(1, LATEST, older)) == COMMITS[:20]
 
 
+@pytest.mark.slow
 async def test_a_pruned_archive_needs_no_object_from_before_its_first_moment(
     db: AsyncMemoryClient, bucket: HttpBucket, place: Location
 ) -> None:
@@ -235,6 +237,7 @@ async def test_a_pruned_archive_needs_no_object_from_before_its_first_moment(
     assert await restored(place, ts) == state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cipher", [None, Cipher(bytes(32))], ids=["plain", "encrypted"])
 async def test_pruning_saves_the_last_moment_of_a_stalled_follower_from_a_lifecycle_rule(
     db: AsyncMemoryClient, bucket: HttpBucket, cipher: Cipher | None
@@ -250,6 +253,7 @@ async def test_pruning_saves_the_last_moment_of_a_stalled_follower_from_a_lifecy
     assert Archive(place).last_span().state == advanced
 
 
+@pytest.mark.slow
 async def test_an_archive_that_has_lost_its_index_is_continued_restored_and_repaired(
     db: AsyncMemoryClient, bucket: HttpBucket, place: Location
 ) -> None:

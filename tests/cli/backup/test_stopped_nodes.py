@@ -105,6 +105,7 @@ def contents(data_dirs: list[Path]) -> dict[Path, object]:
     return {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in paths}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listed", [survey.COMMITS_MAX, 1])
 @pytest.mark.parametrize("stores", [(3, 2, 1), (1, 2)])
 async def test_a_majority_gives_every_commit_and_stays_unchanged(

@@ -31,6 +31,7 @@ def accepts(db: nokv.Client, value: bytes) -> bool:
     return db.get(b"key") == value
 
 
+@pytest.mark.slow
 def test_limits_of_the_cluster_reach_connected_clients_and_survive_a_restart(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

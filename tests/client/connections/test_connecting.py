@@ -179,6 +179,7 @@ def test_a_connected_client_warns_once_about_a_node_of_another_cluster() -> None
     assert warnings[1] is None
 
 
+@pytest.mark.slow
 def test_an_address_that_cannot_be_resolved_is_a_connect_error(kind: str) -> None:
     db = AnyClient(kind, "nokv://no-such-host.invalid?connect_timeout=2s")
     timed(db, nokv.ConnectError, "the host name cannot be resolved")

@@ -8,7 +8,7 @@ import nokv
 from nokv.testing import LocalCluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def node() -> Iterator[LocalCluster]:
     """The node."""
     with LocalCluster(nodes=1, workers=1, regions=2) as cluster:

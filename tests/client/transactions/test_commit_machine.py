@@ -85,6 +85,7 @@ def test_commits_are_atomic_with_every_pair_of_faults(shape: str, kind: str) -> 
     assert min(ends["committed"], ends["failed"], ends["unknown"]) > 0, f"{ends} shows nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 def test_commits_in_several_windows_are_atomic_with_every_pair_of_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nokv.client.transactions.commit_machine.BATCH_KEYS_MAX", 1)

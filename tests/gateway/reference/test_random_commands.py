@@ -136,6 +136,7 @@ def use_tiny_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 SOAK: Final = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "examples"),
     [("default", 25), ("tiny", 10), pytest.param("default", 1000, marks=SOAK), pytest.param("tiny", 400, marks=SOAK)],

@@ -45,6 +45,7 @@ def assert_all_are_replaced(cluster: LocalCluster, children: list[psutil.Process
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["worker", *(pytest.param(kind, marks=pytest.mark.soak) for kind in ("router", "manifest"))]
 )

@@ -19,6 +19,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("part", [".", "worker-00/wal"])
 def test_a_node_whose_data_vanish_serves_nothing_until_they_are_back(cluster: LocalCluster, part: str) -> None:

@@ -141,6 +141,7 @@ def test_a_worker_with_very_many_regions_is_relieved() -> None:
     assert max(costs(model)) <= 0.6
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(8))
 def test_a_noisy_load_is_spread_over_nodes_and_workers_and_regions_merge_afterwards(seed: int) -> None:

@@ -244,6 +244,7 @@ def test_the_limit_of_leaders_comes_before_the_preferred_zone() -> None:
 # ---- everything at once ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 40))])
 def test_under_load_the_schedulers_come_to_rest_with_the_widest_spread(seed: int) -> None:
     rng = Random(seed)

@@ -31,42 +31,50 @@ def single() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_a_node_has_one_router_one_manifest_and_its_workers(single: LocalCluster) -> None:
-    node = single.nodes[0]
+@pytest.fixture(scope="module")
+def shared() -> Iterator[LocalCluster]:
+    """Like `single`, for all tests that only observe the node."""
+    with LocalCluster(nodes=1, workers=2, regions=4) as cluster:
+        yield cluster
+
+
+def test_a_node_has_one_router_one_manifest_and_its_workers(shared: LocalCluster) -> None:
+    node = shared.nodes[0]
     assert [len(node.children(kind)) for kind in ("router", "manifest", "worker")] == [1, 1, 2]
     assert len(psutil.Process(node.pid).children(recursive=True)) == 4
-    wait_until(lambda: single.status(node).node.router_pid, "the router's first report")
-    status = single.status(node).node
+    wait_until(lambda: shared.status(node).node.router_pid, "the router's first report")
+    status = shared.status(node).node
     assert status.manifest_pid == node.children("manifest")[0].pid
     assert status.router_pid == node.children("router")[0].pid
     assert [worker.pid for worker in status.workers] == [process.pid for process in node.children("worker")]
 
 
 @pytest.mark.soak
-def test_the_run_directory_is_found_before_the_router_has_reported(single: LocalCluster) -> None:
+def test_the_run_directory_is_found_before_the_router_has_reported(shared: LocalCluster) -> None:
     """Commands that change settings need the run directory, and must work as soon as the node is ready."""
-    answer = single.status(single.nodes[0])
+    answer = shared.status(shared.nodes[0])
     early = replace(answer, node=replace(answer.node, router_pid=0))
     (found,) = find_local({"": early})
     assert found.router is not None
-    assert run_dir_of(found.router) == single.run_root / "n1"
+    assert run_dir_of(found.router) == shared.run_root / "n1"
 
 
 @pytest.mark.soak
-def test_the_first_log_lines_show_what_the_node_serves(single: LocalCluster) -> None:
-    wait_until(lambda: "ready    2/2 workers" in single.nodes[0].log_path.read_text(), "the ready line")
-    text = single.nodes[0].log_path.read_text()
+def test_the_first_log_lines_show_what_the_node_serves(shared: LocalCluster) -> None:
+    wait_until(lambda: "ready    2/2 workers" in shared.nodes[0].log_path.read_text(), "the ready line")
+    text = shared.nodes[0].log_path.read_text()
     assert "4 in the directory, 4 peers started here, 0 without this store" in text
     assert "[-inf, " in text
-    assert f"client {single.nodes[0].client_addr}" in text
+    assert f"client {shared.nodes[0].client_addr}" in text
 
 
-def test_the_run_directory_is_private(single: LocalCluster) -> None:
-    run_dir = single.run_root / "n1"
+def test_the_run_directory_is_private(shared: LocalCluster) -> None:
+    run_dir = shared.run_root / "n1"
     assert stat.S_IMODE(run_dir.stat().st_mode) == 0o700
-    assert (run_dir / "pid").read_text().strip() == str(single.nodes[0].pid)
+    assert (run_dir / "pid").read_text().strip() == str(shared.nodes[0].pid)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["worker", "router", "manifest"])
 def test_a_killed_process_is_restarted_and_no_data_are_lost(single: LocalCluster, kind: str) -> None:
@@ -98,6 +106,7 @@ def test_after_a_drain_and_a_restart_all_data_are_there(single: LocalCluster) ->
     assert "killed" not in text
 
 
+@pytest.mark.slow
 def test_no_acknowledged_write_is_lost_when_the_node_is_killed(single: LocalCluster) -> None:
     with nokv.Client(single.url, timeout=20.0) as db:
         for round_number in range(3):
@@ -109,8 +118,8 @@ def test_no_acknowledged_write_is_lost_when_the_node_is_killed(single: LocalClus
             assert [db.get(b"%d-key" % number) for number in range(20)] == [b"%d" % round_number] * 20
 
 
-def test_sigusr1_prints_the_stacks_of_all_processes(single: LocalCluster) -> None:
-    node = single.nodes[0]
+def test_sigusr1_prints_the_stacks_of_all_processes(shared: LocalCluster) -> None:
+    node = shared.nodes[0]
     before = node.log_path.read_text().count("most recent call first")
     os.kill(node.pid, signal.SIGUSR1)
     wait_until(lambda: node.log_path.read_text().count("most recent call first") >= before + 5, "five stacks")

@@ -1,6 +1,7 @@
 """The router limits large requests and replies in bytes."""
 
 import msgspec
+import pytest
 
 from nokv.config import MIB, NodeConfig, NodeSection
 from nokv.proto.frame import Kind, encode, split
@@ -34,6 +35,7 @@ def test_a_full_buffer_still_takes_a_reply_for_a_client_that_reads():
     wait_until(lambda: unread.update({}) == UnreadReplies(0), "the message is released")
 
 
+@pytest.mark.slow
 def test_the_workers_learn_when_a_client_falls_behind_and_when_it_has_caught_up():
     def next_report():
         address, frames = receive_link(worker)[-1]

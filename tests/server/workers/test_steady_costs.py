@@ -217,6 +217,7 @@ async def early_and_late_reads(load: Load, repetitions: int) -> tuple[float, flo
     return sum(reads[EARLY : EARLY + MEASURED]) / MEASURED, sum(reads[-MEASURED:]) / MEASURED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "repetitions"),
     [*[(name, 300) for name in FAST], *[pytest.param(name, 5000, marks=pytest.mark.soak) for name in LOADS]],

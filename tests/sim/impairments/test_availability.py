@@ -18,6 +18,7 @@ VARIANTS = ("link-cut", "isolated", "disk-nearly-full", "node-paused", "node-dow
 """Only `./run soak` runs these impairments. Every commit runs a similar impairment for each."""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "impairment", [pytest.param(name, marks=pytest.mark.soak if name in VARIANTS else ()) for name in IMPAIRMENTS]

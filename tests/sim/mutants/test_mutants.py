@@ -41,6 +41,7 @@ def test_a_planted_bug_patches_code_that_exists(name: str) -> None:
         assert [stack.enter_context(patch) for patch in MUTANTS[name].plant()]
 
 
+@pytest.mark.slow
 @pytest.mark.pure_python
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(

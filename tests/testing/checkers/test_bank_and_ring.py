@@ -12,6 +12,8 @@ from nokv.testing.checkers.operations import Audit, Transfer, Walk
 from nokv.testing.checkers.ring import check_ring
 from tests.testing.checkers.making import call, in_sequence, intervals
 
+pytestmark = pytest.mark.slow
+
 OPENING = {"a": 10, "b": 10}
 
 

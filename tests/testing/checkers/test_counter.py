@@ -11,6 +11,8 @@ from nokv.testing.checkers.operations import Add, Get
 from tests.testing.checkers.making import call, in_sequence, intervals
 from tests.testing.checkers.test_linearizability import can_be_ordered
 
+pytestmark = pytest.mark.slow
+
 PLANTED: dict[str, list[Call]] = {
     "lost addition": in_sequence([Add("c", 1), Add("c", 1), Get("c", 1)]),
     "repeated addition": [call(Add("c", 1), 0), call(Add("c", 5), 1, 2, failed=True), call(Get("c", 2), 3, 4)],

@@ -22,6 +22,8 @@ from ops.cluster_tests.checks.queues import check_queue
 from ops.cluster_tests.checks.tables import check_table
 from tests.testing.checkers.making import call, in_sequence
 
+pytestmark = pytest.mark.slow
+
 Cases = dict[str, tuple[str | None, list[Call]]]
 
 A1, A2 = Row("a", 1, "e1", "c1", "t1"), Row("a", 2, "e2", "c2", "t1")

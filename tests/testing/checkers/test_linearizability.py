@@ -13,6 +13,8 @@ from nokv.testing.checkers.operations import Add, Cas, Delete, Get, Put, Registe
 from nokv.testing.checkers.register import Impossible, State, step
 from tests.testing.checkers.making import call, in_sequence, intervals, respects_time
 
+pytestmark = pytest.mark.slow
+
 # ---- the definition of linearizability, as a slow search ------------------------------------------------------------
 
 

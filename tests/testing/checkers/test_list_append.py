@@ -11,6 +11,8 @@ from nokv.testing.checkers.list_append import check_lists
 from nokv.testing.checkers.operations import AppendTo, ListTransaction, ReadList, Step
 from tests.testing.checkers.making import call, intervals
 
+pytestmark = pytest.mark.slow
+
 Lists = dict[str, tuple[int, ...]]
 
 # ---- the definition of snapshot isolation, as a slow search ---------------------------------------------------------

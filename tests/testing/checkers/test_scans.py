@@ -10,6 +10,8 @@ from nokv.testing.checkers.operations import Exclude, Include, ScanKeys
 from nokv.testing.checkers.scans import check_scans
 from tests.testing.checkers.making import call, in_sequence, intervals, respects_time
 
+pytestmark = pytest.mark.slow
+
 
 def scan(*keys: str, first: str = "", end: str = "", reverse: bool = False) -> ScanKeys:
     return ScanKeys(first, end, reverse, keys)

@@ -25,6 +25,8 @@ from nokv.testing.checkers.serializability.lists import check_serial_lists
 from nokv.testing.checkers.serializability.ranges import check_serial_ranges
 from tests.testing.checkers.making import call, intervals
 
+pytestmark = pytest.mark.slow
+
 State = TypeVar("State")
 Lists = dict[str, tuple[AppendTo, ...]]
 Keys = dict[str, bool]

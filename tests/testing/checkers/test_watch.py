@@ -8,6 +8,8 @@ from nokv.testing.checkers.operations import Follow, GetAfterStart, SeenChange, 
 from nokv.testing.checkers.watch import check_watches
 from tests.testing.checkers.making import call, in_sequence
 
+pytestmark = pytest.mark.slow
+
 
 def put(number: int, *keys: str) -> WriteTogether:
     return WriteTogether(number, keys)

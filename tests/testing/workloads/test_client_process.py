@@ -3,7 +3,11 @@
 import socket
 from pathlib import Path
 
+import pytest
+
 from nokv.testing.workloads.client_process import ClientProcess, ClientSettings
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_process_that_is_stopped_before_it_can_handle_the_signal_counts_as_killed(tmp_path: Path) -> None:

@@ -14,6 +14,8 @@ from nokv.testing.workloads.serializable.ranges import SerialRanges
 from nokv.testing.workloads.site import Site
 from tests.client.fakes.simulation import VirtualLoop
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = 6
 OPERATIONS = 40
 

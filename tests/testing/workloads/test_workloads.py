@@ -26,6 +26,8 @@ from nokv.testing.workloads.watch import Watching
 from tests.client.fakes.simulation import VirtualLoop
 from tests.testing.workloads.planted_store import BUGS, PlantedStore, Unknown
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = 6
 OPERATIONS = 60
 

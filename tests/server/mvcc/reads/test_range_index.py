@@ -221,6 +221,7 @@ def test_values_that_expire_later_do_not_keep_a_scan_from_skipping_their_deleted
     assert len(store.index.ranges) <= jobs // 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("way", ["in order", "backwards", "at random"])
 @pytest.mark.parametrize("lives", [(0,), (30,), (400,), (10**6,), (0, 5, 10**6)], ids=str)

@@ -9,6 +9,8 @@ from tests.server.raft.explorer import __main__ as explorer
 from tests.server.raft.explorer.mutants import MUTANTS, Patches, applied
 from tests.server.raft.explorer.world import World
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 60
 MUTANT_SEEDS_MAX = 400
 FOUND_LATE = {"read_without_quorum": 123, "stored_in_any_term": 213, "two_changes_at_once": 634}

@@ -128,6 +128,7 @@ def test_a_replica_knows_its_size_after_a_snapshot() -> None:
     assert_exact_sizes(cluster)
 
 
+@pytest.mark.slow
 def test_an_estimate_is_replaced_by_a_count_and_then_the_worker_is_idle() -> None:
     cluster = ReportingCluster(region(stores=1), stores=1, config=NodeConfig(raft=RaftSection(hibernate_ticks=5)))
     cluster.leader()

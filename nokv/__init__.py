@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from nokv.client._async.snapshot import AsyncSnapshot as AsyncSnapshot
     from nokv.client._async.transactions.attempts import AsyncAttempts as AsyncAttempts
     from nokv.client._async.transactions.txn import AsyncTxn as AsyncTxn
+    from nokv.client._async.twins.space import AsyncSpace as AsyncSpace
+    from nokv.client._async.twins.watch import AsyncWatch as AsyncWatch
     from nokv.client._sync.client import Client as Client
     from nokv.client._sync.loader import Loader as Loader
     from nokv.client._sync.scan import Scan as Scan
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from nokv.client._sync.snapshot import Snapshot as Snapshot
     from nokv.client._sync.transactions.attempts import Attempts as Attempts
     from nokv.client._sync.transactions.txn import Txn as Txn
+    from nokv.client._sync.twins.space import Space as Space
+    from nokv.client._sync.twins.watch import Watch as Watch
     from nokv.client.config import ClientConfig as ClientConfig
     from nokv.client.deadline import deadline as deadline
     from nokv.client.errors import AlreadyExistsError as AlreadyExistsError
@@ -64,6 +68,7 @@ if TYPE_CHECKING:
     from nokv.client.hooks import Hooks as Hooks
     from nokv.client.hooks import Observer as Observer
     from nokv.client.hooks import SlowCallLog as SlowCallLog
+    from nokv.client.limits import Isolation as Isolation
     from nokv.client.priority import draining as draining
     from nokv.client.priority import low_priority as low_priority
     from nokv.client.results import KV as KV
@@ -73,8 +78,6 @@ if TYPE_CHECKING:
     from nokv.client.results import NodeView as NodeView
     from nokv.client.results import SpaceCas as SpaceCas
     from nokv.client.results import TxnStatus as TxnStatus
-    from nokv.client.spaces.async_space import AsyncSpace as AsyncSpace
-    from nokv.client.spaces.blocking_space import Space as Space
     from nokv.client.spaces.codecs import Codec as Codec
     from nokv.client.spaces.codecs import Counter as Counter
     from nokv.client.spaces.codecs import Int as Int
@@ -83,11 +86,8 @@ if TYPE_CHECKING:
     from nokv.client.spaces.codecs import Raw as Raw
     from nokv.client.spaces.codecs import Tuple as Tuple
     from nokv.client.spaces.codecs import Utf8 as Utf8
-    from nokv.client.transactions.read_set import Isolation as Isolation
-    from nokv.client.transactions.transactional import transactional as transactional
-    from nokv.client.transactions.transactional import transactional_async as transactional_async
-    from nokv.client.watching.async_watch import AsyncWatch as AsyncWatch
-    from nokv.client.watching.blocking_watch import Watch as Watch
+    from nokv.client.transactional import transactional as transactional
+    from nokv.client.transactional import transactional_async as transactional_async
     from nokv.tables._async.selection import AsyncSelection as AsyncSelection
     from nokv.tables._async.table import AsyncTable as AsyncTable
     from nokv.tables._sync.selection import Selection as Selection
@@ -180,8 +180,8 @@ _HOMES: Final = {
         "SpaceCas",
         "TxnStatus",
     ),
-    "nokv.client.spaces.async_space": ("AsyncSpace",),
-    "nokv.client.spaces.blocking_space": ("Space",),
+    "nokv.client._async.twins.space": ("AsyncSpace",),
+    "nokv.client._sync.twins.space": ("Space",),
     "nokv.client.spaces.codecs": (
         "Codec",
         "Counter",
@@ -192,13 +192,13 @@ _HOMES: Final = {
         "Tuple",
         "Utf8",
     ),
-    "nokv.client.transactions.read_set": ("Isolation",),
-    "nokv.client.transactions.transactional": (
+    "nokv.client.limits": ("Isolation",),
+    "nokv.client.transactional": (
         "transactional",
         "transactional_async",
     ),
-    "nokv.client.watching.async_watch": ("AsyncWatch",),
-    "nokv.client.watching.blocking_watch": ("Watch",),
+    "nokv.client._async.twins.watch": ("AsyncWatch",),
+    "nokv.client._sync.twins.watch": ("Watch",),
     "nokv.tables._async.selection": ("AsyncSelection",),
     "nokv.tables._async.table": ("AsyncTable",),
     "nokv.tables._sync.selection": ("Selection",),

@@ -8,6 +8,7 @@ import ast
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -142,6 +143,14 @@ node, and a backup can read its data. The store in memory uses the rules of real
 something."""
 
 ORDER: dict[str, str] = {
+    "client": """
+        base errors limits access_arguments key_range results lookup timestamps expiry_clock deadline priority hooks
+        config connections calls routing snapshot_hold batching transactions watching spaces _async _sync transactional
+        tail
+    """,
+    "recipes": """
+        errors queue_layout arguments local_copy async_helper blocking_helper leases lock_state jobs _async _sync
+    """,
     "workers": """
         base environment process_setup transport fairness damage state replica waiting timestamps snapshots hibernation
         leader_eviction replica_host metrics compaction region_changes region_host gc scrub transactions admission
@@ -154,6 +163,18 @@ ORDER: dict[str, str] = {
     """,
 }
 """The folders and modules of a package, from the lowest layer to the highest. The package's docstring explains them."""
+
+RELEASED_PATHS = frozenset(
+    {
+        "client.routing.key_range",
+        "client.spaces.async_space",
+        "client.spaces.blocking_space",
+        "client.transactions.transactional",
+        "client.watching.async_watch",
+        "client.watching.blocking_watch",
+    }
+)
+"""Modules that only offer public names at the place where a release has defined them."""
 
 WORLD = frozenset(
     {
@@ -318,17 +339,17 @@ PURE = [
     "storage.wal.groups",
     "storage.wal.records",
     "storage.wal.segments",
-    "client.connections.call_window",
-    "client.routing.attempt_timeout",
-    "client.routing.backoff",
+    "client.calls.call_window",
+    "client.calls.attempt_timeout",
+    "client.base.backoff",
     "client.spaces.codecs",
     "client.transactions.commit_machine",
     "client.transactions.precedence",
     "client.transactions.write",
     "client.transactions.lock_status",
-    "client.transactions.contention",
+    "client.calls.contention",
     "client.errors",
-    "client.routing.key_range",
+    "client.key_range",
     "client.limits",
     "client.connections.link",
     "client.results",
@@ -476,7 +497,7 @@ def test_a_package_has_no_import_cycles(package: str) -> None:
 @pytest.mark.parametrize("package", ORDER)
 def test_a_layer_of_a_package_imports_only_lower_layers(package: str) -> None:
     order = ORDER[package].split()
-    layers = {name: name.split(".")[1] for name in MODULES if name.startswith(package + ".")}
+    layers = {name: name.split(".")[1] for name in MODULES.keys() - RELEASED_PATHS if name.startswith(package + ".")}
     assert sorted(order) == sorted(set(layers.values()))
     wrong = [
         f"{MODULES[name]}:{line} imports nokv.{other}"
@@ -485,6 +506,11 @@ def test_a_layer_of_a_package_imports_only_lower_layers(package: str) -> None:
         if other in layers and order.index(layers[other]) > order.index(layer)
     ]
     assert not wrong, "\n".join(wrong)
+
+
+def test_released_paths_work_and_the_package_does_not_use_them() -> None:
+    assert all(import_module(f"nokv.{name}").__all__ for name in RELEASED_PATHS)
+    assert [name for name in MODULES for other, _ in imported_modules(name) if other in RELEASED_PATHS] == []
 
 
 def test_pure_modules_have_no_side_effects() -> None:

@@ -34,7 +34,7 @@ from nokv.backup.locations.location import Location
 from nokv.backup.locations.threads import in_thread
 from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, setup_of
-from nokv.client.routing.key_range import successor
+from nokv.client.key_range import successor
 
 PAGE: Final = 1_000
 """Pairs in a scan page, and about the number in a block."""

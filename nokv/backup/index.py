@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from nokv.access.rights import KeySet
 from nokv.backup.errors import BackupDamagedError
-from nokv.client.routing.key_range import KeyRange
+from nokv.client.key_range import KeyRange
 from nokv.proto.region import Region
 
 FORMAT: Final = 1

@@ -6,7 +6,7 @@ Only keys change. That suffices for tables and queues, whose values name their o
 from typing import Final, NamedTuple
 
 from nokv.backup.errors import BackupRefusedError
-from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.key_range import KeyRange, prefix_end
 from nokv.proto.key_text import escaped
 from nokv.tables.definition import TABLES, Layout, is_name
 

@@ -40,9 +40,9 @@ from nokv.backup.restore_plan import (
 )
 from nokv.backup.selection import ALL, Selection, Warn
 from nokv.backup.setup_restore import change_policy, change_settings
+from nokv.client.key_range import prefix_end
 from nokv.client.limits import Limits
 from nokv.client.lookup import Query
-from nokv.client.routing.key_range import prefix_end
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.gateway_keys import SWEEPS
 from nokv.proto.ids import Ts, physical_ms, ts_of

@@ -30,9 +30,9 @@ from nokv.backup.selection import ALL, Selection, Warn, first_key_in
 from nokv.backup.setup import Setup, read_setup, restore_warnings, setup_of
 from nokv.backup.setup_restore import SetupPlan, plan_setup
 from nokv.backup.source import Source, open_source
+from nokv.client.key_range import EVERYTHING, KeyRange
 from nokv.client.limits import Limits
-from nokv.client.routing.key_range import EVERYTHING, KeyRange
-from nokv.client.watching.tail import history_of
+from nokv.client.tail import history_of
 from nokv.proto.gateway_keys import MARK, MESSAGES, NAME_BYTES_MAX, STEM, STEM_DIGEST_BYTES
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped

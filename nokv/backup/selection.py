@@ -16,7 +16,7 @@ from typing import Final
 
 import nokv
 from nokv.access.rights import KeySet
-from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.key_range import KeyRange, prefix_end
 from nokv.proto.key_text import encode
 from nokv.tables.definition import TABLES, Layout
 

@@ -15,7 +15,7 @@ from nokv.cli.common.questions import warn
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.key_text import escaped
 from nokv.recipes import Queue
-from nokv.recipes._sync.schedules import count_future_jobs
+from nokv.recipes._sync.jobs.schedules import count_future_jobs
 from nokv.recipes.queue_layout import DELAYED, KEYED, KIND, SCHEDULED, TS_DIGITS, QueueKeys, decode_label, due_ms
 
 _JOB_ID: Final = re.compile(rb"[0-9a-f]{%d,}" % TS_DIGITS)

@@ -24,7 +24,7 @@ from nokv.cli.common.entry import CommandError, unread
 from nokv.cli.common.output import counted, emit_json, table, write_line
 from nokv.cli.common.questions import ask_to_continue
 from nokv.client._sync.space_calls import Readable
-from nokv.client.routing.key_range import KeyRange, prefix_end
+from nokv.client.key_range import KeyRange, prefix_end
 from nokv.proto import key_text
 from nokv.proto.key_text import escaped
 from nokv.proto.region import KEY_BYTES_MAX

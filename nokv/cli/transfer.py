@@ -36,7 +36,7 @@ from nokv.cli.tables.json_rows import read_json_rows
 from nokv.cli.tables.rows import HeaderError, is_blank, read_table
 from nokv.cli.tables.text import TextError, read_lines
 from nokv.client._sync.split_ahead import SplitAhead
-from nokv.client.routing.key_range import KeyRange
+from nokv.client.key_range import KeyRange
 from nokv.proto.key_text import TextError as CodedTextError
 from nokv.proto.key_text import coded, decode, encode, text_of
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_UNEXPECTED

@@ -27,8 +27,7 @@ from urllib.parse import parse_qsl, unquote
 from msgspec import Struct, structs
 
 from nokv.client.errors import UsageError
-from nokv.client.limits import checked_seconds
-from nokv.client.transactions.read_set import Isolation, checked_isolation
+from nokv.client.limits import Isolation, checked_isolation, checked_seconds
 from nokv.config import ConfigError, parse_address
 from nokv.proto.labels import label_fault
 from nokv.proto.waiting.reservations import HOLD_MS_MAX

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, assert_never
 
-from nokv.client.connections.forks import is_forked
+from nokv.client.base.forks import is_forked
 from nokv.proto import errors as wire
 from nokv.proto.access import QUOTA, is_denial, is_throttling
 from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND

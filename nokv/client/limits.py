@@ -8,7 +8,7 @@ import math
 import sys
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, get_args
 
 from msgspec import Struct
 
@@ -17,6 +17,10 @@ from nokv.proto.kv import STALENESS_MS_MAX, ReadMode
 from nokv.proto.region import KEY_BYTES_MAX
 
 BytesLike = bytes | bytearray | memoryview
+Isolation = Literal["snapshot", "serializable"]
+"""The isolation level of a transaction or of one of its reads."""
+ISOLATIONS: Final = get_args(Isolation)
+
 ReadModeName = Literal["lease", "read-index", "follower"]
 """How a read is confirmed; see Client.get."""
 
@@ -61,6 +65,8 @@ COMMIT_LIMITS: Final = ("commit_keys_max", "commit_bytes_max", "txn_keys_max", "
 """The names in the errors of `Limits.check_commit`."""
 VALUE_TTL_MS_MAX: Final = 1 << 40
 """Longest TTL of a value: 34 years, as in every store (nokv.mvcc.validate)."""
+BATCH_KEYS_MAX: Final = 1024
+"""Keys of one prewrite, commit or rollback request."""
 EXPIRY_TS_AGE_S_MAX: Final = 0.1
 """Regions may count a value's TTL from the timestamp in the request. An older timestamp is renewed before sending."""
 
@@ -220,3 +226,12 @@ def checked_staleness(seconds: float, read_mode: str | None) -> int:
     if not checked_seconds("max_staleness", seconds) >= 0:
         raise UsageError(f"max_staleness must be 0 seconds or more, not {seconds!r}")
     return int(min(seconds * 1000, STALENESS_MS_MAX))
+
+
+def checked_isolation(isolation: object) -> Isolation:
+    """Check that the argument is an isolation level. Raises UsageError."""
+    if isolation == "snapshot":
+        return "snapshot"
+    if isolation == "serializable":
+        return "serializable"
+    raise UsageError(f'isolation must be "snapshot" or "serializable", not {isolation!r:.80}')

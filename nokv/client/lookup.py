@@ -3,8 +3,8 @@
 from collections.abc import Container, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from nokv.client.key_range import KeyRange
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import Follow, LookupReply, Page, are_within
 from nokv.proto.region import Region

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple
 
-from nokv.client.connections.forks import Forkable
+from nokv.client.base.forks import Forkable
 from nokv.client.connections.link import Session
 from nokv.client.errors import ACCESS_ERRORS, LimitError, NokvError, SnapshotTooOldError
 from nokv.client.routing.retry import txn_log

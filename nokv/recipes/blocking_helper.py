@@ -9,8 +9,8 @@ from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from typing import Final, TypeVar
 
-from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
-from nokv.client.connections.guard import Guard
+from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
+from nokv.client.base.guard import Guard
 from nokv.client.deadline import deadline
 from nokv.client.hooks import background_context
 from nokv.recipes.arguments import WORK_HINT

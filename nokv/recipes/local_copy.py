@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
-from nokv.client.connections.guard import Guard
+from nokv.client.base.guard import Guard
 from nokv.client.errors import UsageError
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from weakref import WeakKeyDictionary, ref
 
 from nokv.client.errors import UsageError
 from nokv.proto.region import printable
-from nokv.recipes.lease_terms import LeaseState
-from nokv.recipes.local_line import LocalLine, Place
-from nokv.recipes.lock_layout import LockKeys
+from nokv.recipes.leases.lease_terms import LeaseState
+from nokv.recipes.leases.local_line import LocalLine, Place
+from nokv.recipes.leases.lock_layout import LockKeys
 
 L = TypeVar("L", bound=LeaseState)
 

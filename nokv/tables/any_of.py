@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Self, final
 from msgspec import structs
 
 from nokv.client.errors import UsageError
-from nokv.client.routing.key_range import KeyRange
+from nokv.client.key_range import KeyRange
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.tables import values
 from nokv.tables.bounds import Bounds, Selected

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from nokv.client.errors import UsageError
-from nokv.client.routing.key_range import KeyRange, prefix_end, successor
+from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.proto.table_keys import column_end
 from nokv.tables import values

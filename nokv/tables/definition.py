@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from nokv.client.errors import KEY_DESCRIPTIONS, CodecError, UsageError
-from nokv.client.routing.key_range import KeyRange, successor
+from nokv.client.key_range import KeyRange, successor
 from nokv.tables.errors import RecordError, TableError, subject
 from nokv.tables.history import History
 from nokv.tables.placement import LocalPlace, Place, RecordPlace

@@ -18,7 +18,7 @@ from msgspec import structs
 from sortedcontainers import SortedList
 
 from nokv.client.errors import UsageError
-from nokv.client.routing.key_range import KeyRange
+from nokv.client.key_range import KeyRange
 from nokv.tables import values
 from nokv.tables.any_of import AnyOf
 from nokv.tables.bounds import Bounds

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from nokv.client.errors import UsageError
-from nokv.client.routing.key_range import KeyRange
+from nokv.client.key_range import KeyRange
 from nokv.tables.bounds import Selected
 from nokv.tables.errors import PageTokenError, RecordError
 from nokv.tables.indexers import probable_entries

@@ -14,7 +14,7 @@ indexes. These entries lie directly before the records, so that one region can a
 import re
 from typing import Final
 
-from nokv.client.routing.key_range import KeyRange, prefix_end, successor
+from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.proto.table_keys import column_end
 
 _MARK: Final = re.compile(rb"\x00([A-Za-z0-9_.-]{1,64})/")

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 from msgspec import UNSET
 
 from nokv.client.errors import UsageError
-from nokv.client.routing.key_range import KeyRange
+from nokv.client.key_range import KeyRange
 from nokv.client.transactions.txn_content import TxnContent
 from nokv.client.transactions.write_buffer import value_of
 from nokv.tables.bounds import Selected

@@ -23,7 +23,7 @@ SERVER: Final = (
     "status.registry",
 )
 CLIENT: Final = (
-    "client.call_context",
+    "client.calls.call_context",
     "client.batching",
     "client.connections.async_net",
     "client.connections.link",
@@ -34,6 +34,7 @@ CLIENT: Final = (
             "transactions.commits",
             "transactions.one_phase",
             "transactions.background_commits",
+            "twins.oracle",
             "reads",
             "request_sender",
             "writes",

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 import nokv
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.recipes import CachedSpace, LeaseLostError, Lock, Queue
 from nokv.testing.cluster import LocalCluster
 from nokv.testing.harness import Harness

@@ -11,7 +11,8 @@ import pytest
 
 import nokv
 from nokv.proto.frame import split
-from nokv.recipes import AsyncQueue, LeaseLostError, Queue, cron
+from nokv.recipes import AsyncQueue, LeaseLostError, Queue
+from nokv.recipes.jobs import cron
 from nokv.testing import ManualClock, MemoryClient, MemoryStore
 from tests.recipes.support import ClusterLikeClient, claim_as_older_version, in_virtual_time, now
 

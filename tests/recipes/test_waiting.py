@@ -34,7 +34,7 @@ def virtual(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
 @pytest.fixture(autouse=True)
 def _rare_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Watches poll the store in memory. At the usual rate, seconds of virtual time would be slow."""
-    monkeypatch.setattr("nokv.client.watching.reader.ASK_AGAIN_S", 0.1)
+    monkeypatch.setattr("nokv.client._async.twins.watch_reader.ASK_AGAIN_S", 0.1)
 
 
 class Store(MemoryStore):
@@ -257,7 +257,7 @@ async def test_a_renewal_that_begins_at_any_step_of_a_guarded_transaction_does_n
 
 @virtual
 async def test_waiters_keep_their_order_longer_than_the_ttl_of_a_ticket(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nokv.client.watching.reader.ASK_AGAIN_S", 5.0)
+    monkeypatch.setattr("nokv.client._async.twins.watch_reader.ASK_AGAIN_S", 5.0)
     async with ClusterLikeClient(Store()) as db, AsyncLock(db, KEY, ttl=3000):
         waiters = [asyncio.create_task(AsyncLock(db, KEY).acquire(timeout=1000)) for _ in range(3)]
         await asyncio.sleep(1)

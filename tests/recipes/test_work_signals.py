@@ -35,7 +35,7 @@ with Sigterm():
 PROGRAM = """
 import asyncio, os, signal, sys, nokv
 from nokv.recipes import *
-from nokv.recipes.sigterm import Sigterm
+from nokv.recipes.jobs.sigterm import Sigterm
 url = sys.argv[1]
 signal.signal(signal.SIGINT, signal.default_int_handler)
 def handle(job):

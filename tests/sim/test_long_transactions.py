@@ -109,7 +109,7 @@ def test_a_large_attempt_gets_its_turn_at_leaders_that_often_answer_late(
             return tx.attempt
 
         monkeypatch.setattr(Worker, "receive", with_slow_reservations)
-        for module in ("transactions.contention", "_async.transactions.reservations"):
+        for module in ("calls.contention", "_async.transactions.reservations"):
             monkeypatch.setattr(f"nokv.client.{module}.RESERVED_KEYS_MAX", 200)
         writers = [asyncio.create_task(keep_adding(other, keys[-100:], [], "transaction")) for _ in range(2)]
         assert await db.attempts(timeout=150).run(change_all) == 2

@@ -36,8 +36,8 @@ from nokv.backup.files import Directory, chain, verify_chain
 from nokv.backup.index import CONTINUOUS_FORMAT, PARTIAL_FORMAT, BackupIndex
 from nokv.backup.locations.threads import REPORT, in_thread
 from nokv.backup.setup import setup_of
+from nokv.client.tail import Tail, history_of
 from nokv.client.watching.spool import size_of
-from nokv.client.watching.tail import Tail, history_of
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import KeyChange
 from nokv.runtime import clocks

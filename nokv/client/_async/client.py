@@ -31,11 +31,13 @@ from nokv.client._async.transactions.one_phase import CommitParts
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts
+from nokv.client._async.twins.oracle import AsyncOracle
+from nokv.client._async.twins.space import AsyncSpace
+from nokv.client._async.twins.watch import AsyncWatch, AsyncWatches
 from nokv.client._async.writes import Writes
-from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
+from nokv.client.calls.async_admission import admission_of
+from nokv.client.calls.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
-from nokv.client.connections.async_admission import admission_of
 from nokv.client.connections.connection import Dial
 from nokv.client.connections.link import NO_ANSWER
 from nokv.client.deadline import block_deadline, innermost_block
@@ -44,10 +46,12 @@ from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
     BytesLike,
+    Isolation,
     Limits,
     ReadModeName,
     as_bytes,
     checked_integer,
+    checked_isolation,
     checked_key,
     checked_page,
     checked_pair,
@@ -63,13 +67,10 @@ from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
 from nokv.client.routing.retry import RegionRequest
 from nokv.client.routing.scan_range import scan_range, watch_range
-from nokv.client.spaces.async_space import AsyncSpace
 from nokv.client.spaces.codecs import Codec
-from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
-from nokv.client.watching.async_watch import AsyncWatch, AsyncWatches
 from nokv.proto.formats import LISTED_CLAIM_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, Ts, physical_ms

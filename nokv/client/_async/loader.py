@@ -16,13 +16,13 @@ from nokv.client._async.admin.cluster import AsyncCluster
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.split_ahead import SplitAhead
 from nokv.client._async.transactions.commits import Commits
-from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import CallContext
+from nokv.client._async.twins.oracle import AsyncOracle
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import LimitError, NokvError, UsageError, WrongThreadError
-from nokv.client.limits import BytesLike, checked_pair
+from nokv.client.limits import BATCH_KEYS_MAX, BytesLike, checked_pair
 from nokv.client.priority import low_priority
-from nokv.client.transactions.write import BATCH_KEYS_MAX, Outcome, Write, chunks_of
+from nokv.client.transactions.write import Outcome, Write, chunks_of
 from nokv.proto.kv import Mutation, MutationOp
 
 ROUND_PAIRS: Final = 16 * BATCH_KEYS_MAX

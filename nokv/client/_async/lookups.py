@@ -20,13 +20,13 @@ import msgspec
 
 from nokv.client._async.reads import BATCH_KEYS, CALL_KEYS, Reads
 from nokv.client.batching.async_coalescer import AsyncCoalescer
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.errors import NokvError
+from nokv.client.key_range import Cursor
 from nokv.client.lookup import NO_RANGE, Found, Query, SharedLookup, are_one_snapshot, missing_keys
-from nokv.client.older_nodes import UnsupportedError
 from nokv.client.results import pairs_of
-from nokv.client.routing.key_range import Cursor
+from nokv.client.routing.older_nodes import UnsupportedError
 from nokv.client.routing.retry import Exchange, OnRefusal, RegionRequest
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail

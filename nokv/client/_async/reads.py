@@ -16,13 +16,13 @@ import msgspec
 
 from nokv.client._async.request_sender import Locate, RequestSender
 from nokv.client._async.transactions.locks import LockResolver
+from nokv.client._async.twins.oracle import AsyncOracle
 from nokv.client.batching.async_coalescer import AsyncCoalescer
-from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import LimitError, SnapshotTooOldError
-from nokv.client.fences import Fences, end_if_not_issued
+from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.lookup import Found
-from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
+from nokv.client.routing.fences import Fences, end_if_not_issued
 from nokv.client.routing.retry import OnRefusal, RegionRequest
 from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.errors import KeyIsLocked

@@ -8,12 +8,12 @@ from typing import Final
 
 import msgspec
 
-from nokv.client.call_context import CallContext
+from nokv.client.calls.attempt_timeout import ATTEMPT_S, AttemptTimeout
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import Answer
 from nokv.client.errors import ConnectError, NokvError, PermissionDeniedError, ProtocolError
-from nokv.client.routing.attempt_timeout import ATTEMPT_S, AttemptTimeout
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.route_sources import RouteSources, error_of_answer, is_early, most_informative
 from nokv.proto.control import RegionRoute, RoutesReply, RoutesRequest

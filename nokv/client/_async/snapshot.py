@@ -14,7 +14,7 @@ from nokv.client._async.lookups import Lookups
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.scan import AsyncScan
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import UsageError
 from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_key, checked_page

@@ -12,16 +12,15 @@ from typing import Any, Final, Literal, Protocol, Self, TypeVar, cast, overload
 from nokv.client._async.loader import AsyncLoader
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client._async.twins.watch import AsyncWatch
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.limits import BytesLike, ReadModeName, checked_integer
+from nokv.client.key_range import KeyRange
+from nokv.client.limits import BytesLike, Isolation, ReadModeName, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.spaces.bounds import Bounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler
 from nokv.client.spaces.encoding import SpaceEncoding
 from nokv.client.spaces.round_trip import difference
-from nokv.client.transactions.read_set import Isolation
-from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.region import printable
 
 K = TypeVar("K")

@@ -14,9 +14,9 @@ from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.one_phase import CommitParts, OnePhaseCommit, Reply
 from nokv.client.batching.async_coalescer import AsyncCoalescer
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import ConflictError, NokvError
-from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
+from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail

@@ -34,11 +34,12 @@ from nokv.client._sync.transactions.one_phase import CommitParts
 from nokv.client._sync.transactions.reservations import Reservations
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.transactions.txn_view import TxnParts
+from nokv.client._sync.twins.oracle import BlockingOracle
+from nokv.client._sync.twins.space import Space
+from nokv.client._sync.twins.watch import Watch, BlockingWatches
 from nokv.client._sync.writes import Writes
-from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
+from nokv.client.calls.call_context import TRANSACTION_WEIGHT, CallContext, TraceIds
 from nokv.client.config import ClientConfig, config_of
-from nokv.client.connections.blocking_admission import admission_of
 from nokv.client.connections.connection import BlockingDial
 from nokv.client.connections.link import NO_ANSWER
 from nokv.client.deadline import block_deadline, innermost_block
@@ -47,10 +48,12 @@ from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
     BytesLike,
+    Isolation,
     Limits,
     ReadModeName,
     as_bytes,
     checked_integer,
+    checked_isolation,
     checked_key,
     checked_page,
     checked_pair,
@@ -66,13 +69,10 @@ from nokv.client.priority import priority_bits
 from nokv.client.results import CasResult, Change
 from nokv.client.routing.retry import RegionRequest
 from nokv.client.routing.scan_range import scan_range, watch_range
-from nokv.client.spaces.blocking_space import Space
 from nokv.client.spaces.codecs import Codec
-from nokv.client.transactions.read_set import Isolation, checked_isolation
 from nokv.client.transactions.retry_state import OnRetry
 from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
-from nokv.client.watching.blocking_watch import Watch, BlockingWatches
 from nokv.proto.formats import LISTED_CLAIM_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, Ts, physical_ms
@@ -185,7 +185,7 @@ class Client:
         self._writes = Writes(commit_parts, commits, protected)
 
         # These parts also begin calls.
-        self._admission = admission = admission_of(sender.net, self.config)
+        self._admission = admission = None
         self._txn_parts = TxnParts(
             self._begin_until, sender, oracle, reads, commits, reservations, protected, hooks, lookups, admission
         )

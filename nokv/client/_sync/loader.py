@@ -19,13 +19,13 @@ from nokv.client._sync.admin.cluster import Cluster
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.split_ahead import SplitAhead
 from nokv.client._sync.transactions.commits import Commits
-from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext
+from nokv.client._sync.twins.oracle import BlockingOracle
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import LimitError, NokvError, UsageError, WrongThreadError
-from nokv.client.limits import BytesLike, checked_pair
+from nokv.client.limits import BATCH_KEYS_MAX, BytesLike, checked_pair
 from nokv.client.priority import low_priority
-from nokv.client.transactions.write import BATCH_KEYS_MAX, Outcome, Write, chunks_of
+from nokv.client.transactions.write import Outcome, Write, chunks_of
 from nokv.proto.kv import Mutation, MutationOp
 
 ROUND_PAIRS: Final = 16 * BATCH_KEYS_MAX

@@ -19,13 +19,13 @@ import msgspec
 
 from nokv.client._sync.request_sender import Locate, RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
+from nokv.client._sync.twins.oracle import BlockingOracle
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
-from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import LimitError, SnapshotTooOldError
-from nokv.client.fences import Fences, end_if_not_issued
+from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.lookup import Found
-from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
+from nokv.client.routing.fences import Fences, end_if_not_issued
 from nokv.client.routing.retry import OnRefusal, RegionRequest
 from nokv.client.timestamps import refuse_before_origin
 from nokv.proto.errors import KeyIsLocked

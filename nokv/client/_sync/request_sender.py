@@ -24,17 +24,17 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from nokv.client._sync.route_loader import RouteLoader
-from nokv.client.call_context import CallContext, Decode
+from nokv.client.calls.attempt_timeout import AttemptTimeout
+from nokv.client.calls.call_context import CallContext, Decode
 from nokv.client.config import ClientConfig
 from nokv.client.connections.blocking_net import BlockingNet, RenewTimestamp
 from nokv.client.connections.connection import BlockingDial, Endpoint
 from nokv.client.connections.link import UNSENT, Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, NetSettings
 from nokv.client.errors import BusyError, LimitError, NokvError, SnapshotTooOldError, UnavailableError, error_of
-from nokv.client.older_nodes import OlderNodes
-from nokv.client.routing.attempt_timeout import AttemptTimeout
 from nokv.client.routing.discovery import Discovery
 from nokv.client.routing.local_reads import LocalReads
+from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.region_cache import RegionCache, learn_topology
 from nokv.client.routing.retry import Exchange, NextStep, OnRefusal, RegionRequest, classify, is_temporary
 from nokv.proto.control import HelloReply, RegionRoute, RoutesRequest, StoreInfo

@@ -19,11 +19,11 @@ from functools import partial
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.transactions.txn_view import TxnView
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import WrongThreadError
+from nokv.client.key_range import Cursor, KeyRange
 from nokv.client.results import KV, pairs_of
-from nokv.client.routing.key_range import Cursor, KeyRange
 from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts

@@ -17,7 +17,7 @@ from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.scan import Scan
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import UsageError
 from nokv.client.hooks import Hooks
 from nokv.client.limits import BytesLike, checked_key, checked_page

@@ -15,16 +15,15 @@ from typing import Any, Final, Literal, Protocol, Self, TypeVar, cast, overload
 from nokv.client._sync.loader import Loader
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client._sync.twins.watch import Watch
 from nokv.client.errors import CodecError, UsageError
-from nokv.client.limits import BytesLike, ReadModeName, checked_integer
+from nokv.client.key_range import KeyRange
+from nokv.client.limits import BytesLike, Isolation, ReadModeName, checked_integer
 from nokv.client.results import KV, CasResult, Change, SpaceCas
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.spaces.bounds import Bounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, check_reads_sums, codec_error_handler
 from nokv.client.spaces.encoding import SpaceEncoding
 from nokv.client.spaces.round_trip import difference
-from nokv.client.transactions.read_set import Isolation
-from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.region import printable
 
 K = TypeVar("K")

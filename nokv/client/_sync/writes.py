@@ -17,9 +17,9 @@ from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.one_phase import CommitParts, OnePhaseCommit, Reply
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import ConflictError, NokvError
-from nokv.client.routing.key_range import Cursor, KeyRange, ManyRegionsError
+from nokv.client.key_range import Cursor, KeyRange, ManyRegionsError
 from nokv.client.routing.retry import OnRefusal
 from nokv.client.transactions.write import Declined, Write
 from nokv.proto.errors import ErrorDetail

@@ -1,4 +1,1 @@
-"""Batches calls of concurrent tasks into fewer requests: single-key reads and writes, and timestamps.
-
-`write_ids` keeps the start timestamps of single writes, which are fetched in blocks.
-"""
+"""Saves requests: concurrent single-key calls share a request, and start timestamps are fetched in blocks."""

@@ -28,16 +28,16 @@ from enum import Enum
 from operator import attrgetter
 from typing import Final, Generic, TypeVar
 
-from nokv.client.call_context import CallContext
+from nokv.client.base.forks import Forkable
+from nokv.client.calls.attempt_timeout import ATTEMPT_S
+from nokv.client.calls.call_context import CallContext
+from nokv.client.calls.contention import tenant
 from nokv.client.connections.async_net import AsyncNet, fail, settle
-from nokv.client.connections.forks import Forkable
 from nokv.client.connections.link import EXPIRY_SLACK_S
 from nokv.client.errors import ClientClosedError, NokvError
-from nokv.client.routing.attempt_timeout import ATTEMPT_S
-from nokv.client.routing.key_range import ManyRegionsError
+from nokv.client.key_range import ManyRegionsError
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal
-from nokv.client.transactions.contention import tenant
 from nokv.proto.errors import DiskFull, ErrorDetail, KeyIsLocked, ServerIsBusy, WriteConflict
 from nokv.proto.frame import TRACE_MASK
 from nokv.proto.ids import RegionId

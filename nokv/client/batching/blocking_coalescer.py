@@ -6,7 +6,7 @@ A thread that waits would have to be woken by the one that sends the batch, whic
 from collections.abc import Callable, Mapping
 from typing import Final, Generic, TypeVar
 
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import OnRefusal

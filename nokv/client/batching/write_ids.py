@@ -15,10 +15,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from nokv.client.connections.forks import Forkable, restart_after_fork
+from nokv.client.base.forks import Forkable, restart_after_fork
 from nokv.client.connections.link import Session
 from nokv.proto.control import TsoReply
-from nokv.proto.errors import ErrorDetail, InvalidArgument, SnapshotTooOld
 from nokv.proto.ids import Ts
 
 BLOCK_SIZE: Final = 128
@@ -28,11 +27,6 @@ AGE_S_MAX: Final = 10.0
 """How long a block is used."""
 LIFETIME_SHARE: Final = 0.1
 """A block is used for at most this share of `gc.lifetime_ms`. The rest is left for the retries of its writes."""
-
-
-def is_stale(detail: ErrorDetail) -> bool:
-    """Whether a write was refused for its start_ts: the oracle's clock has jumped, or the cluster was founded again."""
-    return isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == "start_ts")
 
 
 class Block:

@@ -10,8 +10,8 @@ heartbeats. The twin for threads is `blocking_background`.
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from nokv.client.base.forks import Forkable
 from nokv.client.connections.async_net import AsyncNet
-from nokv.client.connections.forks import Forkable
 
 
 class AsyncBackgroundTask(Forkable):

@@ -23,9 +23,9 @@ from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, cast
 
+from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.async_write_window import WINDOW_IS_FULL, LargeWrite, WriteWindow
 from nokv.client.connections.connection import Connection, Dial, Endpoint, Listener
-from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.connections.link import EXPIRY_SLACK_S, NOT_YET, UNSENT, Answer, Link, LinkState, Session
 from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, OnConnect, Request
 from nokv.client.connections.zmq_socket import CurveKey, ZmqConnection

@@ -14,9 +14,9 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from nokv.client.base.forks import Forkable, restart_after_fork
+from nokv.client.base.guard import Guard
 from nokv.client.connections.blocking_net import BlockingNet
-from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.guard import Guard
 
 IDLE_S: Final = 1.0
 """How long the thread waits for more work. Starting a thread takes about 100 µs."""

@@ -28,10 +28,10 @@ from operator import setitem
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
+from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
+from nokv.client.base.guard import Guard
+from nokv.client.base.latch import Latch
 from nokv.client.connections.connection import BlockingDial, Dial, DirectConnection, Endpoint
-from nokv.client.connections.forks import Forkable, notice_fork, restart_after_fork
-from nokv.client.connections.guard import Guard
-from nokv.client.connections.latch import Latch
 from nokv.client.connections.link import Answer, Session
 from nokv.client.connections.net import BUSY, BuildBody, Links, NetSettings, OnConnect, Request
 from nokv.client.connections.thread_loop import ThreadLoop

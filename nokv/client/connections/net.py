@@ -15,12 +15,12 @@ from typing import Final, Protocol
 
 import zmq
 
+from nokv.client.base.backoff import BACKOFF_S_MAX, retry_backoff
 from nokv.client.config import ClientConfig
 from nokv.client.connections.connection import Dial, Endpoint
 from nokv.client.connections.link import Deliver, Link, LinkState, Session, request_frame
 from nokv.client.connections.zmq_socket import CurveKey, failure_of
 from nokv.client.errors import NokvError, UsageError
-from nokv.client.routing.backoff import BACKOFF_S_MAX, retry_backoff
 from nokv.proto.region import Region
 from nokv.runtime.backoff import Backoff
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import zmq
 
-from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.latch import Latch
+from nokv.client.base.forks import Forkable, restart_after_fork
+from nokv.client.base.latch import Latch
 from nokv.client.connections.zmq_socket import POLLIN
 from nokv.client.errors import ClientForkedError
 

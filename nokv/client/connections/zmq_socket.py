@@ -24,8 +24,8 @@ from weakref import finalize
 import zmq
 from zmq.backend import Socket, zmq_poll
 
+from nokv.client.base.forks import leave_to_parent
 from nokv.client.connections.connection import Endpoint, Listener, Loop
-from nokv.client.connections.forks import leave_to_parent
 from nokv.client.connections.link import NO_DESCRIPTORS
 from nokv.client.errors import UsageError
 from nokv.proto.frame import FRAME_BYTES_MAX

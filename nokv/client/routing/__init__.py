@@ -1,1 +1,1 @@
-"""Finds the leader for a request: the region cache, the decisions after a failed attempt, and key ranges."""
+"""Finds the leader for a request: the region cache, and the decisions after a failed attempt."""

@@ -19,10 +19,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.client.call_context import RegionAttempts
+from nokv.client.base.forks import Forkable, restart_after_fork
+from nokv.client.base.guard import Guard
+from nokv.client.calls.call_context import RegionAttempts
 from nokv.client.connections.connection import Endpoint
-from nokv.client.connections.forks import Forkable, restart_after_fork
-from nokv.client.connections.guard import Guard
 from nokv.client.connections.link import Session
 from nokv.client.errors import UsageError
 from nokv.proto.control import RegionRoute, RoutesReply, StoreInfo

@@ -30,19 +30,18 @@ from typing import Final, NamedTuple, TypeGuard
 
 import msgspec
 
-from nokv.client.batching.write_ids import is_stale
-from nokv.client.call_context import CallContext, RegionAttempts, SkipReason
+from nokv.client.base.backoff import BACKOFF_S_MAX
+from nokv.client.calls.call_context import CallContext, RegionAttempts, SkipReason
+from nokv.client.calls.contention import note_refusal
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
 from nokv.client.errors import ConflictError, ConnectError, NokvError, ProtocolError, TransientError, error_of
-from nokv.client.older_nodes import OlderNodes
 from nokv.client.priority import NO_DISK_WAIT_TRACE
-from nokv.client.routing.backoff import BACKOFF_S_MAX
+from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.region_cache import RegionCache
-from nokv.client.transactions.contention import note_refusal
 from nokv.proto import errors
 from nokv.proto.access import is_throttling
 from nokv.proto.control import RegionRoute
-from nokv.proto.errors import REMEDY, ErrorDetail, Remedy, decode_error
+from nokv.proto.errors import REMEDY, ErrorDetail, InvalidArgument, Remedy, SnapshotTooOld, decode_error
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
 from nokv.proto.kv import FORMAT_OF, NO_LEASE, OVERTAKEN, READ_KINDS, REFRESH_LIMIT, STAMPED_KINDS, KvReply
@@ -144,6 +143,11 @@ def after_refused_write(
 def may_run_again(error: NokvError) -> bool:
     """Whether a new attempt of a transaction is safe and may succeed."""
     return isinstance(error, TransientError) and error.outcome == "not_applied"
+
+
+def is_stale(detail: ErrorDetail) -> bool:
+    """Whether a write was refused for its start_ts: the oracle's clock has jumped, or the cluster was founded again."""
+    return isinstance(detail, SnapshotTooOld) or (isinstance(detail, InvalidArgument) and detail.field == "start_ts")
 
 
 def is_temporary(result: object) -> TypeGuard[ErrorDetail]:

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from nokv.client.calls.attempt_timeout import ATTEMPT_S
 from nokv.client.connections.connection import Endpoint
 from nokv.client.connections.link import NOT_YET
 from nokv.client.errors import AuthError, ConnectError, NokvError, ProtocolError, error_of
-from nokv.client.routing.attempt_timeout import ATTEMPT_S
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.retry import net_log
 from nokv.proto.access import is_denial

@@ -1,8 +1,8 @@
 """The range that the arguments of a scan select together: bounds, a prefix, and the key of the last page."""
 
 from nokv.client.errors import UsageError
+from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.client.limits import BytesLike, checked_bound, checked_key
-from nokv.client.routing.key_range import KeyRange, prefix_end, successor
 
 
 def scan_range(

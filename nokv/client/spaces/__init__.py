@@ -1,1 +1,1 @@
-"""Typed views of the keys with one prefix, and the codecs for their keys and values."""
+"""Encodes the keys and values of spaces, which are typed views of the keys with one prefix."""

@@ -9,7 +9,7 @@ from itertools import takewhile
 from typing import Any, Final
 
 from nokv.client.errors import CodecError
-from nokv.client.routing.key_range import EVERYTHING, KeyRange, prefix_end
+from nokv.client.key_range import EVERYTHING, KeyRange, prefix_end
 from nokv.client.spaces.codecs import Codec, Json, Msgpack, Tuple
 
 _NEGATIVE: Final = b"\xd0"

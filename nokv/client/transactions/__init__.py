@@ -1,1 +1,1 @@
-"""Parts of transactions without I/O: the commit state machine, the write buffer, and the decorators."""
+"""Parts of transactions without I/O: the `Write`, the commit state machine, the write buffer and the read set."""

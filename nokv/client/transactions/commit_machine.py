@@ -31,10 +31,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nokv.client.limits import Limits
+from nokv.client.limits import BATCH_KEYS_MAX, Limits
 from nokv.client.routing.retry import RegionRequest, is_failed_update, is_temporary
 from nokv.client.transactions.refresh_progress import RefreshProgress
-from nokv.client.transactions.write import BATCH_BYTES_MAX, BATCH_KEYS_MAX, WINDOW_BATCHES, Outcome, Write, chunks_of
+from nokv.client.transactions.write import BATCH_BYTES_MAX, WINDOW_BATCHES, Outcome, Write, chunks_of
 from nokv.proto import errors, kv
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import ErrorDetail

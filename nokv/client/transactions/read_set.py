@@ -6,17 +6,13 @@ every transaction uses them to find the updates whose keys it has read.
   that needs it raises the error. A set may keep further keys, because those that are also written do not count.
 """
 
-from bisect import bisect_right
 from collections.abc import Collection, Container, Iterable, Sequence
-from typing import Final, Literal, NamedTuple, get_args
+from typing import Final, NamedTuple
 
-from nokv.client.errors import LimitError, UsageError
-from nokv.client.routing.key_range import KeyRange, successor
+from nokv.client.errors import LimitError
+from nokv.client.key_range import KeyRange, range_with, successor
+from nokv.client.limits import Isolation as Isolation  # a released import path
 from nokv.proto.kv import SPANS_MAX, Span
-
-Isolation = Literal["snapshot", "serializable"]
-"""The isolation level of a transaction or of one of its reads."""
-ISOLATIONS: Final = get_args(Isolation)
 
 READS_MAX: Final = 100_000
 """Keys and scans that a transaction remembers. They take about 15 MB, and their refresh about a second."""
@@ -24,15 +20,6 @@ WRITTEN_READS_MAX: Final = 1 << 20
 """Further keys that it remembers of explicitly serializable reads. A table reads each record so before it writes it."""
 ENTRY_PAIRS_MAX: Final = 512
 """Scanned pairs that the log entry of a commit refreshes. A region reads up to four times as many records for them."""
-
-
-def checked_isolation(isolation: object) -> Isolation:
-    """Check that the argument is an isolation level. Raises UsageError."""
-    if isolation == "snapshot":
-        return "snapshot"
-    if isolation == "serializable":
-        return "serializable"
-    raise UsageError(f'isolation must be "snapshot" or "serializable", not {isolation!r:.80}')
 
 
 class ScannedRange:
@@ -151,12 +138,6 @@ def read_spans(sets: Sequence[ReadSet], written: Container[bytes]) -> ReadSpans:
     ranges = tuple(_merged(scans))
     fits_entry = len(ranges) <= SPANS_MAX and sum([scan.pairs for scan in scans]) <= ENTRY_PAIRS_MAX
     return ReadSpans(ranges, fits_entry).with_keys(keys)
-
-
-def range_with(ranges: Sequence[tuple[bytes, bytes]], key: bytes) -> tuple[bytes, bytes] | None:
-    """The range that contains the key. REQUIRES: the ranges are disjoint and in key order."""
-    at = bisect_right(ranges, key, key=lambda one: one[0]) - 1
-    return ranges[at] if at >= 0 and (not ranges[at][1] or key < ranges[at][1]) else None
 
 
 def _merged(scans: Iterable[ScannedRange]) -> list[tuple[bytes, bytes]]:

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Final
 
+from nokv.client.base.backoff import retry_backoff
+from nokv.client.calls.contention import Reservation
 from nokv.client.connections.link import Session
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
@@ -18,9 +20,7 @@ from nokv.client.errors import (
     UsageError,
 )
 from nokv.client.hooks import Hooks
-from nokv.client.routing.backoff import retry_backoff
 from nokv.client.routing.retry import may_run_again, txn_log
-from nokv.client.transactions.contention import Reservation
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Span
 from nokv.runtime.backoff import Backoff

@@ -6,18 +6,10 @@ from typing import Any, Final, Literal, NamedTuple
 
 from nokv.client.connections.link import Session
 from nokv.client.errors import LimitError, UsageError
-from nokv.client.limits import BytesLike, checked_key
+from nokv.client.limits import BytesLike, Isolation, checked_isolation, checked_key
 from nokv.client.lookup import Found, Query
 from nokv.client.transactions.commit_machine import lock_ttl_ms
-from nokv.client.transactions.read_set import (
-    WRITTEN_READS_MAX,
-    Isolation,
-    ReadSet,
-    ReadSpans,
-    ScannedRange,
-    checked_isolation,
-    read_spans,
-)
+from nokv.client.transactions.read_set import WRITTEN_READS_MAX, ReadSet, ReadSpans, ScannedRange, read_spans
 from nokv.client.transactions.write import Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer
 from nokv.proto.ids import Ts

@@ -11,7 +11,7 @@ from types import CodeType, FunctionType
 from typing import Final
 
 from nokv.client.errors import UsageError
-from nokv.client.transactions.read_set import ISOLATIONS, Isolation, checked_isolation
+from nokv.client.limits import ISOLATIONS, Isolation, checked_isolation
 
 _GENERATORS: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 

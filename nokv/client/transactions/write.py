@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from nokv.client.errors import LimitError, NokvError, error_of
-from nokv.client.limits import Limits
+from nokv.client.limits import BATCH_KEYS_MAX, Limits
 from nokv.client.transactions.read_set import NO_READS, ReadSpans
 from nokv.proto import kv
 from nokv.proto.errors import ErrorDetail, ReadConflict
@@ -28,9 +28,8 @@ from nokv.proto.region import Region, RegionEpoch, printable
 ONE_PHASE_KEYS_MAX: Final = 4096
 ONE_PHASE_BYTES_MAX: Final = 4 << 20
 """Larger transactions take two phases even inside one region, because one large log entry delays all other writes."""
-BATCH_KEYS_MAX: Final = 1024
 BATCH_BYTES_MAX: Final = 1 << 20
-"""Limits of one prewrite, commit or rollback request."""
+"""Bytes of one prewrite, commit or rollback request."""
 WINDOW_BATCHES: Final = 8
 WINDOW_KEYS_MAX: Final = WINDOW_BATCHES * BATCH_KEYS_MAX
 """A commit has this much in flight. A worker admits no more at once."""

@@ -2,7 +2,7 @@
 
 A watch is a series of snapshot reads. Its *position* P is a timestamp up to which it has returned all changes. To
 advance, the client takes a new timestamp T from the oracle and reads the commits in (P, T] from the leaders of all
-regions of the range (reader.py). The position reaches T only after every region has answered. A leader's notification
+regions of the range. The position reaches T only after every region has answered. A leader's notification
 of a change only triggers the next read, so a lost notification delays a change, but cannot lose it.
 
 Why no change can arrive below the position
@@ -31,7 +31,7 @@ T. These are the ways in which a change could commit at or below T, and the rule
 The first position needs a *fence*. A timestamp alone does not bind a region: a write that began earlier can commit
 below the timestamp until the region is read there. So a watch begins with an empty read of all its regions at a new
 timestamp, to which the rules above apply. If `since` is older, the watch also returns the commits above `since`; the
-program must have read the state up to `since` itself (nokv.client.fences). The fence waits only for locks on primaries.
+program must have read the state up to `since` itself (routing/fences.py). The fence waits only for locks on primaries.
 A lock on another key may still commit below the first position, and the watch does not return that change. But this
 lock blocks every get and scan of its key, so each later read sees the change.
 
@@ -44,10 +44,13 @@ window           the changes up to one timestamp, in commit order, with bounded 
 spool            the temporary file in which a window sorts a large backlog
 expiries         when the values of a range expire
 delivery         what one watch returns, and the position at which it can be continued
-reader           requests to the leaders of all regions of a range
-feed             reads a range for all watches of a client that need it
-tail             reads all commits for a continuous backup
-async_watch      the watch of an asynchronous client
-blocking_watch   the twin for threads
-background_loop  the thread in which an asynchronous client reads for blocking watches
+
+These modules send no requests. The others are in higher layers:
+
+_async/twins/watch_reader   requests to the leaders of all regions of a range
+_async/twins/watch_feed     reads a range for all watches of a client that need it
+_async/twins/watch          the watch of an asynchronous client
+_sync/twins/watch           the twin for threads
+_sync/twins/watch_loop      the thread in which an asynchronous client reads for blocking watches
+tail                        reads all commits for a continuous backup
 """

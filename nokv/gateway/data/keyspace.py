@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 
 from nokv import AsyncClient, AsyncTxn
 from nokv.client.errors import LimitError, UsageError
+from nokv.client.key_range import KeyRange
 from nokv.client.limits import VALUE_TTL_MS_MAX, Limits, checked_key
 from nokv.client.lookup import Found, Query
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.transactions.write import ConditionError
 from nokv.gateway.arguments import CommandError
 from nokv.gateway.data import chunks, layout

@@ -16,7 +16,9 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
-from nokv.client.connections.forks import ForkNotice, leave_to_parent, notice_fork
+from nokv.client._async.twins.space import AsyncSpace
+from nokv.client._async.twins.watch import AsyncWatch
+from nokv.client.base.forks import ForkNotice, leave_to_parent, notice_fork
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
@@ -29,8 +31,6 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.results import Change
-from nokv.client.spaces.async_space import AsyncSpace
-from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.region import printable
 from nokv.recipes._async.retries import log
 from nokv.recipes.async_helper import AsyncHelper

@@ -13,12 +13,12 @@ from nokv.client.hooks import observed
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._async.job_writes import fail_job, give_back_job, move_job
-from nokv.recipes._async.lease import AsyncLease, remove_lease
+from nokv.recipes._async.jobs.job_writes import fail_job, give_back_job, move_job
+from nokv.recipes._async.leases.lease import AsyncLease, remove_lease
 from nokv.recipes._async.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.errors import error_text
-from nokv.recipes.lease_terms import TTL_S
+from nokv.recipes.leases.lease_terms import TTL_S
 from nokv.recipes.queue_layout import TS_DIGITS, Due, QueueKeys, RetryPolicy
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)

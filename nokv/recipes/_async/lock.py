@@ -13,24 +13,24 @@ from weakref import ref
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client._async.twins.watch import AsyncWatch
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
+from nokv.client.key_range import KeyRange
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.transactions.write import Write
-from nokv.client.watching.async_watch import AsyncWatch
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
-from nokv.recipes._async.lease import AsyncLease, Keeper, remove_lease
-from nokv.recipes._async.line import Waiter
+from nokv.recipes._async.leases.lease import AsyncLease, Keeper, remove_lease
+from nokv.recipes._async.leases.line import Waiter
+from nokv.recipes._async.leases.turns import Turns
 from nokv.recipes._async.retries import Retries, add_to, clean_up, commit_if, transact
-from nokv.recipes._async.turns import Turns
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.async_helper import AsyncHelper
-from nokv.recipes.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
-from nokv.recipes.local_line import Blocked, LocalLine, Place
-from nokv.recipes.lock_layout import LockKeys, TriedLease, owner_of
+from nokv.recipes.leases.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
+from nokv.recipes.leases.local_line import Blocked, LocalLine, Place
+from nokv.recipes.leases.lock_layout import LockKeys, TriedLease, owner_of
 from nokv.recipes.lock_state import Holding, LockState
 
 LOSS_POLL_S: Final = 0.5

@@ -17,19 +17,19 @@ from nokv.client.limits import BytesLike, as_bytes, frozen
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
-from nokv.recipes._async.claiming import NextJobs
 from nokv.recipes._async.job import AsyncJob, AsyncJobs
-from nokv.recipes._async.job_keys import cancel_keyed, put_keyed
-from nokv.recipes._async.job_writes import add_job
-from nokv.recipes._async.lease import AsyncLease, Keeper
-from nokv.recipes._async.line import Waiter
+from nokv.recipes._async.jobs.claiming import NextJobs
+from nokv.recipes._async.jobs.job_keys import cancel_keyed, put_keyed
+from nokv.recipes._async.jobs.job_writes import add_job
+from nokv.recipes._async.jobs.schedules import count_future_jobs, list_schedules, remove_schedule, set_schedule
+from nokv.recipes._async.jobs.sweeping import Sweeper
+from nokv.recipes._async.leases.lease import AsyncLease, Keeper
+from nokv.recipes._async.leases.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Gate, Retries, log, transact
-from nokv.recipes._async.schedules import count_future_jobs, list_schedules, remove_schedule, set_schedule
-from nokv.recipes._async.sweeping import Sweeper
 from nokv.recipes.arguments import checked_delay, checked_due, checked_kind, checked_text
-from nokv.recipes.claims import Hints, LastCall, Undecodable
 from nokv.recipes.errors import DeclinedError, decoded
-from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
+from nokv.recipes.jobs.claims import Hints, LastCall, Undecodable
+from nokv.recipes.leases.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import (
     KEYED,
     KIND,

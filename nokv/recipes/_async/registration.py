@@ -7,11 +7,11 @@ from types import TracebackType
 from typing import Generic, Self, TypeVar
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.twins.space import AsyncSpace
 from nokv.client.errors import NokvError, UnreachableError, UsageError
-from nokv.client.spaces.async_space import AsyncSpace
-from nokv.recipes._async.lease import AsyncLease, Keeper, remove_lease, run_repeatable
+from nokv.recipes._async.leases.lease import AsyncLease, Keeper, remove_lease, run_repeatable
 from nokv.recipes._async.retries import add_to, clean_up, transact
-from nokv.recipes.lease_terms import TTL_S, Terms, checked_lease_ttl
+from nokv.recipes.leases.lease_terms import TTL_S, Terms, checked_lease_ttl
 
 K = TypeVar("K")
 V = TypeVar("V")

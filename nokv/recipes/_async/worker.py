@@ -22,8 +22,8 @@ from nokv.recipes._async.retries import log
 from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
 from nokv.recipes.async_helper import CANCEL_S, AsyncHelper, call_handler, check_handler
 from nokv.recipes.errors import WrongHandler, overdue
-from nokv.recipes.sigterm import Sigterm
-from nokv.recipes.slots import QueueOrder, Runner, Slots, State
+from nokv.recipes.jobs.sigterm import Sigterm
+from nokv.recipes.jobs.slots import QueueOrder, Runner, Slots, State
 
 TICK_S: Final = 0.1
 """How often the caller looks for a stop and for overdue jobs, which needs no request. Runners see a stop at once."""

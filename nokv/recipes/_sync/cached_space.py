@@ -19,7 +19,9 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client.connections.forks import ForkNotice, leave_to_parent, notice_fork
+from nokv.client._sync.twins.space import Space
+from nokv.client._sync.twins.watch import Watch
+from nokv.client.base.forks import ForkNotice, leave_to_parent, notice_fork
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
     ACCESS_ERRORS,
@@ -32,8 +34,6 @@ from nokv.client.errors import (
     WatchCompactedError,
 )
 from nokv.client.results import Change
-from nokv.client.spaces.blocking_space import Space
-from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.region import printable
 from nokv.recipes._sync.retries import log
 from nokv.recipes.blocking_helper import BlockingHelper

@@ -16,12 +16,12 @@ from nokv.client.hooks import observed
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import printable
-from nokv.recipes._sync.job_writes import fail_job, give_back_job, move_job
-from nokv.recipes._sync.lease import Lease, remove_lease
+from nokv.recipes._sync.jobs.job_writes import fail_job, give_back_job, move_job
+from nokv.recipes._sync.leases.lease import Lease, remove_lease
 from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
 from nokv.recipes.errors import error_text
-from nokv.recipes.lease_terms import TTL_S
+from nokv.recipes.leases.lease_terms import TTL_S
 from nokv.recipes.queue_layout import TS_DIGITS, Due, QueueKeys, RetryPolicy
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)

@@ -16,24 +16,24 @@ from weakref import ref
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client._sync.twins.watch import Watch
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
+from nokv.client.key_range import KeyRange
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.lookup import Query
 from nokv.client.results import KV, Change
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.transactions.write import Write
-from nokv.client.watching.blocking_watch import Watch
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
-from nokv.recipes._sync.lease import Lease, Keeper, remove_lease
-from nokv.recipes._sync.line import Waiter
+from nokv.recipes._sync.leases.lease import Lease, Keeper, remove_lease
+from nokv.recipes._sync.leases.line import Waiter
+from nokv.recipes._sync.leases.turns import Turns
 from nokv.recipes._sync.retries import Retries, add_to, clean_up, commit_if, transact
-from nokv.recipes._sync.turns import Turns
 from nokv.recipes.arguments import checked_kind
 from nokv.recipes.blocking_helper import BlockingHelper
-from nokv.recipes.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
-from nokv.recipes.local_line import Blocked, LocalLine, Place
-from nokv.recipes.lock_layout import LockKeys, TriedLease, owner_of
+from nokv.recipes.leases.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
+from nokv.recipes.leases.local_line import Blocked, LocalLine, Place
+from nokv.recipes.leases.lock_layout import LockKeys, TriedLease, owner_of
 from nokv.recipes.lock_state import Holding, LockState
 
 LOSS_POLL_S: Final = 0.5

@@ -20,19 +20,19 @@ from nokv.client.limits import BytesLike, as_bytes, frozen
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
-from nokv.recipes._sync.claiming import NextJobs
 from nokv.recipes._sync.job import Job, Jobs
-from nokv.recipes._sync.job_keys import cancel_keyed, put_keyed
-from nokv.recipes._sync.job_writes import add_job
-from nokv.recipes._sync.lease import Lease, Keeper
-from nokv.recipes._sync.line import Waiter
+from nokv.recipes._sync.jobs.claiming import NextJobs
+from nokv.recipes._sync.jobs.job_keys import cancel_keyed, put_keyed
+from nokv.recipes._sync.jobs.job_writes import add_job
+from nokv.recipes._sync.jobs.schedules import count_future_jobs, list_schedules, remove_schedule, set_schedule
+from nokv.recipes._sync.jobs.sweeping import Sweeper
+from nokv.recipes._sync.leases.lease import Lease, Keeper
+from nokv.recipes._sync.leases.line import Waiter
 from nokv.recipes._sync.retries import ISOLATION, Gate, Retries, log, transact
-from nokv.recipes._sync.schedules import count_future_jobs, list_schedules, remove_schedule, set_schedule
-from nokv.recipes._sync.sweeping import Sweeper
 from nokv.recipes.arguments import checked_delay, checked_due, checked_kind, checked_text
-from nokv.recipes.claims import Hints, LastCall, Undecodable
 from nokv.recipes.errors import DeclinedError, decoded
-from nokv.recipes.lease_terms import TTL_S, checked_lease_ttl
+from nokv.recipes.jobs.claims import Hints, LastCall, Undecodable
+from nokv.recipes.leases.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import (
     KEYED,
     KIND,

@@ -10,11 +10,11 @@ from types import TracebackType
 from typing import Generic, Self, TypeVar
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.twins.space import Space
 from nokv.client.errors import NokvError, UnreachableError, UsageError
-from nokv.client.spaces.blocking_space import Space
-from nokv.recipes._sync.lease import Lease, Keeper, remove_lease, run_repeatable
+from nokv.recipes._sync.leases.lease import Lease, Keeper, remove_lease, run_repeatable
 from nokv.recipes._sync.retries import add_to, clean_up, transact
-from nokv.recipes.lease_terms import TTL_S, Terms, checked_lease_ttl
+from nokv.recipes.leases.lease_terms import TTL_S, Terms, checked_lease_ttl
 
 K = TypeVar("K")
 V = TypeVar("V")

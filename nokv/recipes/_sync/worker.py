@@ -25,8 +25,8 @@ from nokv.recipes._sync.retries import log
 from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
 from nokv.recipes.blocking_helper import CANCEL_S, BlockingHelper, call_handler, check_handler
 from nokv.recipes.errors import WrongHandler, overdue
-from nokv.recipes.sigterm import Sigterm
-from nokv.recipes.slots import QueueOrder, Runner, Slots, State
+from nokv.recipes.jobs.sigterm import Sigterm
+from nokv.recipes.jobs.slots import QueueOrder, Runner, Slots, State
 
 TICK_S: Final = 0.1
 """How often the caller looks for a stop and for overdue jobs, which needs no request. Runners see a stop at once."""

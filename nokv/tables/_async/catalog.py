@@ -21,8 +21,8 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError
+from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.client.lookup import NO_RANGE
-from nokv.client.routing.key_range import KeyRange, prefix_end, successor
 from nokv.tables._async.batches import BATCH_RECORDS, BatchJob, next_batch, run_step
 from nokv.tables._async.builder import Build, find_duplicates
 from nokv.tables._async.definitions import prepare

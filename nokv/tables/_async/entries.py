@@ -13,9 +13,9 @@ from typing import Any, Final, Generic, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import UsageError
+from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import NO_RANGE
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
 from nokv.tables._async import definitions
 from nokv.tables._async.samples import check_types
 from nokv.tables._async.walks import Target, Walk, one_snapshot

@@ -11,8 +11,8 @@ from uuid import uuid4
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.errors import NokvError, UsageError
-from nokv.client.routing.key_range import prefix_end, successor
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.key_range import prefix_end, successor
+from nokv.client.limits import Isolation
 from nokv.tables._async import definitions
 from nokv.tables._async.batches import BATCH_BYTES, FAILED_READS_MAX, BatchJob
 from nokv.tables._async.merges import Reader, reader_of

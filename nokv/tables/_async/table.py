@@ -13,14 +13,13 @@ from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, AsyncView
 from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client._async.twins.watch import AsyncWatch
 from nokv.client.errors import PermissionDeniedError, UsageError
 from nokv.client.hooks import observed
-from nokv.client.limits import checked_ttl
+from nokv.client.limits import Isolation, checked_ttl
 from nokv.client.results import Change
 from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
-from nokv.client.transactions.read_set import Isolation
-from nokv.client.watching.async_watch import AsyncWatch
 from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values

@@ -13,9 +13,9 @@ from nokv.client._async.client import AsyncClient
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.key_range import KeyRange, successor
+from nokv.client.limits import Isolation
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
-from nokv.client.transactions.read_set import Isolation
 from nokv.tables.placement import Place
 
 Target = AsyncClient | AsyncTxn | AsyncSnapshot

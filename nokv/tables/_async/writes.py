@@ -17,8 +17,8 @@ from typing import Any, Final, TypeVar
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.key_range import successor
 from nokv.client.lookup import Query
-from nokv.client.routing.key_range import successor
 from nokv.client.transactions.txn_content import Assumption
 from nokv.proto.kv import Condition
 from nokv.tables import changes, values

@@ -24,8 +24,8 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError
+from nokv.client.key_range import KeyRange, prefix_end, successor
 from nokv.client.lookup import NO_RANGE
-from nokv.client.routing.key_range import KeyRange, prefix_end, successor
 from nokv.tables._sync.batches import BATCH_RECORDS, BatchJob, next_batch, run_step
 from nokv.tables._sync.builder import Build, find_duplicates
 from nokv.tables._sync.definitions import prepare

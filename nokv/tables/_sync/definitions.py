@@ -33,9 +33,9 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError
+from nokv.client.key_range import KeyRange
+from nokv.client.limits import Isolation
 from nokv.client.lookup import Found, Query
-from nokv.client.routing.key_range import KeyRange
-from nokv.client.transactions.read_set import Isolation
 from nokv.proto.kv import Condition, Follow
 from nokv.tables._sync import samples
 from nokv.tables._sync.walks import Target, one_snapshot, peek

@@ -16,9 +16,9 @@ from typing import Any, Final, Generic, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import UsageError
+from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import NO_RANGE
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
 from nokv.tables._sync import definitions
 from nokv.tables._sync.samples import check_types
 from nokv.tables._sync.walks import Target, Walk, one_snapshot

@@ -14,8 +14,8 @@ from uuid import uuid4
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import NokvError, UsageError
-from nokv.client.routing.key_range import prefix_end, successor
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.key_range import prefix_end, successor
+from nokv.client.limits import Isolation
 from nokv.tables._sync import definitions
 from nokv.tables._sync.batches import BATCH_BYTES, FAILED_READS_MAX, BatchJob
 from nokv.tables._sync.merges import Reader, reader_of

@@ -16,14 +16,13 @@ from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable, SpaceCalls, View
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client._sync.twins.watch import Watch
 from nokv.client.errors import PermissionDeniedError, UsageError
 from nokv.client.hooks import observed
-from nokv.client.limits import checked_ttl
+from nokv.client.limits import Isolation, checked_ttl
 from nokv.client.results import Change
 from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
-from nokv.client.transactions.read_set import Isolation
-from nokv.client.watching.blocking_watch import Watch
 from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values

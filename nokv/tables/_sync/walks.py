@@ -16,9 +16,9 @@ from nokv.client._sync.client import Client
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.key_range import KeyRange, successor
+from nokv.client.limits import Isolation
 from nokv.client.results import KV
-from nokv.client.routing.key_range import KeyRange, successor
-from nokv.client.transactions.read_set import Isolation
 from nokv.tables.placement import Place
 
 Target = Client | Txn | Snapshot

@@ -20,8 +20,8 @@ from typing import Any, Final, TypeVar
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.key_range import successor
 from nokv.client.lookup import Query
-from nokv.client.routing.key_range import successor
 from nokv.client.transactions.txn_content import Assumption
 from nokv.proto.kv import Condition
 from nokv.tables import changes, values

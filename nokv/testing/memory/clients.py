@@ -16,7 +16,7 @@ from nokv.client._sync.client import Client
 from nokv.client.connections.connection import Endpoint, Listener
 from nokv.client.expiry_clock import ExpiryClock
 from nokv.client.hooks import Hooks
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.testing.memory.store import ADDRESS, MemoryStore
 
 URL = f"nokv://{ADDRESS}"

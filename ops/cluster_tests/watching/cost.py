@@ -21,7 +21,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 import nokv
-from nokv.client.watching.feed import BUFFER_BYTES_MAX, TAKEN_BYTES_MAX, WINDOW_BYTES_MAX
+from nokv.client._async.twins.watch_feed import BUFFER_BYTES_MAX, TAKEN_BYTES_MAX, WINDOW_BYTES_MAX
 from nokv.testing.cluster import ClusterError, LocalCluster
 from ops.bench.comparison.cpu_time import CpuTime
 from ops.cluster_tests.program import Log, Program

@@ -92,7 +92,7 @@ class Reference:
                     self.faults.append(f"ops/docs/api/contents.py lists {name}, which does not exist")
                     continue
                 self._entries[page].append(found)
-                beside = path_of(found.parent).replace("._sync.", "._async.").replace(".blocking_", ".async_")
+                beside = path_of(found.parent).replace("._sync.", "._async.")
                 if twin := public.get(f"Async{found.name}") or sources.find(f"{beside}.Async{found.name}"):
                     self._entries[page].append(twin)
                     self._twins[twin] = found

@@ -26,7 +26,7 @@ from nokv.backup.locations.cipher import Cipher
 from nokv.backup.locations.local import LocalLocation
 from nokv.backup.locations.location import ABSENT, Location
 from nokv.backup.source import open_source
-from nokv.client.watching import tail
+from nokv.client import tail
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
 from nokv.runtime.clocks import wall_ms

@@ -27,7 +27,7 @@ from nokv.backup.files import Directory
 from nokv.backup.restore import restore
 from nokv.backup.selection import Selection
 from nokv.cli.cluster.continuous_backup import show
-from nokv.client.watching import tail
+from nokv.client import tail
 from nokv.proto.ids import TS_STEP, Ts, physical_ms, ts_of
 from nokv.runtime.clocks import wall_ms
 from nokv.testing import AsyncMemoryClient, ManualClock

@@ -30,7 +30,7 @@ from nokv.backup.locations import s3
 from nokv.backup.locations.address import S3Url, open_location
 from nokv.backup.locations.cipher import Cipher
 from nokv.backup.locations.location import ABSENT, Location
-from nokv.client.watching import tail
+from nokv.client import tail
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
 from nokv.runtime.clocks import wall_ms

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 import nokv
 from nokv.client.batching.async_coalescer import WAIT_CALLS_MIN, WAIT_LIMIT_S_MIN
 from nokv.client.batching.write_ids import BLOCK_SIZE
-from nokv.client.transactions.contention import tenant
+from nokv.client.calls.contention import tenant
 from nokv.mvcc.evaluate import evaluate
 from nokv.proto.errors import DiskFull, KeyIsLocked, ServerIsBusy
 from nokv.proto.frame import Kind

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nokv.client.key_range import KeyRange
 from nokv.client.lookup import Found, Query
-from nokv.client.routing.key_range import KeyRange
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST

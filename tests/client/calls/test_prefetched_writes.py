@@ -8,7 +8,7 @@ import pytest
 
 import nokv
 from nokv.client.batching.write_ids import AGE_S_MAX, BLOCK_SIZE
-from nokv.client.older_nodes import OLD_NODE_S
+from nokv.client.routing.older_nodes import OLD_NODE_S
 from nokv.proto.errors import ErrorDetail, ServerIsBusy, SnapshotTooOld, UnknownKind
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts

@@ -16,7 +16,7 @@ from types import FrameType, TracebackType
 import pytest
 
 import nokv
-from nokv.client.connections.guard import Guard
+from nokv.client.base.guard import Guard
 from nokv.runtime.variant import variant
 from tests.client.fakes.fake_nodes import FakeNodes
 

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from nokv.client.routing.backoff import BACKOFF_S_MAX, BACKOFF_S_MIN, retry_backoff
+from nokv.client.base.backoff import BACKOFF_S_MAX, BACKOFF_S_MIN, retry_backoff
 
 
 def delays_of(seed: int, at_least_s: float = 0.0) -> list[float]:

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
-from nokv.client.routing.key_range import Cursor, KeyRange, prefix_end, successor
+from nokv.client.key_range import Cursor, KeyRange, prefix_end, successor
 from nokv.client.routing.scan_range import scan_range
 from nokv.proto.ids import RegionId
 from nokv.proto.kv import ScanReply

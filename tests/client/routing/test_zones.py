@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import nokv
+from nokv.client.calls.attempt_timeout import ATTEMPT_S
 from nokv.client.config import config_of
-from nokv.client.routing.attempt_timeout import ATTEMPT_S
 from nokv.client.routing.local_reads import AVOID_S, RELOAD_S, LocalReads
 from nokv.client.routing.region_cache import RegionCache
 from nokv.proto.control import RegionRoute

@@ -16,10 +16,10 @@ from types import SimpleNamespace
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client._sync.transactions.one_phase import CommitParts
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import NokvError, TimeoutError, error_of
 from nokv.client.limits import Limits
-from nokv.client.older_nodes import OlderNodes
+from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.routing.retry import Exchange, RegionRequest, is_temporary
 from nokv.client.transactions.commit_machine import KeyGroup
 from nokv.client.transactions.read_set import ReadSpans

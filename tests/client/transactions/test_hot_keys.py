@@ -2,7 +2,7 @@
 
 from functools import partial, wraps
 
-from nokv.client.transactions.contention import MANY_KEYS, HotKeys, Reservation, identity_of
+from nokv.client.calls.contention import MANY_KEYS, HotKeys, Reservation, identity_of
 from nokv.proto.ids import Ts
 from nokv.proto.waiting.reservations import RESERVED_KEYS_MAX
 

@@ -6,8 +6,8 @@ import pytest
 
 import nokv
 from nokv.client.errors import LimitError
+from nokv.client.key_range import KeyRange
 from nokv.client.limits import Limits
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.transactions.write_buffer import WriteBuffer, value_of
 from nokv.proto.kv import Mutation, MutationOp
 from tests.client.fakes.fake_cluster import FakeCluster

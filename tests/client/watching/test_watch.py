@@ -9,7 +9,7 @@ from itertools import islice
 import pytest
 
 import nokv
-from nokv.client.watching import feed
+from nokv.client._async.twins import watch_feed as feed
 from nokv.proto.frame import Kind
 from nokv.proto.ids import Ts, physical_ms
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient, MemoryStore

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import nokv
-from nokv.client.transactions.contention import identity_of
+from nokv.client.calls.contention import identity_of
 from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.scripts import SCRIPTS
 from nokv.gateway.resp import NO_LIST, ErrorReply, Reply, encode

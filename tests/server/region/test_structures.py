@@ -14,7 +14,7 @@ import nokv
 from nokv.proto.gateway_keys import MARK
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.recipes import Lock, Queue
-from nokv.recipes.lock_layout import SUFFIX
+from nokv.recipes.leases.lock_layout import SUFFIX
 from nokv.recipes.queue_layout import QueueKeys, job_id_at
 from nokv.region.structures import StructureKind, partition_of, structure_cut_by
 from nokv.tables.definition import Layout

@@ -12,7 +12,7 @@ from typing import ClassVar, Final, get_args
 from msgspec.structs import replace
 
 import nokv
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.recipes import AsyncLock
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, Phase

@@ -11,7 +11,7 @@ from functools import partial
 from typing import ClassVar, Final, get_args
 
 import nokv
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.recipes import AsyncJob, AsyncQueue
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeVar, get_args
 from msgspec.structs import astuple, replace
 
 import nokv
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call
 from nokv.testing.checkers.operations import CheckTable, DeleteRow, FindRows, Row, WriteRow

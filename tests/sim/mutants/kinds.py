@@ -9,8 +9,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nokv.client._async.transactions.commits import Commits
-from nokv.client.call_context import CallContext
-from nokv.client.older_nodes import OlderNodes
+from nokv.client.calls.call_context import CallContext
+from nokv.client.routing.older_nodes import OlderNodes
 from nokv.client.transactions.write import Write
 from nokv.proto.formats import FIRST_FORMAT
 from nokv.proto.frame import Kind

@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.txn_view import TxnView
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
+from nokv.client.key_range import KeyRange, successor
 from nokv.client.lookup import Found, Query
-from nokv.client.routing.key_range import KeyRange, successor
 from nokv.client.routing.retry import RegionRequest
 from nokv.client.transactions.commit_machine import CommitMachine, KeyGroup
 from nokv.client.transactions.read_set import ReadSet, ScannedRange

@@ -11,7 +11,7 @@ from nokv.client._async.transactions.locks import LockResolver
 from nokv.client._async.transactions.reservations import Reservations
 from nokv.client._async.transactions.txn_view import TxnView
 from nokv.client.batching.write_ids import WriteIds
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.transactions.commit_machine import CommitMachine
 from nokv.client.transactions.write import Write
 from nokv.control.state import ControlState

@@ -5,10 +5,10 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from nokv.client.fences import Fences
-from nokv.client.routing.key_range import KeyRange
+from nokv.client._async.twins.watch_reader import RangeReader
+from nokv.client.key_range import KeyRange
+from nokv.client.routing.fences import Fences
 from nokv.client.watching.expiries import Expiries
-from nokv.client.watching.reader import RangeReader
 from nokv.client.watching.window import Window
 from nokv.mvcc.limits import Limits
 from nokv.mvcc.records import WriteKind, decode_lock
@@ -99,7 +99,7 @@ def watch_repeats_after_resuming() -> Patches:
     def earlier(since: Ts, *, origin: Ts, now: Ts) -> Ts:
         return Ts(max(origin, since - ts_of(500)))
 
-    return [patch("nokv.client.watching.async_watch.watch_position", earlier)]
+    return [patch("nokv.client._async.twins.watch.watch_position", earlier)]
 
 
 @mutant(workload="watch", seed=1, seconds=4)

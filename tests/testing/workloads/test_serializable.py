@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.testing import AsyncMemoryClient
 from nokv.testing.checkers.history import Call, History, Outcome, calls_of, dump, load, tally
 from nokv.testing.workloads.serializable.lists import SerialLists

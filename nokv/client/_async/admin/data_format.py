@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from nokv.client._async.request_sender import RequestSender
-from nokv.client.call_context import CallContext, Decode
+from nokv.client.calls.call_context import CallContext, Decode
 from nokv.client.errors import BusyError, ProtocolError, UpgradeRequiredError, error_of
 from nokv.proto.control import StatusReply, StatusRequest
 from nokv.proto.errors import FormatTooLow

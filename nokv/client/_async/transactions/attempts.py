@@ -14,7 +14,8 @@ from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client._async.transactions.txn_view import TxnParts, admit
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
+from nokv.client.calls.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.connections.async_net import AsyncNet
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import (
@@ -26,8 +27,7 @@ from nokv.client.errors import (
     UsageError,
 )
 from nokv.client.hooks import observed_transaction
-from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.client.transactions.retry_state import OnRetry, RetryState
 from nokv.client.transactions.txn_function import check_async
 from nokv.client.transactions.write import ConditionError, Write, check_size

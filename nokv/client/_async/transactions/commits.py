@@ -47,7 +47,8 @@ from nokv.client._async.lookups import Lookups
 from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.client._async.transactions.one_phase import CommitParts, OnePhaseCommit
 from nokv.client.batching.async_coalescer import AsyncCoalescer
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
+from nokv.client.calls.contention import MANY_KEYS, Reservation
 from nokv.client.errors import (
     AlreadyExistsError,
     CommitUnknownError,
@@ -58,11 +59,10 @@ from nokv.client.errors import (
     error_of,
 )
 from nokv.client.hooks import Hooks
+from nokv.client.key_range import KeyRange
 from nokv.client.lookup import Query
-from nokv.client.routing.key_range import KeyRange
 from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, needs_format
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CommitMachine, Phase
-from nokv.client.transactions.contention import MANY_KEYS, Reservation
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import (
     BATCH_BYTES_MAX,

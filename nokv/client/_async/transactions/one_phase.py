@@ -16,12 +16,11 @@ from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import DECODERS, RequestSender
 from nokv.client._async.transactions.locks import LockResolver
 from nokv.client._async.transactions.reservations import Reservations
-from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.batching.write_ids import is_stale
-from nokv.client.call_context import CallContext, Decode
+from nokv.client._async.twins.oracle import AsyncOracle
+from nokv.client.calls.call_context import CallContext, Decode
 from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, UpgradeRequiredError, error_of
-from nokv.client.routing.key_range import ManyRegionsError
-from nokv.client.routing.retry import WriteStep, after_refused_write
+from nokv.client.key_range import ManyRegionsError
+from nokv.client.routing.retry import WriteStep, after_refused_write, is_stale
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import Declined, Outcome, Write
 from nokv.proto import kv

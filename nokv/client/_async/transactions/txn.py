@@ -22,17 +22,27 @@ from typing import TypeVar, overload
 
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView, admit
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import ConflictError, LimitError, TxnClosedError, UsageError, WrongThreadError
 from nokv.client.hooks import observed_transaction
-from nokv.client.limits import BytesLike, checked_integer, checked_key, checked_page, checked_ttl, checked_value
+from nokv.client.key_range import range_with
+from nokv.client.limits import (
+    BATCH_KEYS_MAX,
+    BytesLike,
+    Isolation,
+    checked_integer,
+    checked_key,
+    checked_page,
+    checked_ttl,
+    checked_value,
+)
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
 from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES
-from nokv.client.transactions.read_set import Isolation, ReadSet, range_with
+from nokv.client.transactions.read_set import ReadSet
 from nokv.client.transactions.txn_content import TxnContent
-from nokv.client.transactions.write import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, ConditionError, Progress, Write
+from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Progress, Write
 from nokv.client.transactions.write_buffer import mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import Ts, physical_ms

@@ -14,8 +14,8 @@ from nokv.client._async.reads import Reads
 from nokv.client._async.request_sender import RequestSender
 from nokv.client._async.transactions.commits import Commits
 from nokv.client._async.transactions.reservations import Reservations
-from nokv.client.batching.async_oracle import AsyncOracle
-from nokv.client.call_context import TRANSACTION_WEIGHT, Admission, CallContext
+from nokv.client._async.twins.oracle import AsyncOracle
+from nokv.client.calls.call_context import TRANSACTION_WEIGHT, Admission, CallContext
 from nokv.client.deadline import block_deadline
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from nokv.client._sync.admin.data_format import call_with_format, raise_format
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client.access_arguments import as_limit, as_public_keys, as_text, as_texts, role_of
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
 from nokv.client.errors import ProtocolError, UsageError
 from nokv.client.limits import BytesLike
 from nokv.proto.access import (

@@ -18,11 +18,11 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client.call_context import CallContext
+from nokv.client.calls.attempt_timeout import AttemptTimeout
+from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER
 from nokv.client.errors import MembershipError, TimeoutError, TransientError, UsageError, error_of
 from nokv.client.limits import as_bytes
-from nokv.client.routing.attempt_timeout import AttemptTimeout
 from nokv.client.routing.region_cache import route_among
 from nokv.proto.control import StatusReply, StatusRequest, StoreInfo, TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.errors import EpochNotMatch, ErrorDetail, InvalidArgument, ServerIsBusy, decode_error

@@ -17,7 +17,8 @@ from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.transactions.txn_view import TxnParts, admit
-from nokv.client.call_context import CallContext
+from nokv.client.calls.call_context import CallContext
+from nokv.client.calls.contention import LOOPS, Reservation, identity_of, is_nested
 from nokv.client.connections.blocking_net import BlockingNet
 from nokv.client.deadline import block_deadline, innermost_block
 from nokv.client.errors import (
@@ -29,8 +30,7 @@ from nokv.client.errors import (
     UsageError,
 )
 from nokv.client.hooks import observed_transaction
-from nokv.client.transactions.contention import LOOPS, Reservation, identity_of, is_nested
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.client.transactions.retry_state import OnRetry, RetryState
 from nokv.client.transactions.txn_function import check_blocking
 from nokv.client.transactions.write import ConditionError, Write, check_size

@@ -15,14 +15,14 @@ from typing import Final
 
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
-from nokv.client.call_context import CLOCK_S, CallContext
+from nokv.client.base.backoff import BACKOFF_S_MIN
+from nokv.client.base.forks import Forkable
+from nokv.client.calls.call_context import CLOCK_S, CallContext
 from nokv.client.connections.blocking_background import BlockingBackgroundTask
-from nokv.client.connections.forks import Forkable
 from nokv.client.errors import NokvError
-from nokv.client.routing.backoff import BACKOFF_S_MIN
+from nokv.client.limits import BATCH_KEYS_MAX
 from nokv.client.routing.retry import Exchange, is_temporary, txn_log
 from nokv.client.transactions.commit_machine import HEARTBEAT_MS, CleanupBatch, CommitMachine, shared_request
-from nokv.client.transactions.write import BATCH_KEYS_MAX
 from nokv.proto.errors import ErrorDetail
 from nokv.proto.frame import TRACE_MASK
 from nokv.proto.kv import CommitRequest

@@ -20,16 +20,16 @@ from typing import Final
 import msgspec
 
 from nokv.client._sync.request_sender import RequestSender
-from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext
+from nokv.client._sync.twins.oracle import BlockingOracle
+from nokv.client.base.backoff import BACKOFF_S_MAX, pause_for_lock
+from nokv.client.calls.attempt_timeout import ATTEMPT_S
+from nokv.client.calls.call_context import CallContext
+from nokv.client.calls.contention import WAIT_MS_MIN
 from nokv.client.errors import NokvError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, checked_key
 from nokv.client.results import TxnStatus
-from nokv.client.routing.attempt_timeout import ATTEMPT_S
-from nokv.client.routing.backoff import BACKOFF_S_MAX, pause_for_lock
 from nokv.client.routing.retry import RegionRequest, txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
-from nokv.client.transactions.contention import WAIT_MS_MIN
 from nokv.client.transactions.lock_status import LiveLock, StatusWithheldError, TxnNotFoundError, raise_if_not_found
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import WINDOW_KEYS_MAX

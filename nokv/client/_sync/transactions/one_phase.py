@@ -19,12 +19,11 @@ from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import DECODERS, RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client._sync.transactions.reservations import Reservations
-from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.batching.write_ids import is_stale
-from nokv.client.call_context import CallContext, Decode
+from nokv.client._sync.twins.oracle import BlockingOracle
+from nokv.client.calls.call_context import CallContext, Decode
 from nokv.client.errors import LockedError, NokvError, ProtocolError, UnreachableError, UpgradeRequiredError, error_of
-from nokv.client.routing.key_range import ManyRegionsError
-from nokv.client.routing.retry import WriteStep, after_refused_write
+from nokv.client.key_range import ManyRegionsError
+from nokv.client.routing.retry import WriteStep, after_refused_write, is_stale
 from nokv.client.transactions.precedence import Precedence
 from nokv.client.transactions.write import Declined, Outcome, Write
 from nokv.proto import kv

@@ -22,16 +22,11 @@ from typing import Any, Final, cast
 
 from nokv.client._sync.request_sender import DECODERS, RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
-from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import CallContext
-from nokv.client.connections.blocking_background import BlockingBackgroundTask
-from nokv.client.connections.blocking_net import RenewTimestamp
-from nokv.client.connections.forks import Forkable
-from nokv.client.connections.net import BuildBody
-from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
-from nokv.client.routing.attempt_timeout import ATTEMPT_S
-from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
-from nokv.client.transactions.contention import (
+from nokv.client._sync.twins.oracle import BlockingOracle
+from nokv.client.base.forks import Forkable
+from nokv.client.calls.attempt_timeout import ATTEMPT_S
+from nokv.client.calls.call_context import CallContext
+from nokv.client.calls.contention import (
     HOLD_MS_MIN,
     WAIT_MS_MIN,
     HotKeys,
@@ -41,6 +36,11 @@ from nokv.client.transactions.contention import (
     WaitOutcome,
     is_nested,
 )
+from nokv.client.connections.blocking_background import BlockingBackgroundTask
+from nokv.client.connections.blocking_net import RenewTimestamp
+from nokv.client.connections.net import BuildBody
+from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
+from nokv.client.routing.retry import OnRefusal, RegionRequest, is_temporary, learn
 from nokv.proto.control import RegionRoute
 from nokv.proto.errors import REMEDY, EpochNotMatch, ErrorDetail, KeyIsLocked, Remedy
 from nokv.proto.formats import LONG_TXN_FORMAT

@@ -17,8 +17,8 @@ from nokv.client._sync.reads import Reads
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.transactions.commits import Commits
 from nokv.client._sync.transactions.reservations import Reservations
-from nokv.client.batching.blocking_oracle import BlockingOracle
-from nokv.client.call_context import TRANSACTION_WEIGHT, Admission, CallContext
+from nokv.client._sync.twins.oracle import BlockingOracle
+from nokv.client.calls.call_context import TRANSACTION_WEIGHT, Admission, CallContext
 from nokv.client.deadline import block_deadline
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query

@@ -11,7 +11,7 @@ from functools import partial
 from typing import ClassVar, Final, NamedTuple
 
 import nokv
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, Phase
 from nokv.testing.checkers.operations import AppendTo, ListTransaction, ReadList, Step

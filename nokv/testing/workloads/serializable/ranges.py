@@ -14,7 +14,7 @@ from typing import ClassVar, Final
 from msgspec.structs import replace
 
 import nokv
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.testing.checkers.finding import Anomaly
 from nokv.testing.checkers.history import Call, Phase
 from nokv.testing.checkers.operations import Exclude, ExcludeRange, Include, RangeStep, RangeTransaction, ScanKeys

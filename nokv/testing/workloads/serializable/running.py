@@ -10,7 +10,7 @@ from statistics import median
 from typing import Final, TypeAlias, TypeVar
 
 import nokv
-from nokv.client.transactions.read_set import Isolation
+from nokv.client.limits import Isolation
 from nokv.testing.checkers.history import Phase
 from nokv.testing.workloads.naming import key_of
 from nokv.testing.workloads.site import Actor, Site, until_done

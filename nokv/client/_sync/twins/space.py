@@ -1,0 +1,138 @@
+"""The space of a blocking client: a MutableMapping with ranges. The twin for asynchronous clients is `AsyncSpace`.
+
+Every operation is a call to the store. `len` and `in` cost as much as `count` and `exists`. An iteration sees one
+snapshot. `pop`, `setdefault` and `del` take two calls, so they are atomic only in a transaction (`users.on(tx)`).
+"""
+
+from collections.abc import ItemsView, Iterator, KeysView, MappingView, MutableMapping, ValuesView
+from typing import Any, TypeVar, cast
+
+from nokv.client._sync.space_calls import SpaceCalls
+from nokv.client.errors import CodecError
+from nokv.client.spaces.codecs import OnCodecError
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class Space(SpaceCalls[K, V], MutableMapping[K, V]):
+    """The keys below a `prefix`, as a mutable mapping with typed keys and values. Get one from `client.space`.
+
+    For example: `users["ada"] = user`, `users.get("ada")`, `for name, user in users.items("a", "n")`.
+    """
+
+    def __getitem__(self, key: K) -> V:
+        raw = self.raw_key(key)
+        found = self._target.get(raw)
+        if found is None:
+            raise KeyError(key)
+        return self.decoded_value(raw, found)
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self.put(key, value)
+
+    def __delitem__(self, key: K) -> None:
+        """Raises KeyError if the key has no value, like every mapping. `delete` does not check that."""
+        if not self.exists(key):
+            raise KeyError(key)
+        self.delete(key)
+
+    def __contains__(self, key: object) -> bool:
+        try:
+            return self.exists(key)  # type: ignore[arg-type]  # the codec says what it takes
+        except (TypeError, CodecError):
+            return False
+
+    def __iter__(self) -> Iterator[K]:
+        return self.scan_keys()
+
+    def __len__(self) -> int:
+        return self.count()
+
+    def __eq__(self, other: object) -> bool:
+        """Two spaces are equal only if they are the same object. Comparing the contents would fetch all of them."""
+        return self is other
+
+    def __hash__(self) -> int:
+        return id(self)
+
+    def clear(self) -> None:
+        """Remove everything in the space."""
+        self.delete_range()
+
+    def has_between(self, key: object, start: K | None, end: K | None, prefix: bytes) -> bool:
+        """Whether a key lies in a range, with or without a value."""
+        try:
+            raw = self.raw_key(key)  # type: ignore[arg-type]  # the codec says what it takes
+        except (TypeError, CodecError):
+            return False
+        if (bounds := self._bounds(start, end)) is not None:
+            return raw.startswith(self.prefix + prefix) and bounds.has(raw)
+        low, high = self._range(start, end, prefix)
+        return low <= raw and (high is None or raw < high)
+
+    def items(
+        self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"", errors: OnCodecError = "strict"
+    ) -> "SpaceItems[K, V]":
+        """A view of the pairs of `start <= key < end`. Each iteration is a new scan; see there for `errors`."""
+        return SpaceItems(self, start, end, prefix, errors)
+
+    def keys(
+        self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"", errors: OnCodecError = "strict"
+    ) -> "SpaceKeys[K]":
+        """A view of the keys of `start <= key < end`. Each iteration is a new scan; see there for `errors`."""
+        return SpaceKeys(self, start, end, prefix, errors)
+
+    def values(
+        self, start: K | None = None, end: K | None = None, *, prefix: bytes = b"", errors: OnCodecError = "strict"
+    ) -> "SpaceValues[V]":
+        """A view of the values of `start <= key < end`. Each iteration is a new scan; see there for `errors`."""
+        return SpaceValues(self, start, end, prefix, errors)
+
+
+class SpaceView(MappingView):
+    """The base of the views of a range."""
+
+    def __init__(self, space: Space[Any, Any], start: object, end: object, prefix: bytes, errors: OnCodecError) -> None:
+        super().__init__(space)
+        self._space = space
+        self._range = (start, end)
+        self._prefix = prefix
+        self._errors = errors
+
+    def __len__(self) -> int:
+        return self._space.count(*self._range, prefix=self._prefix)
+
+    def _covers(self, key: object) -> bool:
+        return self._space.has_between(key, *self._range, self._prefix)
+
+
+class SpaceItems(SpaceView, ItemsView[K, V]):
+    """The pairs of a range."""
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return self._space.scan(*self._range, prefix=self._prefix, errors=self._errors)
+
+    def __contains__(self, item: object) -> bool:
+        pair = cast("tuple[K, V]", item)
+        return self._covers(pair[0]) and super().__contains__(pair)
+
+
+class SpaceKeys(SpaceView, KeysView[K]):
+    """The keys of a range."""
+
+    def __iter__(self) -> Iterator[K]:
+        return self._space.scan_keys(*self._range, prefix=self._prefix, errors=self._errors)
+
+    def __contains__(self, key: object) -> bool:
+        return self._covers(key) and super().__contains__(key)
+
+
+class SpaceValues(SpaceView, ValuesView[V]):
+    """The values of a range."""
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._space.scan(*self._range, prefix=self._prefix, errors=self._errors))
+
+    def __contains__(self, value: object) -> bool:
+        return any(found == value for found in self)

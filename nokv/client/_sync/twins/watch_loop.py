@@ -1,0 +1,106 @@
+"""The event loop in which the watches of a blocking client read.
+
+The first watch imports this module, so a blocking client without watches does not load asyncio.
+"""
+
+import asyncio
+import concurrent.futures
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.twins.watch import NO_CHANGE, ChangeSource
+from nokv.client.config import ClientConfig
+from nokv.client.connections.connection import BlockingDial, DirectConnection
+from nokv.client.errors import ClientClosedError, TimeoutError
+from nokv.client.key_range import KeyRange
+from nokv.client.watching.delivery import Commit, position_before
+
+R = TypeVar("R")
+
+
+class BackgroundLoop:
+    """A thread with an event loop and an asynchronous client."""
+
+    def __init__(self, config: ClientConfig, dial: BlockingDial | None) -> None:
+        self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows cannot wait for the sockets of ZeroMQ
+        self._client = AsyncClient(config, dial=None if dial is None else partial(DirectConnection, self._loop, dial))
+        self._thread = threading.Thread(target=self._loop.run_forever, name="nokv-watch", daemon=True)
+        self._thread.start()
+        self._pid = os.getpid()
+
+    def submit(self, work: Coroutine[Any, Any, R]) -> "concurrent.futures.Future[R]":
+        """Run a coroutine in the loop.
+
+        Raises:
+            ClientClosedError: the client was closed.
+        """
+        try:
+            return asyncio.run_coroutine_threadsafe(work, self._loop)
+        except RuntimeError:
+            work.close()
+            raise ClientClosedError("the client is closed") from None
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Call a function in the loop, unless the client was closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(callback)
+
+    def source(
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool
+    ) -> "BackgroundSource":
+        """The part of a watch that reads."""
+        feeds = self._client._watches.feeds
+        return BackgroundSource(self, ChangeSource(feeds, wanted, since, previous=previous, progress=progress))
+
+    def stop(self) -> None:
+        """End the client and the thread."""
+        if os.getpid() != self._pid or not self._thread.is_alive():
+            return
+        with suppress(Exception):  # the program does not know this client
+            self.submit(self._client.close(0.0)).result(1.0)
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(1.0)
+        if not self._thread.is_alive():
+            self._loop.close()
+
+
+class BackgroundSource:
+    """A source of changes in the background. Other threads call its methods and block until they finish."""
+
+    def __init__(self, background: BackgroundLoop, source: ChangeSource) -> None:
+        self.loop = background
+        self.changes = source
+        self._taking: concurrent.futures.Future[list[Commit]] | None = None
+        """A `take` whose result was not returned yet."""
+
+    def take(self, due: float) -> list[Commit]:
+        """See ChangeSource. If an exception ends the call, the next one returns the changes."""
+        taking = self._taking
+        if taking is None:
+            taking = self._taking = self.loop.submit(self.changes.take())
+        done, _ = concurrent.futures.wait((taking,), None if due == math.inf else max(0.0, due - time.monotonic()))
+        if not done:
+            raise TimeoutError(NO_CHANGE)
+        self._taking = None
+        try:
+            return taking.result()
+        except concurrent.futures.CancelledError:
+            raise ClientClosedError("the client was closed") from None
+
+    def position(self) -> int:
+        """Up to here, all changes were returned by `take`."""
+        return self.loop.submit(self._position(self._taking)).result()
+
+    async def _position(self, taking: "concurrent.futures.Future[list[Commit]] | None") -> int:
+        """Runs in the loop, where a `take` cannot end at the same time."""
+        is_done = taking is not None and taking.done() and not taking.cancelled() and taking.exception() is None
+        commits = taking.result() if taking is not None and is_done else []
+        return position_before(commits, self.changes.position)

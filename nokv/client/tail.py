@@ -1,0 +1,90 @@
+"""Reads all commits of the cluster for a continuous backup, with the reader of watches.
+
+A backup needs the expiry time of each value, which a watch does not return, and no events for expired values, for which
+a watch keeps all expiring keys in memory. It also stores the history to which its position belongs.
+"""
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from nokv.client._async.twins.watch_feed import WINDOW_BYTES_MAX
+from nokv.client._async.twins.watch_reader import RangeReader, Subject
+from nokv.client.errors import NokvError
+from nokv.client.key_range import EVERYTHING
+from nokv.client.watching.window import Window
+from nokv.proto.control import HoldSafePointRequest
+from nokv.proto.frame import Kind, encode_body
+from nokv.proto.ids import Ts
+
+if TYPE_CHECKING:
+    from nokv.client._async.client import AsyncClient
+
+PERIOD_S: Final = 0.05
+"""Shortest time between two reads. Leaders record only the latest changes, so a longer time would make them search."""
+IDLE_S: Final = 0.5
+"""Longest time between two reads."""
+RECORDING_S: Final = 10.0
+"""Time between two requests that keep the leaders recording, well below their RECORD_IDLE_MS."""
+
+
+async def history_of(db: "AsyncClient") -> tuple[Ts, Ts]:
+    """The origin of the cluster's history (see nokv.client.timestamps), and a new timestamp of this history.
+
+    Raises:
+        NokvError: the oracle does not answer.
+    """
+    now = Ts(await db.now())
+    return db._watches.parts.oracle.origin, now
+
+
+class Tail:
+    """The commits of the history that began at `origin`. All methods raise NokvError if the cluster fails."""
+
+    def __init__(self, db: "AsyncClient", origin: Ts) -> None:
+        self._parts: Final = db._watches.parts
+        self._subject: Final = Subject(EVERYTHING, False, origin)
+        self._reader: Final = RangeReader(self._parts, self._subject)
+        self.read_at = 0.0
+        """When the last read began, on the monotonic clock."""
+
+    async def read(self, after: Ts) -> Window:
+        """Wait up to IDLE_S for a change, and read the commits above `after`.
+
+        Raises:
+            SnapshotTooOldError: garbage collection may have removed them.
+            HistoryChangedError: `after` is not from the present history of the cluster.
+        """
+        await asyncio.sleep(self.read_at + PERIOD_S - time.monotonic())
+        await self._reader.wait_for_change(after, max(PERIOD_S, self.read_at + IDLE_S - time.monotonic()))
+        self.read_at = time.monotonic()
+        try:
+            return await self._reader.window(after, bytes_max=WINDOW_BYTES_MAX)
+        except NokvError:
+            await self._reader.now(after)  # a history that has changed during the read is the better explanation
+            raise
+
+    async def value(self, key: bytes, ts: Ts) -> bytes | None:
+        """The value of a key at a timestamp."""
+        return (await self._reader.values([key], ts)).get(key)
+
+    async def hold(self, name: str, ts: Ts, ttl_ms: int) -> None:
+        """Keep garbage collection below `ts` for `ttl_ms`, even if this process ends. Replaces the hold of `name`."""
+        body = encode_body(HoldSafePointRequest(name, ts, ttl_ms, "continuous backup"))
+        await self._parts.sender.call_control(self._reader.context(), Kind.HOLD_SAFE_POINT, body, bytes)
+
+    async def keep_recording(self) -> NoReturn:
+        """Keep the leaders recording their changes. Otherwise each long read would be followed by a long search."""
+        reader = RangeReader(self._parts, self._subject)
+        try:
+            while True:
+                await asyncio.sleep(RECORDING_S)
+                with suppress(NokvError):
+                    await reader.wait_for_change(Ts(1), PERIOD_S)
+        finally:
+            reader.stop_waiting()
+
+    def close(self) -> None:
+        """Cancel the requests that wait for changes."""
+        self._reader.stop_waiting()

@@ -1,0 +1,1 @@
+"""The requests with which a queue adds, claims, schedules and sweeps its jobs."""

@@ -1,0 +1,386 @@
+"""Claims the first free jobs of a queue for one call. `queue_layout` describes the keys.
+
+Usually the leader of the queue's region chooses and claims the jobs in one request, so workers do not conflict. If the
+first jobs lie in another region than their claims, the worker lists their IDs, and the leader chooses among these.
+
+If no job is free, the same request joins the line of idle workers. The worker then waits at the leader (`turns`), and
+its next claim leaves the line.
+
+In all other cases, a transaction reads the claims and the jobs. It also finds out how long to wait, and it works with
+all data formats. It reads only up to the first job that is not due yet, and the store skips the keys of finished jobs.
+So the time to take a job does not grow with the number of jobs.
+"""
+
+import math
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import takewhile
+from operator import attrgetter
+from random import SystemRandom
+from typing import Final, Generic, TypeVar
+
+from msgspec.structs import astuple, replace
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client._async.twins.watch import AsyncWatch
+from nokv.client.errors import PermissionDeniedError
+from nokv.client.key_range import KeyRange, prefix_end
+from nokv.client.lookup import Query
+from nokv.client.results import Change
+from nokv.client.spaces.codecs import Codec
+from nokv.proto.formats import LINE_FORMAT
+from nokv.proto.kv import LISTED_ITEMS_MAX, Line, SequenceReply
+from nokv.recipes._async.jobs.job_writes import fail_job, give_back_job, make_dead, move_job, read_label
+from nokv.recipes._async.jobs.schedules import continue_schedule, now_ms
+from nokv.recipes._async.jobs.sweeping import Sweeper
+from nokv.recipes._async.leases.lease import remove_lease, run_timed
+from nokv.recipes._async.leases.line import TICKET_TTL_S
+from nokv.recipes._async.leases.turns import Turns
+from nokv.recipes._async.retries import add_to, transact
+from nokv.recipes.errors import decoded
+from nokv.recipes.jobs.claims import (
+    PAGE,
+    Claimed,
+    Claims,
+    Free,
+    Hints,
+    LastCall,
+    Taken,
+    Undecodable,
+    claim_request,
+    claims_in,
+)
+from nokv.recipes.leases.lease_terms import Predecessors, Terms, Written
+from nokv.recipes.leases.local_line import Blocked, Joined
+from nokv.recipes.queue_layout import (
+    ATTEMPT,
+    KEYED,
+    KIND,
+    SCHEDULED,
+    QueueKeys,
+    RetryPolicy,
+    job_id_at,
+    new_suffix,
+)
+
+CHOICE: Final = 32
+"""After a conflict with another worker, a transaction picks at random among this many further jobs."""
+SPARE_IDS: Final = 8
+"""A worker lists this many IDs more than the leader had to pass the last time."""
+LISTED_BYTES_MAX: Final = 256 << 10
+"""A listing includes the values up to about this size, which costs less than two further requests."""
+NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
+
+
+V = TypeVar("V")
+
+
+@dataclass(eq=False)
+class NextJobs(Generic[V]):
+    """The resource that a worker waits for. See line.Resource."""
+
+    db: AsyncClient
+    keys: QueueKeys
+    codec: Codec[V]
+    ttl: float
+    policy: RetryPolicy
+    limit: int
+    hints: Hints
+    sweeper: Sweeper
+    was_empty: bool = False
+    """Whether the call has found no free job at some time."""
+    met_repeated: bool = False
+    """Whether a batch has ended at a job that is tried again. The leader would claim too many of the next jobs."""
+    skips_leader: bool = False
+    """Whether only a transaction can choose the next jobs."""
+    tried: Taken[V] | None = None
+
+    @cached_property
+    def _predecessors(self) -> Predecessors:
+        return Predecessors(self.db.expiry_clock())
+
+    def _batch_of(self, jobs: list[Free]) -> list[Free]:
+        """The first of the jobs that a worker gets together. A job that is tried again may have killed its last worker,
+        so it comes alone."""
+        if self.limit == 1:
+            return jobs[:1]
+        self.met_repeated = any(job.attempts for job in jobs)
+        return list(takewhile(lambda job: not job.attempts, jobs)) or jobs[:1]
+
+    def _terms(self, taken: Taken[V], job_id: bytes) -> Terms:
+        claim = Terms(self.keys.claims + job_id, taken.token, self.ttl)
+        return claim.exclusive(self.keys.markers + job_id + taken.receipt[-8:], self.db.expiry_clock().jump_s)
+
+    @property
+    def _leader_serves_line(self) -> bool:
+        return self.db.limits.data_format >= LINE_FORMAT and self.hints.may_write_tickets and not self.skips_leader
+
+    async def take_at_once(self, *, may_wait: bool) -> tuple[Taken[V], Written] | Joined | None:
+        """A claim is a log entry even if it finds no job. So a worker that is mostly idle reads first, unless that
+        entry can add its ticket. A worker that polls an empty queue always reads first, so an outage does not leave
+        the outcome of its call unknown."""
+        hints = self.hints
+        since = self.db.expiry_clock().now()
+        if since >= self.sweeper.due_at:
+            await self.sweeper.sweep_in_passing()
+            since = self.db.expiry_clock().now()
+        if self.skips_leader or self.was_empty or hints.last_call is LastCall.TIMED_OUT:
+            return None
+        reply = None
+        may_join = may_wait and not hints.listed
+        if may_join and hints.last_call is not LastCall.FOUND_JOB and self._leader_serves_line:
+            reply = await self._claim_or_join()
+        if reply is None:
+            if hints.last_call is LastCall.WAITED:
+                return None
+            if not hints.listed:
+                reply = await self._claim_first()
+            if reply is not None and reply.claimed == () and may_join and self._leader_serves_line:
+                reply = await self._claim_or_join()
+            if reply is None or (reply.claimed == () and not reply.ticket):
+                reply = await self._claim_listed()
+        if reply is not None and reply.ticket:
+            self.was_empty = True
+            return Joined(reply.ticket, reply.commit_ts)
+        return await self._accept(reply, since)
+
+    async def take_in_turn(self, ticket: bytes, turns: Turns) -> tuple[Taken[V], Written] | None:
+        keys = self.keys
+        line = Line(keys.tickets, leaves=ticket.removeprefix(keys.tickets))
+        while self._leader_serves_line and await turns.wait(keys.jobs, line, keys.claims, self._check):
+            since = self.db.expiry_clock().now()
+            reply = await self._claim_first(line)
+            if reply is None or reply.claimed != ():
+                return await self._accept(reply, since)
+            self.tried = None
+        return None
+
+    async def _check(self) -> int:
+        """The periodic read of an idle worker. Returns its timestamp."""
+
+        async def read(tx: AsyncTxn) -> int:
+            await tx.lookup(Query((self.keys.tickets,)))
+            await tx.start()
+            return tx.start_ts
+
+        swept = await self.sweeper.sweep()
+        return await transact(self.db, read) if swept is None else swept.ts
+
+    async def repair(self) -> bool:
+        return await self.sweeper.sweep_when_idle()
+
+    async def _claim_or_join(self) -> SequenceReply | None:
+        line = Line(self.keys.tickets, joins=new_suffix(), ttl_ms=round(TICKET_TTL_S * 1000))
+        try:
+            return await self._claim_first(line)
+        except PermissionDeniedError as error:
+            if error.outcome != "not_applied":
+                raise
+            self.hints.may_write_tickets = False  # a worker that always finds a job needs no right for them
+            self.tried = None
+            return None
+
+    async def _claim_first(self, line: Line | None = None) -> SequenceReply | None:
+        """Let the leader choose the jobs. None: that is not possible."""
+        taken = self.tried = Taken[V].new(self.keys, joins=b"" if line is None else line.joins)
+        request = claim_request(self.keys, self._terms(taken, b""), self.limit, line=line)
+        reply = await self.db.claim(self.keys.jobs, request, receipt=taken.receipt)
+        if reply is None:
+            self.tried = None
+        return reply
+
+    async def _accept(self, reply: SequenceReply | None, since: float) -> tuple[Taken[V], Written] | None:
+        """The jobs that the worker gets of those that the leader has claimed."""
+        if reply is not None and reply.claimed is None:  # the first reply was lost, so the jobs are given back
+            return None
+        if reply is None or not reply.claimed or (taken := self.tried) is None:
+            self.tried = None
+            return None
+        jobs = [Free(job_id, raw, int(attempt) - 1) for job_id, raw, (attempt,) in map(astuple, reply.claimed)]
+        batch = self._batch_of(jobs)
+        to_move = []
+        for job in batch:
+            with suppress(ValueError):
+                if not job.attempts and job.job_id[KIND] != SCHEDULED:
+                    value = decoded(self.codec.decode, job.raw)
+                    taken.jobs.append(Claimed(job.job_id, value, 1, self._terms(taken, job.job_id)))
+                    continue
+            to_move.append(job)
+        written = Written(since, reply.commit_ts)
+        if to_move or len(batch) < len(jobs):
+            move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
+            moved, _ = await run_timed(self.db, move)
+            taken.jobs.extend(moved)
+            taken.jobs.sort(key=attrgetter("job_id"))
+            written = Written(since, math.inf)
+        return (taken, written) if taken.jobs else None
+
+    async def _claim_listed(self) -> SequenceReply | None:
+        """Claim jobs that lie in another region than their claims. None: that is not necessary, or not possible."""
+        db = self.db
+        keys = self.keys
+        hints = self.hints
+        if not hints.listed and await db.needs_listing(keys.claims, keys.jobs + b"~"):
+            hints.listed = SPARE_IDS
+        listed = hints.listed
+        while listed:
+            self.tried = None
+            ts, jobs = await transact(db, self._list, min(self.limit + listed, LISTED_ITEMS_MAX))
+            if not (ids := list(jobs)):
+                break
+            taken = self.tried = Taken[V].new(keys, ids[0])
+            request = claim_request(keys, self._terms(taken, b""), self.limit, ts)
+            reply = await db.claim(keys.jobs, request, receipt=taken.receipt, names=ids)
+            if reply is not None and reply.claimed:
+                first = reply.claimed[0].name
+                unread = [one.name for one in reply.claimed if jobs[one.name] is None]
+                if unread:
+                    values = await db.get_many([keys.jobs + job_id for job_id in unread])
+                    jobs |= {key.removeprefix(keys.jobs): raw for key, raw in values.items()}
+                found = [replace(one, value=raw) for one in reply.claimed if (raw := jobs[one.name]) is not None]
+                hints.job_bytes = 1 + max([len(one.value) for one in found], default=0)
+                is_cut = await db.needs_listing(keys.claims, keys.jobs + first)
+                hints.listed = max(ids.index(first) + SPARE_IDS, listed * 7 // 8) if is_cut else 0
+                return replace(reply, claimed=tuple(found))
+            if reply is None or reply.claimed is None or len(ids) < self.limit + listed:
+                return reply
+            listed *= 2
+        return None
+
+    async def _list(self, tx: AsyncTxn, size: int) -> tuple[int, dict[bytes, bytes | None]]:
+        """The timestamp, and the first jobs that are due by their IDs. Their values are None unless they are short."""
+        prefix = self.keys.jobs
+        pairs = list[tuple[bytes, bytes | None]]()
+        if 0 < size * self.hints.job_bytes <= LISTED_BYTES_MAX:
+            found = await tx.lookup(Query((), KeyRange(prefix, prefix_end(prefix)), size))
+            pairs += [(pair.key, pair.value) for pair in found.pairs]
+        else:
+            pairs += [(key, None) async for key, _ in tx.scan(prefix=prefix, limit=size, keys_only=True)]
+        due = prefix + job_id_at(tx.start_ts, b"~")
+        return tx.start_ts, {key.removeprefix(prefix): raw for key, raw in pairs if key < due}
+
+    async def take(self, tx: AsyncTxn, *, has_turn: bool) -> Taken[V] | Blocked:
+        """A worker that is awake takes a free job even without its turn, because waking another one costs more."""
+        free, blocked = await self._find(tx, self.limit + (0 if tx.attempt == 1 else CHOICE - 1))
+        if not free:
+            self.was_empty = True
+            return blocked._replace(retry_s=min(blocked.retry_s, self.sweeper.pause_s_max))
+        taken = Taken[V].new(self.keys)
+        for job in self._batch_of(sorted(SystemRandom().sample(free, min(len(free), self.limit)))):
+            taken.jobs.extend(await self._claim(tx, taken, job))
+        await tx.lock(taken.receipt)
+        return taken if taken.jobs else Blocked(tx.start_ts, retry_s=0.0)
+
+    async def give_back(self, tx: AsyncTxn, tried: Taken[V]) -> None:
+        """The attempts do not count."""
+        keys = self.keys
+        await tx.lock(tried.receipt)
+        if tried.joins:
+            tickets = [key async for key, _ in tx.scan(prefix=keys.tickets, keys_only=True)]
+            await tx.delete_many([key for key in tickets if key.endswith(tried.joins)])
+        claims = tx.scan(keys.claims, keys.claims + job_id_at(tx.start_ts, b"~"))
+        pairs = [pair async for pair in claims if pair.value == tried.token and not pair.key.endswith(ATTEMPT)]
+        for job_id in (pair.key.removeprefix(keys.claims) for pair in pairs):
+            attempt = int(await tx.get(keys.attempts(job_id), b"1"))
+            await give_back_job(tx, keys, job_id, self._terms(tried, job_id), attempt)
+
+    async def _move(
+        self, tx: AsyncTxn, taken: Taken[V], jobs: list[Free], surplus: list[Free]
+    ) -> list[Claimed[V] | Undecodable]:
+        """Correct the claims of the leader: `jobs` must first move to the end or to the dead jobs, or continue
+        their schedules. The `surplus` does not belong to the batch."""
+        keys = self.keys
+        moved = list[Claimed[V] | Undecodable]()
+        read = [prefix + job.job_id for job in (*jobs, *surplus) for prefix in (keys.claims, keys.jobs)]
+        read += [keys.label(job.job_id) for job in jobs if job.job_id[KIND] in (KEYED, SCHEDULED)]
+        await tx.get_many(read)
+        for job_id, _raw, attempts in surplus:
+            await give_back_job(tx, keys, job_id, self._terms(taken, job_id), attempts + 1)
+        for job in jobs:
+            terms = self._terms(taken, job.job_id)
+            if taken.receipt.startswith(keys.claims) and not terms.marker and await self._wait_s(tx, job.job_id):
+                await give_back_job(tx, keys, job.job_id, terms, job.attempts + 1)
+                self.skips_leader = True
+            elif await remove_lease(tx, terms):
+                moved += await self._claim(tx, taken, job)
+        return moved
+
+    async def _claim(self, tx: AsyncTxn, taken: Taken[V], job: Free) -> list[Claimed[V] | Undecodable]:
+        """Claim a free job. The result is empty if the job has had all its attempts."""
+        keys = self.keys
+        (job_id, raw, attempts) = job
+        if job_id[KIND] == SCHEDULED and (schedule := await read_label(tx, keys, job_id)) is not None:
+            await continue_schedule(tx, keys, schedule, now_ms(tx))
+        if self.policy.is_exhausted(attempts):
+            await make_dead(tx, keys, job_id, raw, attempts, NO_RESULT)
+            return []
+        try:
+            value = decoded(self.codec.decode, raw)
+        except ValueError as error:
+            policy = self.policy
+            reason = f"cannot be decoded: {error}"
+            if policy.max_attempts is None:  # a damaged job would return for ever
+                await make_dead(tx, keys, job_id, raw, attempts, reason)
+            else:  # a worker of a newer release may know the job
+                await fail_job(tx, keys, policy, job_id, raw, attempts + 1, reason)
+            return [Undecodable(job_id, error, policy.max_attempts is None or policy.is_exhausted(attempts + 1))]
+        if attempts:  # jobs that keep killing their workers must not stay at the front
+            await tx.delete(keys.claims + job_id)
+            job_id = await move_job(tx, keys, job_id, raw, attempts)
+        claim = self._terms(taken, job_id)
+        await add_to(tx, claim.puts())
+        await tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
+        return [Claimed(job_id, value, attempts + 1, claim)]
+
+    async def _find(self, tx: AsyncTxn, wanted: int) -> tuple[list[Free], Blocked]:
+        """The first free jobs, and how long to wait if there is none."""
+        keys, start = self.keys, b"0"  # IDs are hex digits
+        claims = await self._read_claims(tx, start)
+        free = list[Free]()
+        blocked = Blocked(tx.start_ts)
+        while True:
+            blocked = blocked._replace(retry_s=min(blocked.retry_s, claims.retry_s))
+            end = None if claims.end is None else keys.jobs + claims.end
+            page = min(len(claims.taken) + wanted, PAGE)
+            async for key, raw in tx.scan(keys.jobs + start, end, prefix=keys.jobs, page=page):
+                job_id = key.removeprefix(keys.jobs)
+                if job_id in claims.taken:
+                    continue
+                if job_id in claims.attempts and (wait_s := await self._wait_s(tx, job_id)):
+                    blocked = Blocked(tx.start_ts, min(blocked.retry_s, wait_s), is_soon=True)
+                    continue
+                free.append(Free(job_id, raw, claims.attempts.get(job_id, 0)))
+                if len(free) == wanted:
+                    break
+            if free or claims.end is None or claims.is_last:
+                return free, blocked
+            claims = await self._read_claims(tx, start := claims.end)
+
+    async def _read_claims(self, tx: AsyncTxn, start: bytes) -> Claims:
+        """One page of the claims from the job `start` on."""
+        prefix = self.keys.claims
+        size = self.hints.claims_page
+        ts, pairs, _, _ = await tx.lookup(Query((), KeyRange(prefix + start, prefix_end(prefix)), size))
+        claims = claims_in(pairs, prefix, ts, size)
+        self.hints.claims_page = claims.next_page
+        if claims.may_have_labels:
+            self.sweeper.note_label()
+        return claims
+
+    async def _wait_s(self, tx: AsyncTxn, job_id: bytes) -> float:
+        """How long the last worker of a job may still consider its expired claim valid."""
+        markers = [marker async for marker in tx.scan(prefix=self.keys.markers + job_id)]
+        return self._predecessors.wait_s(markers, tx.start_ts)
+
+    async def is_free(self) -> bool:
+        await self.repair()
+        free, _ = await transact(self.db, self._find, 1)
+        return bool(free)
+
+    def watch(self, since: int) -> AsyncWatch[Change[bytes, bytes]]:
+        return self.db.watch(prefix=self.keys.jobs, since=since)
+
+    def may_free(self, change: Change[bytes, bytes]) -> bool:
+        return change.kind == "put"

@@ -1,0 +1,96 @@
+"""Adds, replaces and cancels jobs by their key. Each such job has a label, see `queue_layout`.
+
+- A key may have any number of jobs. So a job that returns to the queue never collides with another one.
+- Every claim writes the job's count of attempts. A transaction that keeps or removes a job conflicts on that count, so
+  a worker gets the job either before the transaction's snapshot or after its commit.
+- Transactions that add or remove jobs of a key lock the prefix of its labels. So two of them cannot both add a job.
+- Workers of older versions leave labels behind. So only the keys of the job show whether it still waits.
+"""
+
+from typing import Final, NamedTuple
+
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.key_range import KeyRange, prefix_end
+from nokv.client.lookup import Query
+from nokv.recipes._async.jobs.job_writes import add_job, remove_job
+from nokv.recipes.queue_layout import (
+    DELAYED,
+    TS_DIGITS,
+    Due,
+    Label,
+    QueueKeys,
+    decode_label,
+    key_prefix,
+    new_keyed_suffix,
+)
+
+LABELS_PER_PAGE: Final = 256
+
+
+class Waiting(NamedTuple):
+    """A job that no worker has at present."""
+
+    job_id: bytes
+    was_taken: bool
+
+
+async def put_keyed(tx: AsyncTxn, keys: QueueKeys, key: str, value: bytes, due: Due, *, replaces: bool) -> bytes:
+    """Add a job unless the key has a job that was never taken, or replace that job. Returns the suffix that stays."""
+    labels = [label for label in await _find_labels(tx, keys, key) if not label.was_taken]
+    untaken = [job.job_id for job in await _waiting_jobs(tx, keys, labels) if not job.was_taken]
+    if untaken and not replaces:
+        kept = max(untaken)
+        # Not locks, because transactions that keep the same job need not conflict with each other.
+        await tx.expect_unchanged((keys.attempts(kept), keys.label(kept)))
+        await tx.lock(keys.new_receipt())  # a transaction without writes would skip the check
+        return kept[TS_DIGITS:]
+    suffix = new_keyed_suffix(key)
+    await add_job(tx, keys, suffix, value, due, Label(key))
+    await _lock_key(tx, keys, key)
+    for job_id in untaken:
+        await remove_job(tx, keys, job_id)
+    return suffix
+
+
+async def cancel_keyed(tx: AsyncTxn, keys: QueueKeys, key: str) -> bool:
+    """Remove the waiting jobs of a key, and return whether there were any."""
+    jobs = await _waiting_jobs(tx, keys, await _find_labels(tx, keys, key))
+    await _lock_key(tx, keys, key)
+    for job in jobs:
+        await remove_job(tx, keys, job.job_id)
+    return bool(jobs)
+
+
+async def _waiting_jobs(tx: AsyncTxn, keys: QueueKeys, labels: list[Label]) -> list[Waiting]:
+    """The jobs of these labels that wait. This also removes the labels whose jobs are gone."""
+    if not labels:
+        return []
+    wanted: list[bytes] = []
+    for label in labels:
+        wanted += (keys.jobs + label.job_id, keys.claims + label.job_id, keys.attempts(label.job_id))
+    found = await tx.get_many(wanted, isolation="snapshot")  # a serializable read would conflict with renewals
+    waiting = []
+    for label in labels:
+        job_id = label.job_id
+        if keys.jobs + job_id not in found:
+            await tx.delete_many(keys.of_label(job_id))
+        elif found.get(keys.claims + job_id, DELAYED) == DELAYED:
+            waiting.append(Waiting(job_id, label.was_taken or keys.attempts(job_id) in found))
+    return waiting
+
+
+async def _find_labels(tx: AsyncTxn, keys: QueueKeys, key: str) -> list[Label]:
+    start = keys.labels + key_prefix(key)
+    end = prefix_end(start)
+    labels: list[Label] = []
+    while True:  # unlike a scan, a lookup also takes the snapshot of a lazy transaction
+        page = await tx.lookup(Query((), KeyRange(start, end), LABELS_PER_PAGE), isolation="snapshot")
+        labels += [decode_label(pair.value) for pair in page.pairs]
+        if len(page.pairs) < LABELS_PER_PAGE:
+            return [label for label in labels if label.name == key]
+        start = page.pairs[-1].key + b"\0"
+
+
+async def _lock_key(tx: AsyncTxn, keys: QueueKeys, key: str) -> None:
+    """Conflict with other transactions that change this key."""
+    await tx.lock(keys.labels + key_prefix(key))

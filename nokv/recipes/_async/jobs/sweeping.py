@@ -1,0 +1,167 @@
+"""Finds labels that were left behind, by workers of older versions or by a worker that died just after its claim. A
+sweep removes the labels of finished jobs, and continues schedules.
+
+Jobs are taken in order, so such labels come before the label of the first waiting job, where a sweep ends. The periods
+decide only how soon a label is found. No job is lost or repeated if a sweep comes late.
+"""
+
+import math
+from typing import Final, NamedTuple
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.errors import PermissionDeniedError
+from nokv.client.key_range import KeyRange, prefix_end
+from nokv.client.lookup import Query
+from nokv.proto.ids import Ts, physical_ms
+from nokv.recipes._async.jobs.job_writes import read_label
+from nokv.recipes._async.jobs.schedules import continue_schedule, following_ms, now_ms, revive
+from nokv.recipes._async.retries import transact
+from nokv.recipes.queue_layout import KIND, SCHEDULED, Label, QueueKeys, due_ms
+
+PERIOD_S: Final = 3.0
+"""The time between the sweeps of busy workers."""
+PLAIN_PERIOD_S: Final = 30.0
+"""The same for a queue that had no labels."""
+DENIED_PERIOD_S: Final = 600.0
+"""The same for a user whose rights cover only the other keys of the queue."""
+REVIVE_PERIOD_S: Final = 30.0
+"""How often a sweep also checks a page of the schedules that are not due."""
+PAGE_SIZES: Final = (4, 32, *[128] * 16)
+"""The labels that the transactions of one sweep read. Their number limits how long a sweep delays a worker."""
+
+
+class Page(NamedTuple):
+    """The result of one transaction."""
+
+    ts: int
+    has_added_job: bool
+    resume: bytes | None
+    """None: the sweep is complete."""
+
+
+class Sweeper:
+    """The sweeps of one queue object. Threads may share it: a race costs only a further sweep."""
+
+    def __init__(self, db: AsyncClient, keys: QueueKeys) -> None:
+        # Constant
+        self._db = db
+        self._keys = keys
+
+        # Volatile
+        self.due_at = 0.0
+        """When a busy worker calls `sweep_in_passing` next, by the client's expiry clock."""
+        self._may_have_labels = True
+        self._allowed_at = 0.0
+        self._start = keys.label_times
+        self._revive_at = 0.0
+        self._revive_start = b""
+
+    @property
+    def pause_s_max(self) -> float:
+        """How long an idle worker may wait without a sweep."""
+        return PERIOD_S if self._may_have_labels and not self._allowed_at else math.inf
+
+    def note_label(self) -> None:
+        """Record that the queue has a label."""
+        self._may_have_labels = True
+        self.due_at = min(self.due_at, self._db.expiry_clock().now() + PERIOD_S)
+
+    async def sweep_in_passing(self) -> None:
+        """Sweep before a claim. A new object skips this, because a program may create an object for each job."""
+        if self.due_at:
+            await self.sweep()
+        else:
+            self.due_at = self._db.expiry_clock().now() + PLAIN_PERIOD_S
+
+    async def sweep_when_idle(self) -> bool:
+        """Sweep if the queue may have labels. Returns whether a schedule has got a new job."""
+        if not self._may_have_labels and self._db.expiry_clock().now() < self.due_at:
+            return False
+        swept = await self.sweep()
+        return swept is not None and swept.has_added_job
+
+    async def sweep(self) -> Page | None:
+        """Sweep now. This takes one read if no label is due. None: the user has no right for the labels."""
+        now = self._db.expiry_clock().now()
+        if now < self._allowed_at:
+            return None
+        self._allowed_at = 0.0
+        self.due_at = now + PERIOD_S
+        try:
+            await self._revive_if_due(now)
+            swept = await self._sweep_pages()
+        except PermissionDeniedError:
+            self.due_at = self._allowed_at = now + DENIED_PERIOD_S
+            return None
+        if swept.resume is not None:
+            self.due_at = now
+        elif not self._may_have_labels:
+            self.due_at = now + PLAIN_PERIOD_S
+        return swept
+
+    async def _revive_if_due(self, now: float) -> None:
+        if not self._revive_at:
+            self._revive_at = now + REVIVE_PERIOD_S
+        elif now >= self._revive_at:
+            self._revive_at = now + REVIVE_PERIOD_S
+            self._revive_start = await transact(self._db, revive, self._keys, self._revive_start)
+
+    async def _sweep_pages(self) -> Page:
+        start = self._start
+        has_added_job = False
+        for size in PAGE_SIZES:
+            page = await transact(self._db, self._sweep_page, start, size)
+            has_added_job |= page.has_added_job
+            if page.resume is None:
+                break
+            start = page.resume
+        self._start = page.resume or self._keys.label_times
+        return page._replace(has_added_job=has_added_job)
+
+    async def _sweep_page(self, tx: AsyncTxn, start: bytes, size: int) -> Page:
+        keys = self._keys
+        found = await tx.lookup(Query((), KeyRange(start, prefix_end(keys.label_times)), size))
+        if start == keys.label_times:
+            self._may_have_labels = bool(found.pairs)
+        listed = [pair.key.removeprefix(keys.label_times) for pair in found.pairs]
+        due = [job_id for job_id in listed if due_ms(job_id) <= now_ms(tx)]
+        if not due:
+            return Page(tx.start_ts, has_added_job=False, resume=None)
+        stored = await tx.get_many([keys.claims + job_id for job_id in due] + list(map(keys.label, due)))
+        stored |= await tx.get_many(keys.jobs + job_id for job_id in due if keys.claims + job_id not in stored)
+        has_added_job = False
+        for job_id in due:
+            if keys.jobs + job_id in stored:  # the first job that waits
+                return Page(tx.start_ts, has_added_job, resume=None)
+            has_added_job |= await self._repair(tx, job_id, is_claimed=keys.claims + job_id in stored)
+        return Page(tx.start_ts, has_added_job, found.pairs[-1].key + b"\0" if len(due) == size else None)
+
+    async def _repair(self, tx: AsyncTxn, job_id: bytes, *, is_claimed: bool) -> bool:
+        """Handle the label of a job that is claimed or gone. Returns whether a schedule has got a new job."""
+        keys = self._keys
+        label = await read_label(tx, keys, job_id)
+        if label is None or label.job_id != job_id:  # after a restore that has kept newer keys
+            await tx.delete(keys.label_times + job_id)
+        elif job_id[KIND] == SCHEDULED:
+            taken_ms = await self._overdue_claim_ms(tx, label) if is_claimed else due_ms(job_id)
+            return taken_ms is not None and await continue_schedule(tx, keys, label, taken_ms)
+        elif not is_claimed:
+            await tx.delete_many(keys.of_label(job_id))
+        return False
+
+    async def _overdue_claim_ms(self, tx: AsyncTxn, schedule: Label) -> int | None:
+        """When the job was claimed, if the next time has come since. Until then a sweep leaves the schedule to the
+        job's worker, with which it would conflict."""
+
+        def has_further_time(after_ms: int) -> bool:
+            time_ms = following_ms(schedule, after_ms)
+            return time_ms is not None and time_ms <= now_ms(tx)
+
+        if not has_further_time(0):
+            return None
+        taken_ts = await tx.written_at(self._keys.attempts(schedule.job_id))
+        if taken_ts is None:
+            return None
+        taken_ms = physical_ms(Ts(taken_ts))
+        return taken_ms if has_further_time(taken_ms) else None

@@ -1,0 +1,277 @@
+"""A stored value that expires unless its owner renews it. Locks, registrations and claims of jobs are leases.
+
+The store decides whether a lease has expired, by the oracle's clock. The owner only estimates the expiry: it considers
+the lease valid for SAFE_PART of the TTL, counted from the start of the last renewal.
+
+- After a crash of the control plane's leader, the oracle's clock may jump forward. The rest of a long TTL covers the
+  jump. A short lease also has a *marker*: a second key that outlives the estimate even after a jump. An owner that ends
+  its lease removes the marker. The next owner waits for markers (`Predecessors`), so two estimates never overlap.
+- Leases that were taken together are renewed together (`Keeper`).
+- A repeated transaction may reserve the key of a lease for longer than its TTL. So a renewal goes ahead of reservations
+  if the lease guards transactions, or if the previous renewal has waited in vain. Other renewals wait, because they
+  would end a serializable transaction that has read the key.
+- Renewal stops when the program drops the lease object. The value then expires.
+- A lease is valid only in the process that took it.
+"""
+
+import math
+import weakref
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.reservations import TICK_S
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.deadline import deadline
+from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, ConflictError, NokvError
+from nokv.client.transactions.write import Write
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import Condition
+from nokv.proto.region import printable
+from nokv.recipes._async.retries import add_to, clean_up, commit_if, log, transact, transact_first
+from nokv.recipes.async_helper import AsyncHelper
+from nokv.recipes.errors import as_timeout
+from nokv.recipes.leases.lease_terms import OVERDUE_PART, RENEWALS, LeaseState, Renewer, Terms, Written
+
+RENEWED_TOGETHER_MAX: Final = 32
+"""Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
+COMMIT_POLL_S: Final = 0.002
+"""How often a renewal checks whether the commits that lock its key have ended."""
+QUEUING_S: Final = 4 * TICK_S
+"""The least time for a renewal that goes first. A call with much less time cannot ask for a reservation."""
+
+R = TypeVar("R")
+
+
+async def remove_lease(tx: AsyncTxn, terms: Terms) -> bool:
+    """Remove the lease, and return whether it existed. A write of it that is still in flight fails afterwards."""
+    if (found := await tx.get(terms.key)) is None:
+        await tx.lock(terms.key)
+    await add_to(tx, [delete for delete in terms.removal() if delete.key != terms.key or found == terms.value])
+    return found == terms.value
+
+
+async def run_timed(
+    db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, goes_first: bool = False
+) -> tuple[R, Written]:
+    """As `db.run`, and also return when the last attempt ran. `goes_first`: see `transact_first`."""
+    now = db.expiry_clock().now
+
+    async def timed(tx: AsyncTxn) -> tuple[float, R, AsyncTxn]:
+        return now(), await work(tx), tx
+
+    since, result, last = await (transact_first(db, timed) if goes_first else transact(db, timed))
+    return result, Written(since, last.commit_ts or math.inf)
+
+
+async def run_repeatable(
+    db: AsyncClient, work: Callable[[AsyncTxn], Awaitable[R]], *, goes_first: bool = False
+) -> tuple[R, Written]:
+    """As `run_timed`, for work that is safe to apply twice. An outage raises an UnreachableError, as for a put."""
+    try:
+        return await run_timed(db, work, goes_first=goes_first)
+    except CommitUnknownError as error:
+        raise as_timeout(error) from error
+
+
+class AsyncLease(LeaseState):
+    """A lease that this process has."""
+
+    def __init__(
+        self, db: AsyncClient, terms: Terms, written: Written, keeper: "Keeper", *, restores: bool = False
+    ) -> None:
+        """The lease was stored at `written`.
+
+        Args:
+            keeper: renews it in the background once it is started.
+            restores: write the value again if it has expired. Other owners may use the same value, see `Renewer`.
+        """
+        super().__init__(terms, written, db.expiry_clock())
+        self._db = db
+        self._renewer = Renewer(written.ts) if restores else None
+        self._keeper = keeper
+        keeper.leases[terms.key] = weakref.ref(self)
+
+    def __del__(self) -> None:
+        if self._is_unnecessary():  # the renewal ends without a warning. A finalizer must not take the lock of `end`
+            self._keeper.leases.pop(self.terms.key, None)
+
+    async def renew(self) -> None:
+        """Extend the lease to a full TTL from now.
+
+        Raises:
+            LeaseLostError: it has expired, or somebody else has it.
+            NokvError: the request has failed.
+        """
+
+        self._check_process()
+        if await self._renew_all([self]):
+            raise self.lost()
+
+    @staticmethod
+    async def _renew_all(leases: Sequence["AsyncLease"]) -> int:
+        """Renew leases of one client in one transaction. Stops those that are lost, and returns their number."""
+
+        async def write(tx: AsyncTxn) -> list[float | None]:
+            found = await tx.get_many([lease.terms.key for lease in leases if not lease._is_stopped])
+            return [await lease._write(tx, found.get(lease.terms.key)) for lease in leases]
+
+        helper = leases[0]._keeper.helper
+        until = helper.now() + leases[0].terms.ttl / RENEWALS / 2
+        for lease in leases:
+            lease._written_ts = math.inf  # from here on, `lock_in` adds no transaction to wait for
+        while any(tx.outcome == "open" for one in leases for tx in one._committing.copy()) and helper.now() < until:
+            if await helper.wait_for(lambda: helper.is_ending, COMMIT_POLL_S):
+                break
+        goes_first = any(lease._goes_first for lease in leases)
+        try:
+            ages, written = await run_repeatable(leases[0]._db, write, goes_first=goes_first)
+        except NokvError as error:
+            if isinstance(error, ConflictError) or isinstance(error.__cause__, ConflictError):
+                for lease in leases:
+                    lease._was_blocked = True
+            raise
+        for lease, age in zip(leases, ages, strict=True):
+            lease._was_blocked = False
+            if age is not None:
+                lease._since, lease._written_ts, lease._denial = written.since - age * lease.terms.ttl, written.ts, ""
+            elif not lease._is_stopped:
+                log.warning("%s", lease.lost())
+                lease.stop()
+        return ages.count(None)
+
+    async def _write(self, tx: AsyncTxn, found: bytes | None) -> float | None:
+        """Returns the part of the TTL that has passed since the last write, or None if the lease is lost."""
+        is_ours = found == self.terms.value or (found is None and self._renewer is not None)
+        if not is_ours or self._is_stopped:
+            return None
+        if self._renewer is not None and (age := await self._foreign_age(tx, self._renewer)) is not None:
+            return age
+        await add_to(tx, self.terms.puts())
+        return 0.0
+
+    async def _foreign_age(self, tx: AsyncTxn, renewer: Renewer) -> float | None:
+        """The part of its TTL that has passed since another registration has written the entry.
+
+        None: the caller must renew the entry in `tx`.
+        """
+        key = self.terms.key
+        if renewer.is_foreign(written_ts := await tx.written_at(key)):
+            written_ms = physical_ms(Ts(written_ts or 0))
+            async for entry in tx.scan(key, key + b"\0", keys_only=True):
+                age_ms = physical_ms(Ts(tx.start_ts)) - written_ms
+                ttl_ms = entry.expire_ms - written_ms
+                if age_ms < OVERDUE_PART * ttl_ms:
+                    return age_ms / ttl_ms
+        renewer.last = tx
+        return None
+
+    async def lock_in(self, tx: AsyncTxn) -> bool:
+        """Lock the key in a transaction that commits next, and delay renewals until it has ended.
+
+        Returns False and does nothing if the transaction would conflict with a renewal.
+        """
+        if not self._add_committing(tx):
+            return False
+        await tx.lock(self.terms.key)
+        return True
+
+    def stop(self) -> None:
+        """Do not renew the lease any more, and consider it lost."""
+        super().stop()
+        if not self.is_inherited:  # the thread or task does not exist here
+            self._keeper.remove(self.terms.key)
+
+    async def end(self) -> bool:
+        """Remove the value. Returns whether the lease was valid until now.
+
+        Raises:
+            NokvError: the request has failed. The removal continues in the background, as after a cancellation.
+        """
+        self._check_process()
+        terms = self.terms
+        try:
+            self.stop()
+            if self._renewer is None and await commit_if(
+                self._db, Write(terms.removal(), [Condition(terms.key, terms.value)])
+            ):
+                return True
+            # A lost lease may have left a marker or a renewal in flight, and a shared value does not show its owner.
+            return await transact(self._db, self._remove)
+        except BaseException as error:
+            await clean_up(partial(transact, self._db, self._remove), after=error, within_s=self.terms.ttl)
+            if isinstance(error, CommitUnknownError):
+                raise as_timeout(error) from error
+            raise
+
+    async def _remove(self, tx: AsyncTxn) -> bool:
+        if self._renewer is not None and self._renewer.is_foreign(await tx.written_at(self.terms.key)):
+            await tx.lock(self.terms.key)  # a renewal that is still in flight fails
+            return False
+        return await remove_lease(tx, self.terms)
+
+    @staticmethod
+    async def maintain(leases: Sequence["AsyncLease"]) -> float:
+        """Renew or end leases with the same TTL in the background. Returns the seconds until the next time."""
+        period_s = leases[0].terms.ttl / RENEWALS
+        try:
+            for lease in leases:
+                if lease._is_unnecessary():
+                    await lease.end()
+            if needed := [lease for lease in leases if not lease._is_stopped]:
+                goes_first = any(lease._goes_first for lease in needed)
+                with deadline(max(period_s, QUEUING_S) if goes_first else period_s):
+                    await AsyncLease._renew_all(needed)
+        except ClientClosedError:
+            for lease in leases:
+                lease.stop()
+        except ACCESS_ERRORS as error:
+            if not leases[0]._denial:
+                log.warning("the lease of %s cannot be renewed: %s", printable(leases[0].terms.key), error)
+            for lease in leases:
+                lease._denial = str(error)
+            return period_s / 10 if leases[0].is_held else period_s
+        except NokvError as error:
+            log.info("the lease of %s was not renewed: %s", printable(leases[0].terms.key), error)
+            return period_s / 10
+        return period_s
+
+
+class Keeper:
+    """Renews leases that were taken together with the same TTL, as long as the program refers to them."""
+
+    def __init__(self) -> None:
+        self.helper = AsyncHelper("nokv-lease")
+        self.leases: dict[bytes, weakref.ref[AsyncLease]] = {}
+
+    def start(self, db: AsyncClient, ttl: float, written: Written) -> None:
+        """Begin the renewals. REQUIRES: all leases exist."""
+        self.helper.start_later(written.since + ttl / RENEWALS - db.expiry_clock().now(), self._run)
+
+    def remove(self, key: bytes) -> None:
+        """Do not renew the lease of a key any more."""
+        self.leases.pop(key, None)
+        if not self.leases:
+            self.helper.end()
+
+    async def _run(self) -> None:
+        helper = self.helper
+        due = 0.0
+        while self.leases and not await helper.wait_for(lambda: helper.is_ending, due - helper.now()):
+            keys = list(self.leases)
+            due = math.inf
+            # From the last to the first: a program usually works on the first, and their ends cause conflicts.
+            for end in range(len(keys), 0, -RENEWED_TOGETHER_MAX):
+                pause_s = await self._maintain(keys[max(0, end - RENEWED_TOGETHER_MAX) : end])
+                due = min(due, helper.now() + pause_s)
+
+    async def _maintain(self, keys: Iterable[bytes]) -> float:
+        leases = []
+        for key in keys:
+            reference = self.leases.get(key)
+            if reference is not None and (lease := reference()) is not None:
+                leases.append(lease)
+            elif self.leases.pop(key, None) is not None:
+                log.warning("the lease of %s expires, because the program dropped the object", printable(key))
+        return await AsyncLease.maintain(leases) if leases else math.inf

@@ -1,0 +1,1 @@
+"""Parts of queues and of `work` that send no requests."""

@@ -1,0 +1,142 @@
+"""The claims of jobs as a worker reads them and asks for them, and the results of a try to take jobs.
+`_async/jobs/claiming.py` explains the steps and sends the requests."""
+
+import math
+from collections.abc import Sequence
+from enum import Enum, auto
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from nokv.client.results import KV
+from nokv.proto.ids import Ts
+from nokv.proto.kv import Claim, Line, Mark, MutationOp
+from nokv.proto.updates import Add, encode_steps
+from nokv.recipes.leases.lease_terms import Terms, new_token, seconds_until
+from nokv.recipes.queue_layout import ATTEMPT, DELAYED, KEYED, KIND, SCHEDULED, QueueKeys, due_ms
+
+PAGE: Final = 256
+"""Keys in one request."""
+SPARE_CLAIMS: Final = 16
+"""In a queue with delayed jobs, a worker reads this many keys beyond those that it needed the last time."""
+
+_COUNT: Final = encode_steps((Add(1, None, None),))
+
+V = TypeVar("V")
+
+
+class Claims(NamedTuple):
+    """The claims of the jobs before `end` (None: of all further jobs)."""
+
+    taken: set[bytes]
+    attempts: dict[bytes, int]
+    retry_s: float
+    """When the first claim expires or the next job is due."""
+    end: bytes | None
+    is_last: bool
+    """Whether no job from `end` on is due."""
+
+    @property
+    def next_page(self) -> int:
+        """How many keys the next read should get."""
+        if self.is_last and self.end is not None:
+            return min(len(self.taken) + len(self.attempts) + SPARE_CLAIMS, PAGE)
+        return PAGE
+
+    @property
+    def may_have_labels(self) -> bool:
+        """Whether one of the jobs has a key or a schedule, to judge by its ID."""
+        return any(job_id[KIND] in (KEYED, SCHEDULED) for job_id in (*self.taken, self.end or b""))
+
+
+class Free(NamedTuple):
+    """A job that can be taken."""
+
+    job_id: bytes
+    raw: bytes
+    attempts: int
+
+
+class LastCall(Enum):
+    """How the last call for jobs has ended."""
+
+    FOUND_JOB = auto()
+    WAITED = auto()
+    TIMED_OUT = auto()
+
+
+class Hints(Struct):
+    """What the earlier calls of a queue object have found. It only chooses between requests with the same result."""
+
+    last_call: LastCall | None = None
+    met_repeated: bool = False
+    may_write_tickets: bool = True
+    listed: int = 0
+    """How many IDs to list beyond the limit. 0: the region of the claims has the first jobs too."""
+    job_bytes: int = 0
+    claims_page: int = PAGE
+
+
+class Claimed(Struct, Generic[V], frozen=True):
+    """A job that was claimed."""
+
+    job_id: bytes
+    value: V
+    attempt: int
+    claim: Terms
+
+
+class Undecodable(NamedTuple):
+    """A job that was moved to the end of the queue or to the dead jobs instead."""
+
+    job_id: bytes
+    error: Exception
+    is_dead: bool
+
+
+class Taken(NamedTuple, Generic[V]):
+    """One try to take jobs. Its claims have the value `token`, and its commit locks the key `receipt`."""
+
+    token: bytes
+    receipt: bytes
+    jobs: list[Claimed[V] | Undecodable]
+    joins: bytes = b""
+    """The end of the key of the ticket that it may add instead."""
+
+    @staticmethod
+    def new(keys: QueueKeys, beside: bytes = b"", joins: bytes = b"") -> "Taken[V]":
+        """A try without jobs. `beside`: see `QueueKeys.new_receipt`."""
+        return Taken(b"%d" % new_token(), keys.new_receipt(beside), [], joins)
+
+
+def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int, size: int) -> Claims:
+    """The claims in a page of up to `size` keys with this prefix, which was read at `ts`."""
+    taken = set[bytes]()
+    attempts = dict[bytes, int]()
+    retry_s = math.inf
+    for pair in pairs:
+        job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
+        if is_attempt:
+            attempts[job_id] = int(pair.value)
+            continue
+        if pair.value == DELAYED and (delay_s := seconds_until(due_ms(job_id), ts)) > 0:
+            return Claims(taken, attempts, min(retry_s, delay_s), job_id, is_last=True)
+        taken.add(job_id)
+        if pair.expire_ms:
+            retry_s = min(retry_s, seconds_until(pair.expire_ms, ts))
+    is_last = len(pairs) < size
+    return Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
+
+
+def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0, line: Line | None = None) -> Claim:
+    """Asks the leader to write what a transaction writes to claim a new job. `terms`: those for an empty ID.
+
+    The markers may lie in another region than listed claims, see `NextJobs._move`.
+    """
+    puts = map(astuple, terms.puts())
+    markers = (keys.markers,) if terms.marker or not listed_ts else ()
+    marks = [Mark(MutationOp.UPDATE, keys.claims, ATTEMPT, _COUNT)]
+    for prefix, (op, key, value, ttl_ms) in zip((keys.claims, keys.markers), puts, strict=False):
+        marks.append(Mark(op, prefix, key.removeprefix(prefix), value, ttl_ms))
+    return Claim(limit, tuple(marks), (keys.claims,), markers, Ts(listed_ts), line)

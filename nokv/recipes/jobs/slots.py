@@ -1,0 +1,174 @@
+"""Decides which thread or task of `work` asks which queue for a job. It sends no requests.
+
+There are `concurrency` slots. A *runner* needs a slot to claim a job, and keeps the slot until the job has ended. So no
+claimed job waits for its start.
+
+- A runner that finds its queue empty or unreachable releases its slot, and waits for that queue. No other runner asks
+  the queue meanwhile, so empty queues do not slow down the others.
+- When a job is free, the waiting runner needs a slot again. If there is none, it leaves the job to other processes.
+- At most one runner waits for each queue. So with `concurrency + queues - 1` runners, a free slot always has a runner.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Literal
+
+from nokv.client.base.guard import Guard
+from nokv.recipes.errors import DeclinedError
+
+QueueOrder = Literal["priority", "turns"]
+
+
+class State(Enum):
+    """What a runner does. It has a slot unless it is idle or waiting."""
+
+    IDLE = auto()
+    ASKING = auto()
+    WAITING = auto()
+    WOKEN = auto()
+    RUNNING = auto()
+
+
+@dataclass(eq=False)
+class Source:
+    """What is known about a queue."""
+
+    index: int
+    asking: int = 0
+    streak: int = 0
+    """Jobs that were free at once since the queue was empty. As many runners may ask together, so that a single job
+    does not cause a request of each idle runner."""
+    has_waiter: bool = False
+    empty_after: int | None = None
+    """The number of ended jobs when a call that does not wait has found no job. Each further job may add jobs."""
+
+
+class Slots:
+    """The state that the runners of one call of `work` share."""
+
+    def __init__(self, queues: int, concurrency: int, order: QueueOrder, is_stopping: Callable[[], bool]) -> None:
+        # Constant
+        self._concurrency = concurrency
+        self._order = order
+        self.is_stopping = is_stopping
+        self.lock = Guard()
+
+        # Volatile
+        self.sources = [Source(index) for index in range(queues)]
+        self.idle: list[Runner] = []
+        self.used = 0
+        self.ended_jobs = 0
+
+    @property
+    def has_free_slot(self) -> bool:
+        """Whether a further job may be claimed."""
+        return self.used < self._concurrency and not self.is_stopping()
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether no job runs, and all queues were found empty after the last job."""
+        return not self.used and all(source.empty_after == self.ended_jobs for source in self.sources)
+
+    def assign(self) -> None:
+        """Give the free slots to idle runners. The last runner comes first, because it is usually still awake."""
+        with self.lock:
+            while self.idle and self.has_free_slot and (source := self._next_source()):
+                self.idle.pop().ask(source)
+
+    def _next_source(self) -> Source | None:
+        for place, source in enumerate(self.sources, 1):
+            if source.has_waiter or source.empty_after == self.ended_jobs:
+                continue
+            may_ask = source.asking < max(1, source.streak)
+            if self._order == "priority":
+                return source if may_ask else None
+            if may_ask:
+                self.sources = self.sources[place:] + self.sources[:place]
+                return source
+        return None
+
+
+class Runner:
+    """The state of one thread or task. It is the `Gate` of its calls for jobs."""
+
+    def __init__(self, slots: Slots, wake: Callable[[], None]) -> None:
+        """`wake` is called when the runner must ask its `source` for a job."""
+        # Constant
+        self._slots = slots
+        self._wake = wake
+
+        # Volatile
+        self.state = State.IDLE
+        self.source = slots.sources[0]
+        self.ticket = b""
+        """The key of its place among the idle workers of the queue, if it has such a place."""
+        self._asked_after = 0
+        slots.idle.append(self)
+
+    @property
+    def may_take(self) -> bool:
+        """Whether the runner has a slot."""
+        return self.state not in (State.IDLE, State.WAITING)
+
+    def ask(self, source: Source) -> None:
+        """Take a slot to ask a queue. REQUIRES: the caller has the lock."""
+        self.source = source
+        self._asked_after = self._slots.ended_jobs
+        self._become(State.ASKING)
+        self._wake()
+
+    def before_wait(self, ticket: bytes) -> None:
+        """See Gate."""
+        with self._slots.lock:
+            self.ticket = ticket or self.ticket
+            self.source.streak = 0
+            if self._slots.is_stopping() or (self.may_take and self.source.has_waiter):
+                raise DeclinedError
+            self._become(State.WAITING)
+            self._slots.assign()
+
+    def before_take(self) -> None:
+        """See Gate."""
+        with self._slots.lock:
+            if self.may_take:
+                return
+            if not self._slots.has_free_slot:
+                self._become(State.IDLE)  # the next free slot must not skip this queue
+                raise DeclinedError
+            self._become(State.WOKEN)
+
+    def begin_job(self) -> None:
+        """Record that the queue has returned a job."""
+        with self._slots.lock:
+            assert self.may_take
+            if self.state is State.ASKING:
+                self.source.streak += 1
+            self.ticket = b""
+            self._become(State.RUNNING)
+            self._slots.assign()
+
+    def note_empty(self) -> None:
+        """Record that a call that does not wait has found no job."""
+        with self._slots.lock:
+            self.source.streak = 0
+            self.source.empty_after = self._asked_after
+
+    def rest(self) -> None:
+        """Record that the job has ended, or the call that has returned no job."""
+        with self._slots.lock:
+            if self.state is State.RUNNING:
+                self._slots.ended_jobs += 1
+            self.ticket = b""
+            self._become(State.IDLE)
+            self._slots.idle.append(self)
+            self._slots.assign()
+
+    def _become(self, state: State) -> None:
+        asks = (State.ASKING, State.WOKEN)
+        had_slot = self.may_take
+        if State.WAITING in (self.state, state):
+            self.source.has_waiter = state is State.WAITING
+        self.source.asking += (state in asks) - (self.state in asks)
+        self.state = state
+        self._slots.used += self.may_take - had_slot

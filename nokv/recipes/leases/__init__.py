@@ -1,0 +1,1 @@
+"""Parts of leases and locks that send no requests."""

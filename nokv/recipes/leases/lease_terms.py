@@ -1,0 +1,215 @@
+"""How a lease is stored, and how long its owners may rely on it. `_async/leases/lease.py` explains leases."""
+
+import math
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from nokv.client.errors import WrongThreadError
+from nokv.client.expiry_clock import ExpiryClock
+from nokv.client.limits import checked_seconds, checked_ttl
+from nokv.client.results import KV
+from nokv.client.transactions.txn_content import TxnContent
+from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.kv import Mutation, MutationOp
+from nokv.proto.region import printable
+from nokv.recipes.errors import LeaseLostError
+
+TTL_S: Final = 15.0
+"""Default duration of a lease."""
+RENEWALS: Final = 3
+"""Renewals per TTL."""
+SAFE_PART: Final = 0.8
+OVERDUE_PART: Final = 0.45
+"""The part of its TTL after which an entry is taken over. Its writer renews it after a third. The others read it that
+often, too, so they take over before SAFE_PART has passed."""
+ROUNDING_S: Final = 0.002
+"""The oracle rounds its clock and its windows to milliseconds."""
+
+
+class Terms(NamedTuple):
+    """A lease as it is stored. Each owner must use a different value and a different marker."""
+
+    key: bytes
+    value: bytes
+    ttl: float
+    marker: bytes = b""
+    """The key of the marker, if the lease needs one."""
+    marker_ttl: float = 0.0
+
+    @property
+    def marker_value(self) -> bytes:
+        """For how many milliseconds the owner considers the lease valid."""
+        return b"%d" % math.ceil(SAFE_PART * self.ttl * 1000)
+
+    def exclusive(self, marker: bytes, jump_s: float) -> "Terms":
+        """The same with a marker, unless the TTL covers a jump of the oracle's clock by `jump_s`."""
+        marker_ttl = SAFE_PART * self.ttl + jump_s
+        return self._replace(marker=marker, marker_ttl=marker_ttl) if marker_ttl > self.ttl else self
+
+    def puts(self) -> list[Mutation]:
+        """The mutations that store the lease with a full TTL."""
+        puts = [Mutation(MutationOp.PUT, self.key, self.value, checked_ttl(self.ttl))]
+        if self.marker:
+            puts.append(Mutation(MutationOp.PUT, self.marker, self.marker_value, checked_ttl(self.marker_ttl)))
+        return puts
+
+    def removal(self) -> list[Mutation]:
+        """The mutations that remove a lease that exists."""
+        return [Mutation(MutationOp.DELETE, key) for key in (self.key, self.marker) if key]
+
+
+class Written(NamedTuple):
+    """When a transaction has committed."""
+
+    since: float
+    """Before it began, on the expiry clock."""
+    ts: float
+    """Its commit timestamp. Infinite if it is not known."""
+
+
+class LeaseState:
+    """What the owner of a lease knows about it without a request."""
+
+    ends_with: TxnContent | None = None
+    """A transaction whose commit makes the lease unnecessary."""
+
+    def __init__(self, terms: Terms, written: Written, clock: ExpiryClock) -> None:
+        # Constant
+        self.terms = terms
+        self.taken_ts = written.ts
+        self._now = clock.now
+        self._pid = os.getpid()
+
+        # Volatile
+        self._is_stopped = False
+        self._since = written.since
+        self._written_ts = written.ts
+        """The timestamp of the last write of the key. Infinite while a write may be in flight."""
+        self._committing: list[TxnContent] = []
+        """Transactions that have locked the key and begun to commit."""
+        self._denial = ""
+        """Why renewals were refused for lack of rights since the last one that has succeeded."""
+        self.is_guard = False
+        """Whether the lease has guarded a transaction, which reserves the key after a conflict."""
+        self._was_blocked = False
+        """Whether a renewal has failed because of other transactions since the last one that has succeeded."""
+
+    @property
+    def _goes_first(self) -> bool:
+        """Whether the next renewal goes ahead of reservations."""
+        return self.is_guard or self._was_blocked
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is valid, as far as the owner knows."""
+        is_over = self._is_stopped or self.is_inherited or self._is_unnecessary()
+        return not is_over and self.is_recent
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the lease cannot have expired yet."""
+        return self._now() < self._since + SAFE_PART * self.terms.ttl - ROUNDING_S
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that has the lease."""
+        return self._pid != os.getpid()
+
+    def _is_unnecessary(self) -> bool:
+        return self.ends_with is not None and self.ends_with.outcome == "committed"
+
+    def lost(self) -> LeaseLostError:
+        """The error for a lease that was lost."""
+        reason = "belongs to the parent process" if self.is_inherited else "has expired or was taken over"
+        if self._denial and not self.is_inherited:
+            reason = f"was not renewed: {self._denial}"
+        return LeaseLostError(f"the lease of {printable(self.terms.key)} {reason}")
+
+    def stop(self) -> None:
+        """Consider the lease lost."""
+        self._written_ts = math.inf
+        self._is_stopped = True
+
+    def _add_committing(self, tx: TxnContent) -> bool:
+        """Let renewals wait for a transaction. Returns False if the transaction would conflict with a renewal."""
+        for ended in [other for other in self._committing if other.outcome != "open"]:
+            with suppress(ValueError):  # another thread was faster
+                self._committing.remove(ended)
+        self._committing.append(tx)  # before the check, because a renewal in another thread does the reverse
+        if self._written_ts > tx.start_ts or self.is_inherited:
+            self._committing.remove(tx)
+            return False
+        return True
+
+    def _check_process(self) -> None:
+        if self.is_inherited:
+            raise WrongThreadError(f"the lease of {printable(self.terms.key)} belongs to the process that took it")
+
+
+class Renewer:
+    """Decides which of several registrations with the same key and value renews and removes the entry. The value
+    belongs to the program and cannot name an owner, so the commit timestamp of the entry identifies its last writer.
+
+    The last writer renews and removes the entry. The others only read it, and take over when a renewal is overdue.
+    """
+
+    def __init__(self, written_ts: float) -> None:
+        """The registration has written the entry at `written_ts`."""
+        self._own_ts = written_ts
+        self.last: TxnContent | None = None
+        """The last renewal. It may not have committed."""
+
+    def is_foreign(self, ts: int | None) -> bool:
+        """Whether the entry exists and another registration has written it last. `ts` is its `written_at`."""
+        if not ts or ts == self._own_ts:
+            return False
+        last = self.last
+        if last is None:
+            return True
+        may_commit = last.outcome in ("open", "unknown") and ts > last.start_ts
+        if may_commit or ts == last.commit_ts:
+            self._own_ts = ts
+        return ts != self._own_ts
+
+
+class Predecessors:
+    """Tells a new owner how long the owners of expired leases may still consider them valid."""
+
+    def __init__(self, clock: ExpiryClock) -> None:
+        self._now = clock.now
+        self._seen: dict[bytes, tuple[int, float]] = {}
+        """For each marker: its expiry, and when that version was first read. Its renewal began before that time."""
+
+    def wait_s(self, markers: Iterable[KV], read_ts: int) -> float:
+        """The seconds to wait for markers that were just read at `read_ts`. 0: none of their owners is left."""
+        now = self._now()
+        wait_s = 0.0
+        for marker in markers:
+            if self._seen.get(marker.key, (0, 0.0))[0] != marker.expire_ms:
+                self._seen[marker.key] = marker.expire_ms, now
+            valid_s = self._seen[marker.key][1] + int(marker.value) / 1000 - now
+            wait_s = max(wait_s, min(valid_s, seconds_until(marker.expire_ms, read_ts)))
+        return wait_s
+
+
+def new_token() -> int:
+    """A number that tells the lease of one owner from all others."""
+    return int.from_bytes(os.urandom(8))
+
+
+def seconds_until(expire_ms: int, ts: int) -> float:
+    """The seconds from a timestamp to a time of the oracle."""
+    return (expire_ms - physical_ms(Ts(ts))) / 1000
+
+
+def checked_lease_ttl(ttl: float) -> float:
+    """The duration of a lease in seconds.
+
+    Raises:
+        TypeError: not a number.
+        UsageError: not above 0.
+    """
+    checked_ttl(checked_seconds("a ttl", ttl))
+    return ttl

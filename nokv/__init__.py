@@ -6,8 +6,9 @@ nothing.
 """
 
 import builtins
-from importlib import import_module
 from typing import TYPE_CHECKING, Final
+
+from nokv.runtime.lazy_names import load_name
 
 if TYPE_CHECKING:
     from nokv.client._async.client import AsyncClient as AsyncClient
@@ -225,12 +226,7 @@ def __getattr__(name: str) -> object:
     """Load a public name on first use (PEP 562)."""
     if name == "__all__":  # `from nokv import *` must not hide TimeoutError, which is a base class of ours
         return sorted(_HOME_OF.keys() - vars(builtins).keys())
-    home = _HOME_OF.get(name)
-    if home is None:
-        raise AttributeError(f"module 'nokv' has no attribute {name!r}")
-    found: object = getattr(import_module(home), name)
-    globals()[name] = found
-    return found
+    return load_name(globals(), _HOME_OF, name)
 
 
 def __dir__() -> list[str]:

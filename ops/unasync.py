@@ -95,9 +95,10 @@ WORDS: Final = (
     (r"__anext__", "__next__"),
     (r"_async", "_sync"),
     (r"async_coalescer", "blocking_coalescer"),
-    (r"async_background", "blocking_background"),
+    (r"async_handler", "blocking_handler"),
     (r"async_helper", "blocking_helper"),
     (r"async_net", "blocking_net"),
+    (r"async_task", "blocking_task"),
     (r"async_work", "work"),
     # A thread has one call at a time, so a blocking client needs no queue of new calls.
     ("from nokv.client.calls.async_admission import admission_of\n", ""),

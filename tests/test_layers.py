@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from nokv.client import INTERFACE
+
 pytestmark = pytest.mark.xdist_group("layers")  # all tests use the same syntax trees
 
 ROOT = Path(__file__).parents[1]
@@ -107,7 +109,7 @@ ALLOWED: dict[str, frozenset[str]] = {
         }
     ),
     "otel": frozenset({"client"}),
-    "recipes": frozenset({"client", "proto", "runtime.backoff"}),
+    "recipes": frozenset({"client", "proto", "runtime.backoff", "runtime.lazy_names"}),
     "tables": frozenset({"access.rights", "client", "proto"}),
     "node": OUTSIDE | {"storage.crashes", "storage.datadir", "storage.engine"},
     "testing": OUTSIDE,
@@ -145,11 +147,11 @@ something."""
 ORDER: dict[str, str] = {
     "client": """
         base errors limits access_arguments key_range results lookup timestamps expiry_clock deadline priority hooks
-        config connections calls routing snapshot_hold batching transactions watching spaces _async _sync transactional
+        config connections background calls routing batching transactions watching spaces _async _sync transactional
         tail
     """,
     "recipes": """
-        errors queue_layout arguments local_copy async_helper blocking_helper leases lock_state jobs _async _sync
+        errors queue_layout arguments local_copy leases jobs _async _sync
     """,
     "workers": """
         base environment process_setup transport fairness damage state replica waiting timestamps snapshots hibernation
@@ -511,6 +513,60 @@ def test_a_layer_of_a_package_imports_only_lower_layers(package: str) -> None:
 def test_released_paths_work_and_the_package_does_not_use_them() -> None:
     assert all(import_module(f"nokv.{name}").__all__ for name in RELEASED_PATHS)
     assert [name for name in MODULES for other, _ in imported_modules(name) if other in RELEASED_PATHS] == []
+
+
+ABOVE_CLIENT = [name for name in MODULES if name.partition(".")[0] in ("gateway", "otel", "recipes", "tables")]
+
+
+def test_packages_above_the_client_import_only_its_interface() -> None:
+    places = [f"client.{place}" for place in INTERFACE]
+    assert set(places) <= MODULES.keys()
+    wrong = [
+        f"{MODULES[name]}:{line} imports nokv.{other}"
+        for name in ABOVE_CLIENT
+        for other, line in imported_modules(name)
+        if within(other, "client") and not any(within(other.replace("._sync", "._async"), place) for place in places)
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+@cache
+def private_members(place: str) -> set[str]:
+    """The private functions and attributes that a package or module defines."""
+    found = set()
+    for node in (node for name in MODULES if within(name, place) for node in nodes_of(name)):
+        match node:
+            case ast.FunctionDef(member) | ast.AsyncFunctionDef(member) | ast.AnnAssign(ast.Name(member)):
+                found.add(member)
+            case ast.Attribute(ast.Name("self"), member, ast.Store()):
+                found.add(member)
+    return {member for member in found if member.startswith("_") and not member.endswith("__")}
+
+
+def test_packages_above_the_client_use_none_of_its_private_members() -> None:
+    """The test knows no types. So a name counts as the client's unless the module that uses it defines it, or imports
+    it with a module of its own package."""
+    wrong = []
+    for name in ABOVE_CLIENT:
+        neighbours = [other for other, _ in imported_modules(name) if within(other, name.partition(".")[0])]
+        own = private_members(name).union(*map(private_members, neighbours))
+        for node in nodes_of(name):
+            if not isinstance(node, ast.Attribute) or node.attr not in private_members("client"):
+                continue
+            if node.attr not in own and ast.unparse(node) != "self._target":
+                wrong.append(f"{MODULES[name]}:{node.lineno} uses {ast.unparse(node)}")
+    assert not wrong, "\n".join(wrong)
+
+
+def test_only_the_helper_starts_threads_for_clients_recipes_and_tables() -> None:
+    starters = {
+        name
+        for name in MODULES
+        if name.partition(".")[0] in ("client", "recipes", "tables")
+        for node in nodes_of(name)
+        if isinstance(node, ast.Call) and "Thread" in (getattr(node.func, "attr", ""), getattr(node.func, "id", ""))
+    }
+    assert starters == {"client.background.blocking_helper"}
 
 
 def test_pure_modules_have_no_side_effects() -> None:

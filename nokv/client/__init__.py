@@ -28,9 +28,9 @@ From the lowest to the highest. Each imports only those before it::
     hooks.py             observers of calls
     config.py            the URL and the settings
     connections/         requests over ZeroMQ: handshake, answers, timeouts, limits in flight
+    background/          threads and tasks for the work that no call waits for
     calls/               the deadline and history of one call, and the queue of new calls
     routing/             the region cache, decisions after a failed attempt, fallbacks for older nodes
-    snapshot_hold.py     the open snapshots
     batching/            concurrent single-key calls in shared requests; start timestamps in blocks
     transactions/        the `Write`, the commit state machine, the write buffer
     watching/            sorts and delivers the changes of a key range
@@ -42,6 +42,12 @@ From the lowest to the highest. Each imports only those before it::
     tail.py              reads all commits for a continuous backup
 
 A few modules only keep a released import path. Nothing imports them, so they belong to no layer.
+
+The interface for other packages
+--------------------------------
+Tables, recipes, the gateway and `nokv.otel` import only the modules in `INTERFACE`, and use no private attribute of a
+client or transaction. If they need something from another module, `_async/interface.py` offers it. A subclass of a
+view may use `_target` and override `_change_decoder`. tests/test_layers.py checks these rules.
 
 Where to begin
 --------------
@@ -135,3 +141,35 @@ Not included
 - Pessimistic locks. `lock` and `for_update` make a commit fail, but never block another transaction.
 - str keys. A space declares codecs for its keys and values. Everywhere else a str raises a TypeError with a hint.
 """
+
+INTERFACE = (
+    # The classes of the client. Each module has a twin in `_sync`.
+    "_async.client",
+    "_async.interface",
+    "_async.snapshot",
+    "_async.space_calls",
+    "_async.transactions.attempts",
+    "_async.transactions.txn",
+    "_async.twins.space",
+    "_async.twins.watch",
+    # Their arguments, results and errors
+    "errors",
+    "expiry_clock",
+    "key_range",
+    "limits",
+    "lookup",
+    "results",
+    "spaces",
+    "transactions.txn_content",
+    "transactions.write",
+    "transactions.write_buffer",
+    # What applies to several calls
+    "deadline",
+    "hooks",
+    "priority",
+    # Threads, tasks and forks
+    "background.async_helper",
+    "background.blocking_helper",
+    "base",
+)
+"""The modules and folders on which other packages build."""

@@ -17,7 +17,7 @@ from itertools import repeat
 from typing import Final
 
 import nokv
-from nokv.client.calls.contention import tenant
+from nokv.client._async.interface import tenant
 from nokv.gateway.arguments import SYNTAX_ERROR, CommandError
 from nokv.gateway.blocking import BLOCKING, execute_blocking
 from nokv.gateway.call import Request, Scope, SessionState

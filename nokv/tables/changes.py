@@ -7,7 +7,7 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar
 
 from nokv.client.results import KV
-from nokv.client.transactions.txn_content import TxnContent
+from nokv.client.transactions.txn_content import AnyTxn
 from nokv.proto.kv import Until
 from nokv.tables import values
 from nokv.tables.cache import Accepted, Prepared
@@ -44,7 +44,7 @@ class Expiry(NamedTuple):
 NEVER: Final = Expiry()
 
 
-def kept_expiry(tx: TxnContent, key: bytes, stored_ms: int = 0) -> Expiry:
+def kept_expiry(tx: AnyTxn, key: bytes, stored_ms: int = 0) -> Expiry:
     """The expiry of a record: that of the transaction's own write, or else the stored one."""
     if (own := tx.writes.written(key)) is None:
         return Expiry(at_ms=stored_ms) if stored_ms else NEVER

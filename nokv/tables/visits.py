@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from nokv.client.errors import UsageError
 from nokv.client.key_range import KeyRange
-from nokv.client.transactions.txn_content import TxnContent
+from nokv.client.transactions.txn_content import AnyTxn
 from nokv.client.transactions.write_buffer import value_of
 from nokv.tables.bounds import Selected
 from nokv.tables.definition import FORMATS, Annex
@@ -44,8 +44,8 @@ nested_writes: Final[ContextVar[NestedWrites | None]] = ContextVar("nokv_nested_
 class Iteration:
     """A loop in a transaction. It follows the entries that existed at its beginning, and fetches current records."""
 
-    def __init__(self, tx: TxnContent, schema: Schema[Any, Any], selected: Selected) -> None:
-        self.tx: Final[TxnContent] = tx
+    def __init__(self, tx: AnyTxn, schema: Schema[Any, Any], selected: Selected) -> None:
+        self.tx: Final[AnyTxn] = tx
         self._schema = schema
         self._selected = selected
         ranges = [selected.searched] if selected.searched else selected.ranges
@@ -72,11 +72,11 @@ class Iteration:
 class PageSeries:
     """A series of pages in a transaction. Each page is a new lookup, without the records that have moved into it."""
 
-    _open: ClassVar[WeakKeyDictionary[TxnContent, dict[object, "PageSeries"]]] = WeakKeyDictionary()
+    _open: ClassVar[WeakKeyDictionary[AnyTxn, dict[object, "PageSeries"]]] = WeakKeyDictionary()
     """For each transaction, the series by their lookup and last key. A program may ask a new selection for each
     page."""
 
-    def __init__(self, tx: TxnContent, records: bytes) -> None:
+    def __init__(self, tx: AnyTxn, records: bytes) -> None:
         self._written = tx.writes.written  # `_open` must not keep the transaction alive
         self._records = records
         self._met: dict[bytes, tuple[bytes, object]] = {}
@@ -84,7 +84,7 @@ class PageSeries:
 
     @classmethod
     def of_page(
-        cls, tx: TxnContent, selected: Selected, after: bytes | None, last: bytes | None, *, reverse: bool
+        cls, tx: AnyTxn, selected: Selected, after: bytes | None, last: bytes | None, *, reverse: bool
     ) -> "PageSeries":
         """The series of the page that follows the key `after`. The next page follows `last`, unless that is None."""
         lookup = selected.order.name, tuple(selected.ranges), reverse
@@ -137,7 +137,7 @@ def changed(
 
 
 def changed_in(
-    tx: TxnContent, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes
+    tx: AnyTxn, schema: Schema[Any, R], function: Update[R], primary: bytes, raw: bytes
 ) -> NewRecord[R] | Unchanged:
     """Like `changed`, but calls the function. It may itself write the stored record `raw` in the same transaction."""
     key = schema.layout.records + primary

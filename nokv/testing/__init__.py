@@ -14,8 +14,9 @@
 Names are imported on first use, so a unit test in memory loads neither processes nor sockets.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Final
+
+from nokv.runtime.lazy_names import load_name
 
 if TYPE_CHECKING:
     from nokv.testing.cluster import LocalCluster as LocalCluster
@@ -52,12 +53,7 @@ _HOME_OF: Final = {
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use (PEP 562)."""
-    home = _HOME_OF.get(name)
-    if home is None:
-        raise AttributeError(f"module 'nokv.testing' has no attribute {name!r}")
-    found: object = getattr(import_module(home), name)
-    globals()[name] = found
-    return found
+    return load_name(globals(), _HOME_OF, name)
 
 
 def __dir__() -> list[str]:

@@ -10,10 +10,10 @@ from typing import Any, ParamSpec, TypeVar
 import pytest
 
 import nokv
+from nokv.client.background.async_helper import AsyncHelper
 from nokv.proto.frame import Kind, split
 from nokv.proto.ids import Ts
 from nokv.recipes import AsyncLock, AsyncQueue, AsyncRegistration
-from nokv.recipes.async_helper import AsyncHelper
 from nokv.testing import MemoryStore
 from tests.client.fakes.memory_stores import CollectingStore
 from tests.recipes.support import ClusterLikeClient, in_virtual_time, keys_of, now

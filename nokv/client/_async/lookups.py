@@ -19,9 +19,9 @@ from typing import Final, cast
 import msgspec
 
 from nokv.client._async.reads import BATCH_KEYS, CALL_KEYS, Reads
+from nokv.client.background.async_task import AsyncBackgroundTask
 from nokv.client.batching.async_coalescer import AsyncCoalescer
 from nokv.client.calls.call_context import CallContext
-from nokv.client.connections.async_background import AsyncBackgroundTask
 from nokv.client.errors import NokvError
 from nokv.client.key_range import Cursor
 from nokv.client.lookup import NO_RANGE, Found, Query, SharedLookup, are_one_snapshot, missing_keys

@@ -12,18 +12,25 @@ point. Most snapshots end earlier and need no hold.
 """
 
 import weakref
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
+from nokv.client._async.renewals import Renewals
 from nokv.client._async.request_sender import RequestSender
-from nokv.client.connections.async_background import AsyncBackgroundTask
-from nokv.client.errors import NokvError
-from nokv.client.snapshot_hold import RELEASE_DELAY_S, Reader, SnapshotHold
-from nokv.proto.control import HoldSafePointReply
+from nokv.client.base.forks import Forkable
+from nokv.client.errors import ACCESS_ERRORS, LimitError, NokvError, SnapshotTooOldError
+from nokv.client.routing.retry import txn_log
+from nokv.proto.control import HoldSafePointReply, HoldSafePointRequest
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 
+HOLD_MS_MAX: Final = 86_400_000
+"""Longest hold. The settings allow more than a thread can wait."""
+RELEASE_DELAY_S: Final = 5.0
+"""How long a hold stays after the last snapshot has ended, because the next one often follows soon."""
+LIFETIME_CHECK_S: Final = 5.0
+"""Time between two requests for `gc.lifetime_ms`, and the age of a snapshot from which they are sent."""
 REQUEST_S: Final = 5.0
 """Deadline of one request."""
 RETRY_S: Final = 1.0
@@ -32,15 +39,41 @@ RETRY_S: Final = 1.0
 _decode: Final = msgspec.msgpack.Decoder(HoldSafePointReply).decode
 
 
-class ProtectedTimestamps(SnapshotHold):
+class Reader(NamedTuple):
+    """An object that reads at a timestamp, and since when (on the net's clock, in seconds). See `protect` for `old`."""
+
+    ref: "weakref.ref[object]"
+    ts: Ts
+    since: float
+    old: bool
+    purpose: str
+
+
+class ProtectedTimestamps(Forkable):
     """The timestamps that one client reads at."""
 
     def __init__(self, sender: RequestSender) -> None:
-        super().__init__(sender.session, sender.net.now, sender.random)
         self._sender = sender
+        self._session = sender.session
+        self._now = sender.net.now
+        self._random = sender.random
+        self.begin_anew()
         sender.net.restart_with(self)
         sender.net.on_close(self._close)
-        self._task = AsyncBackgroundTask(sender.net, self._update)
+        self._readers: Renewals[int, Reader] = Renewals(sender.net, self._update)
+
+    def begin_anew(self) -> None:
+        """See Forkable. The hold belongs to the parent."""
+        self._name = ""
+        self._held = Ts(0)
+        self._renew_at = 0.0
+        self._closing = False
+        self._refused = False
+
+    @property
+    def grace_s(self) -> float:
+        """How long a timestamp is safe without protection: half of `gc.lifetime_ms`."""
+        return self._session.limits.gc_lifetime_ms / 2000
 
     def protect(self, reader: object, ts: Ts, purpose: str, *, old: bool = False) -> None:
         """Protect a timestamp until `release`, or until `reader` is garbage collected.
@@ -48,15 +81,19 @@ class ProtectedTimestamps(SnapshotHold):
         `old` means that the timestamp was not issued just now, so it is protected without the grace period.
         """
         key = id(reader)
-        ref = weakref.ref(reader, lambda _: self._readers.pop(key, None))
-        self._readers[key] = Reader(ref, ts, self._now(), old, purpose)
-        if (old and (ts < self._held or not self._has_fresh_hold())) or not self._task.is_sleeping:
-            self._task.wake()
+        ref = weakref.ref(reader, lambda _: self._readers.remove(key))
+        self._readers.add(key, Reader(ref, ts, self._now(), old, purpose))
+        if old and self._readers.is_sleeping and (ts < self._held or not self._has_fresh_hold()):
+            self._readers.wake()
+
+    def release(self, reader: object) -> None:
+        """`reader` has ended."""
+        self._readers.remove(id(reader))
 
     async def _update(self) -> float | None:
-        """Set, renew or release the hold if it is time. Returns when to check again (seconds), None: nothing is
-        open."""
-        readers = list(self._readers.copy().values())
+        """Set, renew or release the hold if it is time. Returns the seconds until the next check, or None if no
+        further check is needed."""
+        readers = list(self._readers.states.copy().values())
         now = self._now()
         if self._closing or not readers:
             if not self._held:
@@ -91,3 +128,38 @@ class ProtectedTimestamps(SnapshotHold):
     async def _close(self, _timeout_s: float) -> None:
         """Release the hold with the next update, which the background task makes when the client closes."""
         self._closing = True
+
+    def _has_fresh_hold(self) -> bool:
+        """Whether a hold exists and needs no renewal yet. A hold may expire during a series of short snapshots."""
+        return bool(self._held) and self._now() < self._renew_at
+
+    def _needs_lifetime(self, readers: list[Reader], now: float) -> bool:
+        """Whether the oldest reader has been open for long, and relies on `gc.lifetime_ms` alone."""
+        age_s = now - min(reader.since for reader in readers)
+        return LIFETIME_CHECK_S <= age_s < self.grace_s
+
+    def _wait_s(self, readers: list[Reader], lowest: Ts, now: float) -> float:
+        """The time until the next check, or 0 if a hold at `lowest` is due."""
+        due = min(reader.since + (0.0 if reader.old else self.grace_s) for reader in readers)
+        if self._held and lowest >= self._held:
+            due = max(due, self._renew_at)
+        if now >= due:
+            return 0.0
+        return max(0.001, due - now if self._has_fresh_hold() else min(due - now, LIFETIME_CHECK_S))
+
+    def _request(self, ts: Ts, purpose: str) -> HoldSafePointRequest:
+        self._name = self._name or f"client-{self._random.getrandbits(64):016x}"
+        limits = self._session.limits
+        ttl_ms = min(limits.gc_lifetime_ms, limits.gc_hold_ttl_ms_max, HOLD_MS_MAX)
+        return HoldSafePointRequest(self._name, ts, ttl_ms, purpose)
+
+    def _record_failure(self, ts: Ts, error: NokvError) -> None:
+        if isinstance(error, SnapshotTooOldError):
+            for key, reader in self._readers.states.copy().items():
+                if reader.ts <= ts:
+                    self._readers.remove(key)  # its versions may be gone, so there is nothing to protect
+            return
+        # The control plane may accept a hold later, when other holds have ended or a right has returned.
+        may_pass = isinstance(error, (LimitError, *ACCESS_ERRORS))
+        self._refused = not (error.retryable or error.outcome == "unknown" or may_pass)
+        txn_log.debug("cannot hold the safe point of garbage collection: %s", error)

@@ -22,9 +22,9 @@ from typing import Final, cast
 import msgspec
 
 from nokv.client._sync.reads import BATCH_KEYS, CALL_KEYS, Reads
+from nokv.client.background.blocking_task import BlockingBackgroundTask
 from nokv.client.batching.blocking_coalescer import BlockingCoalescer
 from nokv.client.calls.call_context import CallContext
-from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.errors import NokvError
 from nokv.client.key_range import Cursor
 from nokv.client.lookup import NO_RANGE, Found, Query, SharedLookup, are_one_snapshot, missing_keys

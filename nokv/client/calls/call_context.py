@@ -263,7 +263,7 @@ class CallContext:
         self.weight = 1
         """Its places in the window. A call of a transaction has more, and was admitted with the transaction."""
         self.before_cleanup: Callable[[], None] | None = None
-        """See TxnContent."""
+        """See `Txn.before_cleanup`."""
         self._variables: Context | None = None
         self._backoff: Backoff[float] | None = None
         self._last_now = now

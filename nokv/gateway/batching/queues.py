@@ -16,7 +16,7 @@ from contextvars import Context
 from typing import Final
 
 import nokv
-from nokv.client.calls.contention import tenant
+from nokv.client._async.interface import tenant
 from nokv.gateway.batching.jobs import Access, Job
 from nokv.gateway.batching.transactions import BATCH_KEYS_MAX, DISK_RETRY_S, SMALL_JOBS_MAX, Transactions
 from nokv.gateway.fairness.share import EXECUTION_S, SMALL_KEYS_MAX

@@ -18,6 +18,7 @@ from typing import Final, Self, TypeVar
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.twins.space import AsyncSpace
 from nokv.client._async.twins.watch import AsyncWatch
+from nokv.client.background.async_helper import AsyncHelper
 from nokv.client.base.forks import ForkNotice, leave_to_parent, notice_fork
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
@@ -33,7 +34,6 @@ from nokv.client.errors import (
 from nokv.client.results import Change
 from nokv.proto.region import printable
 from nokv.recipes._async.retries import log
-from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.errors import decoded
 from nokv.recipes.local_copy import LocalCopy
 

@@ -10,16 +10,16 @@ from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
 from msgspec.structs import astuple
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.interface import CLOCK_S
 from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.background.async_helper import AsyncHelper
 from nokv.client.base.backoff import retry_backoff
-from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError, TimeoutError, UsageError
 from nokv.client.limits import checked_seconds
 from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
-from nokv.recipes.async_helper import AsyncHelper
 from nokv.recipes.errors import DeclinedError, is_outdated, is_temporary
 from nokv.runtime.backoff import Backoff
 

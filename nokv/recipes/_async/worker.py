@@ -11,6 +11,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Final, Generic, TypeVar, cast, get_args
 
+from nokv.client.background.async_helper import CANCEL_S, AsyncHelper
 from nokv.client.deadline import deadline
 from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError
 from nokv.client.hooks import NO_JOB
@@ -20,8 +21,8 @@ from nokv.recipes._async.job import AsyncJob, AsyncJobs
 from nokv.recipes._async.queue import AsyncQueue
 from nokv.recipes._async.retries import log
 from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
-from nokv.recipes.async_helper import CANCEL_S, AsyncHelper, call_handler, check_handler
 from nokv.recipes.errors import WrongHandler, overdue
+from nokv.recipes.jobs.async_handler import call_handler, check_handler
 from nokv.recipes.jobs.sigterm import Sigterm
 from nokv.recipes.jobs.slots import QueueOrder, Runner, Slots, State
 

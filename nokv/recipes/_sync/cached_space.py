@@ -21,6 +21,7 @@ from typing import Final, Self, TypeVar
 from nokv.client._sync.client import Client
 from nokv.client._sync.twins.space import Space
 from nokv.client._sync.twins.watch import Watch
+from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.base.forks import ForkNotice, leave_to_parent, notice_fork
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import (
@@ -36,7 +37,6 @@ from nokv.client.errors import (
 from nokv.client.results import Change
 from nokv.proto.region import printable
 from nokv.recipes._sync.retries import log
-from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import decoded
 from nokv.recipes.local_copy import LocalCopy
 

@@ -11,12 +11,13 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from types import TracebackType
-from typing import Final, Self
-from weakref import ref
+from typing import Final, NamedTuple, Self
+from weakref import WeakKeyDictionary, ref
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client._sync.twins.watch import Watch
+from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.errors import ConflictError, NokvError, UsageError, WatchCompactedError
 from nokv.client.key_range import KeyRange
 from nokv.client.limits import BytesLike, checked_key
@@ -30,11 +31,9 @@ from nokv.recipes._sync.leases.line import Waiter
 from nokv.recipes._sync.leases.turns import Turns
 from nokv.recipes._sync.retries import Retries, add_to, clean_up, commit_if, transact
 from nokv.recipes.arguments import checked_kind
-from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.leases.lease_terms import TTL_S, Predecessors, Terms, Written, checked_lease_ttl
 from nokv.recipes.leases.local_line import Blocked, LocalLine, Place
 from nokv.recipes.leases.lock_layout import LockKeys, TriedLease, owner_of
-from nokv.recipes.lock_state import Holding, LockState
 
 LOSS_POLL_S: Final = 0.5
 """How often the next user of a shared object checks whether its holder has lost the lock. The other users sleep."""
@@ -42,7 +41,17 @@ _context: Final[ContextVar[object]] = ContextVar("nokv_lock_context", default=No
 """Tells apart the requests that one thread of a framework's pool serves in turn. Each runs in its own context."""
 
 
-class Lock(LockState[Lease]):
+class Holding(NamedTuple):
+    """One acquisition."""
+
+    lease: Lease
+    turn: Place
+    caller: "ref[object]"
+    """The thread or task that has acquired the lock."""
+    context: object
+
+
+class Lock:
     """A lock for one holder at a time in the whole cluster::
 
         with Lock(db, b"lock:report") as lock:
@@ -74,15 +83,40 @@ class Lock(LockState[Lease]):
         """
         # Constant
         self._db = checked_kind("db", db, Client)
-        super().__init__(LockKeys(checked_key(key)), BlockingHelper.caller)
+        self._keys = LockKeys(checked_key(key))
         self._ttl = checked_lease_ttl(ttl)
         self._owner = owner
         self._auto_renew = auto_renew
         self._numbers = count()
 
         # Volatile
+        self._turns: dict[int, LocalLine] = {}
+        """The calls of `acquire` and the holder, by process id. Only the first one uses the store."""
+        self._holding: Holding | None = None
+        self._replaced: WeakKeyDictionary[object, Holding] = WeakKeyDictionary()
+        """Threads or tasks that have lost the lock to another user of this object, and have not released it yet."""
         self._leftover: tuple[int, TriedLease | None] = 0, None
         """A process id, and the last lease of that process while it may be stored. The next turn removes it."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this object has the lock, as far as it knows without a request. False soon after it was lost."""
+        holding = self._own()
+        return holding is not None and holding.lease.is_held
+
+    @property
+    def token(self) -> int:
+        """The fencing token: higher than those of all earlier holders. Pass it to other systems with each write. They
+        should refuse a token that is lower than one they have seen.
+
+        Raises:
+            LeaseLostError: the lock was lost.
+            UsageError: this object does not have the lock.
+        """
+        lease = self._taken().lease
+        if not lease.is_held:
+            raise lease.lost()
+        return int(lease.taken_ts)
 
     # ---- taking and releasing ---------------------------------------------------------------------------------------
 
@@ -239,6 +273,31 @@ class Lock(LockState[Lease]):
             NokvError: the cluster does not answer.
         """
         return owner_of(self._db.get(self._keys.lock))
+
+    # ---- the threads or tasks that share this object ----------------------------------------------------------------
+
+    def _local_turns(self) -> LocalLine:
+        return self._turns.setdefault(os.getpid(), LocalLine())
+
+    def _replace(self, holding: Holding, turns: LocalLine) -> None:
+        """End a holding whose lease was lost. Its caller must not mistake the next holding for its own."""
+        with turns.lock:
+            if self._holding is holding and not holding.lease.is_inherited:
+                holding.lease.stop()
+                if (caller := holding.caller()) is not None:
+                    self._replaced[caller] = holding
+                self._holding = None
+                turns.remove(holding.turn)
+
+    def _own(self) -> Holding | None:
+        """The holding that the caller has lost and not yet released, or else the current holding."""
+        return self._replaced.get(BlockingHelper.caller(), self._holding) if self._replaced else self._holding
+
+    def _taken(self) -> Holding:
+        holding = self._own()
+        if holding is None:
+            raise UsageError(f"this object does not hold the lock {printable(self._keys.lock)}: call acquire() first")
+        return holding
 
 
 class _FreeLock:

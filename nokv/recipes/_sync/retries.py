@@ -13,16 +13,16 @@ from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
 from msgspec.structs import astuple
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.interface import CLOCK_S
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.base.backoff import retry_backoff
-from nokv.client.calls.call_context import CLOCK_S
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError, TimeoutError, UsageError
 from nokv.client.limits import checked_seconds
 from nokv.client.priority import DRAINS_TRACE, Flagged
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.proto.kv import Mutation, MutationOp
-from nokv.recipes.blocking_helper import BlockingHelper
 from nokv.recipes.errors import DeclinedError, is_outdated, is_temporary
 from nokv.runtime.backoff import Backoff
 

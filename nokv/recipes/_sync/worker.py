@@ -14,6 +14,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Final, Generic, TypeVar, cast, get_args
 
+from nokv.client.background.blocking_helper import CANCEL_S, BlockingHelper
 from nokv.client.deadline import deadline
 from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError
 from nokv.client.hooks import NO_JOB
@@ -23,8 +24,8 @@ from nokv.recipes._sync.job import Job, Jobs
 from nokv.recipes._sync.queue import Queue
 from nokv.recipes._sync.retries import log
 from nokv.recipes.arguments import WORK_HINT, Event, checked_kind
-from nokv.recipes.blocking_helper import CANCEL_S, BlockingHelper, call_handler, check_handler
 from nokv.recipes.errors import WrongHandler, overdue
+from nokv.recipes.jobs.blocking_handler import call_handler, check_handler
 from nokv.recipes.jobs.sigterm import Sigterm
 from nokv.recipes.jobs.slots import QueueOrder, Runner, Slots, State
 

@@ -3,18 +3,14 @@
 import math
 import os
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Final, NamedTuple
 
-from nokv.client.errors import WrongThreadError
 from nokv.client.expiry_clock import ExpiryClock
 from nokv.client.limits import checked_seconds, checked_ttl
 from nokv.client.results import KV
-from nokv.client.transactions.txn_content import TxnContent
+from nokv.client.transactions.txn_content import AnyTxn
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Mutation, MutationOp
-from nokv.proto.region import printable
-from nokv.recipes.errors import LeaseLostError
 
 TTL_S: Final = 15.0
 """Default duration of a lease."""
@@ -69,85 +65,6 @@ class Written(NamedTuple):
     """Its commit timestamp. Infinite if it is not known."""
 
 
-class LeaseState:
-    """What the owner of a lease knows about it without a request."""
-
-    ends_with: TxnContent | None = None
-    """A transaction whose commit makes the lease unnecessary."""
-
-    def __init__(self, terms: Terms, written: Written, clock: ExpiryClock) -> None:
-        # Constant
-        self.terms = terms
-        self.taken_ts = written.ts
-        self._now = clock.now
-        self._pid = os.getpid()
-
-        # Volatile
-        self._is_stopped = False
-        self._since = written.since
-        self._written_ts = written.ts
-        """The timestamp of the last write of the key. Infinite while a write may be in flight."""
-        self._committing: list[TxnContent] = []
-        """Transactions that have locked the key and begun to commit."""
-        self._denial = ""
-        """Why renewals were refused for lack of rights since the last one that has succeeded."""
-        self.is_guard = False
-        """Whether the lease has guarded a transaction, which reserves the key after a conflict."""
-        self._was_blocked = False
-        """Whether a renewal has failed because of other transactions since the last one that has succeeded."""
-
-    @property
-    def _goes_first(self) -> bool:
-        """Whether the next renewal goes ahead of reservations."""
-        return self.is_guard or self._was_blocked
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the lease is valid, as far as the owner knows."""
-        is_over = self._is_stopped or self.is_inherited or self._is_unnecessary()
-        return not is_over and self.is_recent
-
-    @property
-    def is_recent(self) -> bool:
-        """Whether the lease cannot have expired yet."""
-        return self._now() < self._since + SAFE_PART * self.terms.ttl - ROUNDING_S
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether this process is a fork of the one that has the lease."""
-        return self._pid != os.getpid()
-
-    def _is_unnecessary(self) -> bool:
-        return self.ends_with is not None and self.ends_with.outcome == "committed"
-
-    def lost(self) -> LeaseLostError:
-        """The error for a lease that was lost."""
-        reason = "belongs to the parent process" if self.is_inherited else "has expired or was taken over"
-        if self._denial and not self.is_inherited:
-            reason = f"was not renewed: {self._denial}"
-        return LeaseLostError(f"the lease of {printable(self.terms.key)} {reason}")
-
-    def stop(self) -> None:
-        """Consider the lease lost."""
-        self._written_ts = math.inf
-        self._is_stopped = True
-
-    def _add_committing(self, tx: TxnContent) -> bool:
-        """Let renewals wait for a transaction. Returns False if the transaction would conflict with a renewal."""
-        for ended in [other for other in self._committing if other.outcome != "open"]:
-            with suppress(ValueError):  # another thread was faster
-                self._committing.remove(ended)
-        self._committing.append(tx)  # before the check, because a renewal in another thread does the reverse
-        if self._written_ts > tx.start_ts or self.is_inherited:
-            self._committing.remove(tx)
-            return False
-        return True
-
-    def _check_process(self) -> None:
-        if self.is_inherited:
-            raise WrongThreadError(f"the lease of {printable(self.terms.key)} belongs to the process that took it")
-
-
 class Renewer:
     """Decides which of several registrations with the same key and value renews and removes the entry. The value
     belongs to the program and cannot name an owner, so the commit timestamp of the entry identifies its last writer.
@@ -158,7 +75,7 @@ class Renewer:
     def __init__(self, written_ts: float) -> None:
         """The registration has written the entry at `written_ts`."""
         self._own_ts = written_ts
-        self.last: TxnContent | None = None
+        self.last: AnyTxn | None = None
         """The last renewal. It may not have committed."""
 
     def is_foreign(self, ts: int | None) -> bool:

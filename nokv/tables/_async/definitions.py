@@ -27,8 +27,8 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.interface import run_shared
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError
 from nokv.client.key_range import KeyRange
 from nokv.client.limits import Isolation
@@ -200,12 +200,11 @@ async def share_preparation(db: AsyncClient, schema: Schema[Any, R]) -> None:
     if cache.accepted is not None and cache.accepted.verified is not None:
         return
 
-    async def work(_due: float) -> None:
+    async def work() -> None:
         with suppress(NokvError):
             async with db.begin(isolation="snapshot") as tx:
                 await prepare(tx, schema, await read(tx, schema))
 
     cache.unprepared_writes += 1
     if cache.unprepared_writes > 1:
-        due = min(db._net.now() + db.config.txn_timeout / 2, block_deadline())
-        await db._net.run_shared(f"table {schema.layout.name}", work, due=due)
+        await run_shared(db, f"table {schema.layout.name}", work, db.config.txn_timeout / 2)

@@ -7,9 +7,9 @@ from copy import copy
 from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast, overload
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.interface import across_loops
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.connections.async_net import across_loops
 from nokv.client.errors import UsageError
 from nokv.client.hooks import observed
 from nokv.client.priority import draining

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from nokv.client._async.client import AsyncClient
+from nokv.client._async.interface import Decode, let_others_run
 from nokv.client._async.snapshot import AsyncSnapshot
 from nokv.client._async.space_calls import AsyncReadable, AsyncSpaceCalls, AsyncView
 from nokv.client._async.transactions.attempts import AsyncAttempts
@@ -20,7 +21,6 @@ from nokv.client.limits import Isolation, checked_ttl
 from nokv.client.results import Change
 from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
-from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._async import catalog, definitions, migration
@@ -538,7 +538,7 @@ class AsyncTable(AsyncView, Generic[K, R]):
         for count, record in enumerate(map(codec.completed, captured), 1):
             puts[record.primary] = record
             if not count % PART_RECORDS and not isinstance(self._target, AsyncSnapshot):
-                await self._target._net.sleep(0)
+                await let_others_run(self._target)
         return puts
 
     def _attempts(self) -> AsyncAttempts:

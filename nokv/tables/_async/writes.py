@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from nokv.client._async.interface import let_others_run
 from nokv.client._async.space_calls import AsyncReadable
 from nokv.client._async.transactions.attempts import AsyncAttempts
 from nokv.client._async.transactions.txn import AsyncTxn
@@ -196,7 +197,7 @@ async def write_in_parts(
     with _all_or_none(tx):
         for at in range(0, len(primaries), PART_RECORDS):
             count += await write_part(primaries[at : at + PART_RECORDS], postponed)
-            await tx._net.sleep(0)
+            await let_others_run(tx)
         for (entry, primary), indexer in postponed.items():
             if (held := await tx.get(entry)) is not None:
                 raise indexer.duplicate(entry, held[1:], primary)

@@ -30,8 +30,8 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.interface import run_shared
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.deadline import block_deadline
 from nokv.client.errors import NokvError
 from nokv.client.key_range import KeyRange
 from nokv.client.limits import Isolation
@@ -203,12 +203,11 @@ def share_preparation(db: Client, schema: Schema[Any, R]) -> None:
     if cache.accepted is not None and cache.accepted.verified is not None:
         return
 
-    def work(_due: float) -> None:
+    def work() -> None:
         with suppress(NokvError):
             with db.begin(isolation="snapshot") as tx:
                 prepare(tx, schema, read(tx, schema))
 
     cache.unprepared_writes += 1
     if cache.unprepared_writes > 1:
-        due = min(db._net.now() + db.config.txn_timeout / 2, block_deadline())
-        db._net.run_shared(f"table {schema.layout.name}", work, due=due)
+        run_shared(db, f"table {schema.layout.name}", work, db.config.txn_timeout / 2)

@@ -10,9 +10,9 @@ from copy import copy
 from typing import Any, Final, Generic, Literal, NoReturn, TypeVar, cast, overload
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.interface import across_loops
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.connections.blocking_net import across_loops
 from nokv.client.errors import UsageError
 from nokv.client.hooks import observed
 from nokv.client.priority import draining

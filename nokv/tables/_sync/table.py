@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from nokv.client._sync.client import Client
+from nokv.client._sync.interface import Decode, let_others_run
 from nokv.client._sync.snapshot import Snapshot
 from nokv.client._sync.space_calls import Readable, SpaceCalls, View
 from nokv.client._sync.transactions.attempts import Attempts
@@ -23,7 +24,6 @@ from nokv.client.limits import Isolation, checked_ttl
 from nokv.client.results import Change
 from nokv.client.spaces.bounds import Bounds as KeyBounds
 from nokv.client.spaces.codecs import Codec, OnCodecError, codec_error_handler
-from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts, physical_ms
 from nokv.tables import values
 from nokv.tables._sync import catalog, definitions, migration
@@ -541,7 +541,7 @@ class Table(View, Generic[K, R]):
         for count, record in enumerate(map(codec.completed, captured), 1):
             puts[record.primary] = record
             if not count % PART_RECORDS and not isinstance(self._target, Snapshot):
-                self._target._net.sleep(0)
+                let_others_run(self._target)
         return puts
 
     def _attempts(self) -> Attempts:

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from nokv.client._sync.interface import let_others_run
 from nokv.client._sync.space_calls import Readable
 from nokv.client._sync.transactions.attempts import Attempts
 from nokv.client._sync.transactions.txn import Txn
@@ -199,7 +200,7 @@ def write_in_parts(
     with _all_or_none(tx):
         for at in range(0, len(primaries), PART_RECORDS):
             count += write_part(primaries[at : at + PART_RECORDS], postponed)
-            tx._net.sleep(0)
+            let_others_run(tx)
         for (entry, primary), indexer in postponed.items():
             if (held := tx.get(entry)) is not None:
                 raise indexer.duplicate(entry, held[1:], primary)

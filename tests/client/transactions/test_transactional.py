@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.client.connections import blocking_background
+from nokv.client.background import blocking_task
 from nokv.proto.frame import Kind
 from nokv.testing import AsyncMemoryClient, MemoryClient
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
@@ -254,7 +254,7 @@ def test_threads_share_the_background_threads_of_a_client(
     nodes: FakeNodes, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One thread cleans up commits, another one sends heartbeats. close() waits for both."""
-    monkeypatch.setattr(blocking_background, "IDLE_S", 60)  # longer than this test may take
+    monkeypatch.setattr(blocking_task, "IDLE_S", 60)  # longer than this test may take
     count, rounds = 6, 10
     of_earlier_tests = set(threading.enumerate())
 

@@ -14,11 +14,11 @@
 
 import os
 import warnings
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from types import TracebackType
-from typing import TypeVar, overload
+from typing import Final, TypeVar, overload
 
 from nokv.client._async.scan import AsyncTxnScan
 from nokv.client._async.transactions.txn_view import TxnParts, TxnView, admit
@@ -32,6 +32,7 @@ from nokv.client.limits import (
     BytesLike,
     Isolation,
     checked_integer,
+    checked_isolation,
     checked_key,
     checked_page,
     checked_ttl,
@@ -39,20 +40,23 @@ from nokv.client.limits import (
 )
 from nokv.client.lookup import Found, Query
 from nokv.client.routing.scan_range import scan_range
-from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES
-from nokv.client.transactions.read_set import ReadSet
-from nokv.client.transactions.txn_content import TxnContent
-from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Progress, Write
-from nokv.client.transactions.write_buffer import mutations_of, updated, value_of
+from nokv.client.transactions.commit_machine import LARGE_TXN_BYTES, lock_ttl_ms
+from nokv.client.transactions.read_set import WRITTEN_READS_MAX, ReadSet, ReadSpans, read_spans
+from nokv.client.transactions.txn_content import Assumption, TxnState
+from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Fence, Progress, Write
+from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
 from nokv.proto.ids import Ts, physical_ms
-from nokv.proto.kv import GetReply, Mutation, MutationOp, Until
-from nokv.proto.updates import Add, Append, Max, Min, decode_steps, has_bounds
+from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
+from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
+
+ASSUMED_KEYS_MAX: Final = 256
+"""Keys whose values a transaction assumes at a time. Their conditions must fit into the log entry of the commit."""
 
 D = TypeVar("D")
 
 
-class AsyncTxn(TxnContent):
+class AsyncTxn:
     """A transaction for a `with` block. It commits at the end of the block, and rolls back if the block raises.
 
     Several threads or tasks may use it in turn. A call raises WrongThreadError while another one waits for an answer.
@@ -61,8 +65,6 @@ class AsyncTxn(TxnContent):
     LockedError if the other transaction is still committing. Both are TransientErrors, after which `client.run` and
     `client.attempts` try again.
     """
-
-    _view: TxnView
 
     def __init__(
         self,
@@ -74,18 +76,45 @@ class AsyncTxn(TxnContent):
         managed: bool = False,
     ) -> None:
         """The whole transaction must end by `deadline`. A `managed` transaction is committed only by its block."""
-        super().__init__(TxnView(parts, deadline), parts.sender.session, parts.sender.net.now, isolation)
-
         # Constant
         self._parts = parts
         self._hooks = parts.hooks
         self._net = parts.sender.net
+        self._session = parts.sender.session
+        self._view = TxnView(parts, deadline)
         self._deadline = deadline
         self._managed = managed
         self.attempt = attempt
         """The number of the attempt, from 1."""
 
         # Volatile
+        self._isolation = isolation
+        self._buffer = WriteBuffer()
+        self._earlier: WriteBuffer | None = None
+        self._reads = ReadSet()
+        """The reads that have the level of the transaction."""
+        self._serializable_reads = ReadSet(WRITTEN_READS_MAX)
+        """The reads that are serializable at every level."""
+        self._locked: set[bytes] = set()
+        self._checked_keys: list[bytes] = []
+        self._conditions: list[Condition] = []
+        self.assumptions: list[Assumption] = []
+        """The assumptions that are not confirmed yet. The commit sends their values as conditions."""
+        self.before_cleanup: Callable[[], None] | None = None
+        """Called if the transaction has committed and its caller still waits for the removal of its locks."""
+        self.fence: Fence | None = None
+        """Called shortly before the commit is decided. If it raises an error, nothing is written."""
+        self._write: Write | None = None
+        """What the commit has sent."""
+        self._commit_ts = 0
+        self._outcome: TxnState = "open"
+        self._owner: object = None
+        """The task or thread of its last call."""
+        self._pid = 0
+        self._is_committing = False
+        self._write_calls = 0
+        self._failure: BaseException | None = None
+        """The error that has left the writes incomplete."""
         self._observers = parts.hooks
         """Empty if the observers see all attempts as one transaction."""
         self._observation: ExitStack | None = None
@@ -96,6 +125,59 @@ class AsyncTxn(TxnContent):
         started = f", started at {self._view.ts}" if self._view.ts else ""
         state = f"{self._outcome}{started}{written}" if self.was_entered else "not entered"
         return f"<{type(self).__name__} {self._parts.sender.config.address} {state}>"
+
+    @property
+    def was_entered(self) -> bool:
+        """Whether its block was entered."""
+        return self._owner is not None
+
+    @property
+    def start_ts(self) -> int:
+        """The timestamp of the snapshot that it reads.
+
+        Raises:
+            UsageError: the block has not been entered yet, or a lazy transaction has no snapshot yet.
+        """
+        if not self._view.ts:
+            if self.was_entered:
+                raise UsageError("the lazy transaction has no snapshot yet: call start() first")
+            raise UsageError("the transaction is not open: enter its with block first")
+        return self._view.ts
+
+    @property
+    def commit_ts(self) -> int | None:
+        """The timestamp at which its writes become visible. None before the commit, or if it has written nothing."""
+        return self._commit_ts or None
+
+    @property
+    def outcome(self) -> TxnState:
+        """ "open", "committed", "rolled_back", or "unknown" if the commit was sent but not answered."""
+        return self._outcome
+
+    @property
+    def isolation(self) -> Isolation:
+        """ "snapshot" or "serializable"."""
+        return self._isolation
+
+    @property
+    def size_bytes(self) -> int:
+        """Bytes of all keys and values written so far. The limit is `commit_bytes_max`."""
+        return self._buffer.size_bytes
+
+    @property
+    def expiry_delay_ms(self) -> int | None:
+        """How much later than requested the values of `put_until` expire. None unless it has committed such values."""
+        return self._write.expiry_delay_ms if self._write and self._commit_ts else None
+
+    @property
+    def mutations(self) -> Sequence[Mutation]:
+        """What its commit has sent."""
+        return self._write.mutations if self._write else ()
+
+    @property
+    def writes(self) -> WriteBuffer:
+        """What it has written so far."""
+        return self._buffer
 
     # ---- begin and end ----------------------------------------------------------------------------------------------
 
@@ -309,6 +391,18 @@ class AsyncTxn(TxnContent):
             reads_of_txn=reads,
         )
 
+    @contextmanager
+    def reading_with(self, earlier: WriteBuffer) -> Iterator[None]:
+        """A block whose reads of ranges see an `earlier` copy of `writes`. They depend on no current assumption."""
+        assumptions = self.assumptions
+        self.assumptions = []
+        self._earlier = earlier
+        try:
+            yield
+        finally:
+            self.assumptions = assumptions + self.assumptions
+            self._earlier = None
+
     # ---- writes -----------------------------------------------------------------------------------------------------
 
     async def put(self, key: BytesLike, value: BytesLike, *, ttl: float | None = None) -> None:
@@ -453,6 +547,37 @@ class AsyncTxn(TxnContent):
 
     # ---- the commit -------------------------------------------------------------------------------------------------
 
+    def make_serializable(self) -> None:
+        """Raise the isolation level to "serializable", also for the reads so far.
+
+        Raises:
+            UsageError: the transaction has ended.
+        """
+        self._check_usable()
+        self._isolation = "serializable"
+
+    def expect(self, values: Mapping[bytes, bytes | WithExpiry | None], *, isolation: Isolation | None = None) -> None:
+        """Let the commit check that keys have these stored values (None: no value), instead of reading them now.
+
+        Otherwise the commit raises ConditionError, and is not repeated. A lazy transaction that has called this takes
+        no snapshot for its writes. `isolation`: as for `get`.
+
+        Raises:
+            UsageError: the transaction has ended.
+        """
+        self._check_usable()
+        self._conditions += map(Condition, map(checked_key, values), values.values())
+        if (reads := self._read_set(isolation)) is not None:
+            for key in values:
+                reads.add_key(key, 0)
+
+    def may_assume(self, keys: Collection[bytes]) -> bool:
+        """Whether a new `Assumption` may concern these keys. Only keys without a mutation can be taken back."""
+        count = len(keys)
+        for assumption in self.assumptions:
+            count += len(assumption.values)
+        return count <= ASSUMED_KEYS_MAX and not any(map(self._buffer.keys().__contains__, keys))
+
     async def confirm(self, prefix: bytes = b"") -> None:
         """Read the values of the assumptions if one of their keys has the prefix, and repair the writes if necessary.
 
@@ -503,6 +628,18 @@ class AsyncTxn(TxnContent):
     def _yields(self) -> bool:
         """Whether the commit yields to the locks and reservations of other calls."""
         return False
+
+    def _update(self, key: BytesLike, step: Step) -> None:
+        self._check_usable()
+        limits = self._session.limits
+        key = checked_key(key, limits.key_bytes_max)
+        self._buffer.update(key, step, limits)
+
+    def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
+        """The set for a read with this level. None: the commit does not depend on the read."""
+        if isolation is None:
+            return self._reads
+        return self._serializable_reads if checked_isolation(isolation) == "serializable" else None
 
     async def _lookup(self, name: str, query: Query, reads: ReadSet | None) -> Found:
         """REQUIRES: the transaction has not written to the range."""
@@ -626,3 +763,31 @@ class AsyncTxn(TxnContent):
         return Write(
             mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts), fence=self.fence
         )
+
+    def _check_age(self) -> None:
+        """The TTL of locks counts from start_ts, so the locks of a very old transaction would expire at once."""
+        ttl_ms = lock_ttl_ms(self._net.now() - self._view.begun_s, self._buffer.size_bytes)
+        limit_ms = self._session.limits.lock_ttl_ms_max
+        if ttl_ms > limit_ms:
+            raise LimitError("lock_ttl_ms_max", limit_ms, ttl_ms)
+
+    def _read_updates(self) -> list[Mutation]:
+        """The updates of keys that were read or locked. They must become puts before the commit."""
+        updates = {update.key: update for update in self._buffer.updates()}
+        read = {*self._reads.covered(updates), *self._serializable_reads.covered(updates), *self._locked}
+        return [update for key, update in updates.items() if key in read]
+
+    def _dependencies(
+        self, stable_reads: Mapping[tuple[bytes, ReadSet], bytes | None]
+    ) -> tuple[list[Condition], ReadSpans, list[Condition]]:
+        """The `conditions`, `reads` and `stable` keys of the commit's `Write`."""
+        always = self._serializable_reads
+        sets = (always, self._reads) if self._isolation == "serializable" else (always,)
+        stable = {key: Condition(key, value) for (key, reads), value in stable_reads.items() if reads in sets}
+        reads = read_spans(sets, self._buffer.keys())
+        if self._checked_keys:
+            reads = reads.with_keys(self._checked_keys)
+        conditions = self._conditions.copy()
+        for assumption in self.assumptions:
+            conditions += map(Condition, assumption.values, assumption.values.values())
+        return conditions, reads, list(stable.values())

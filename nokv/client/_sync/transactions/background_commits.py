@@ -13,12 +13,13 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
+from nokv.client._sync.renewals import Renewals
 from nokv.client._sync.request_sender import RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
+from nokv.client.background.blocking_task import BlockingBackgroundTask
 from nokv.client.base.backoff import BACKOFF_S_MIN
 from nokv.client.base.forks import Forkable
 from nokv.client.calls.call_context import CLOCK_S, CallContext
-from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.errors import NokvError
 from nokv.client.limits import BATCH_KEYS_MAX
 from nokv.client.routing.retry import Exchange, is_temporary, txn_log
@@ -44,22 +45,21 @@ class BackgroundCommits(Forkable):
         self._now = sender.net.now
         self._finishing = resolver.finishing
         self._cleanup_task = BlockingBackgroundTask(sender.net, self._run_cleanup)
-        self._heartbeat_task = BlockingBackgroundTask(sender.net, self._run_heartbeats)
+        self._heartbeats: Renewals[CommitMachine, float] = Renewals(sender.net, self._run_heartbeats)
+        """When the next heartbeat of each open commit is due."""
         self.begin_anew()
         sender.net.restart_with(self)
 
     def begin_anew(self) -> None:
         """See Forkable. The parent completes the commits that it has begun."""
         self._queue: deque[tuple[CallContext, CommitMachine]] = deque()
-        self._heartbeats: dict[CommitMachine, float] = {}
-        """When the next heartbeat of each open commit is due."""
         self._finishing.clear()
 
     # ---- cleanup ----------------------------------------------------------------------------------------------------
 
     def clean_up(self, machine: CommitMachine, trace: int) -> bool:
         """End the heartbeats of a decided commit, and queue its cleanup. Returns False if the queue is full."""
-        self._heartbeats.pop(machine, None)
+        self._heartbeats.remove(machine)
         has_space = len(self._queue) < QUEUE_MAX
         if has_space and machine.has_cleanup:
             self._finishing.add(machine.write.snapshot_ts)
@@ -72,7 +72,8 @@ class BackgroundCommits(Forkable):
         further windows continues as long as any request succeeds."""
         with suppress(NokvError):
             while machine.has_cleanup:
-                failed = self._send(ctx, batches := self._batches_of(ctx, [machine]))
+                batches = self._batches_of(ctx, [machine])
+                failed = self._send(ctx, batches)
                 if len(failed) >= (len(batches) if machine.locked_windows else 1):
                     return
 
@@ -133,29 +134,28 @@ class BackgroundCommits(Forkable):
 
     def keep_alive(self, machine: CommitMachine) -> None:
         """Send heartbeats for the primary of an open commit, until `clean_up`."""
-        if machine not in self._heartbeats:
-            self._heartbeats[machine] = self._now() + HEARTBEAT_S
-            if not self._heartbeat_task.is_sleeping:  # a sleep ends before this heartbeat is due
-                self._heartbeat_task.wake()
+        if machine not in self._heartbeats.states:
+            self._heartbeats.add(machine, self._now() + HEARTBEAT_S)
 
     def _run_heartbeats(self) -> float | None:
         with suppress(NokvError):
             self._send_heartbeats(self._sender.context("heartbeat", 2 * HEARTBEAT_S))
-        due_s = min(self._heartbeats.copy().values(), default=None)
+        due_s = min(self._heartbeats.states.copy().values(), default=None)
         return None if due_s is None else max(BACKOFF_S_MIN, due_s - self._now())
 
     def _send_heartbeats(self, ctx: CallContext) -> None:
-        """Send heartbeats until none is due. While a commit waits for locks in other regions, only they notice that
-        the primary's region was split or has a new leader."""
+        """Send heartbeats until none is due. While a commit waits for locks in other regions, only its heartbeats
+        notice that the primary's region was split or has a new leader."""
         sender = self._sender
-        while due := [machine for machine, due_s in self._heartbeats.copy().items() if due_s <= self._now() + CLOCK_S]:
+        due_times = self._heartbeats.states
+        while due := [machine for machine, due_s in due_times.copy().items() if due_s <= self._now() + CLOCK_S]:
             now = self._now()
             requests = [machine.heartbeat(sender.route_of(ctx, machine.primary), now) for machine in due]
             exchanges = sender.send_all(ctx, requests)
             for machine, exchange in zip(due, exchanges, strict=True):
                 machine.heartbeat_answered(exchange.result)
                 if not is_temporary(exchange.result):  # if the lock is gone, the commit will learn that
-                    self._heartbeats[machine] = now + HEARTBEAT_S
+                    due_times[machine] = now + HEARTBEAT_S
                 if not machine.is_open:
-                    self._heartbeats.pop(machine, None)
+                    self._heartbeats.remove(machine)
             sender.recover(ctx, [one for one in exchanges if is_temporary(one.result)])

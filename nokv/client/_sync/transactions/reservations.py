@@ -20,9 +20,11 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final, cast
 
+from nokv.client._sync.renewals import Renewals
 from nokv.client._sync.request_sender import DECODERS, RequestSender
 from nokv.client._sync.transactions.locks import LockResolver
 from nokv.client._sync.twins.oracle import BlockingOracle
+from nokv.client.background.blocking_task import BlockingBackgroundTask
 from nokv.client.base.forks import Forkable
 from nokv.client.calls.attempt_timeout import ATTEMPT_S
 from nokv.client.calls.call_context import CallContext
@@ -36,7 +38,6 @@ from nokv.client.calls.contention import (
     WaitOutcome,
     is_nested,
 )
-from nokv.client.connections.blocking_background import BlockingBackgroundTask
 from nokv.client.connections.blocking_net import RenewTimestamp
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import RESERVE_HINT, BusyError, ConflictError, NokvError, UnreachableError
@@ -70,7 +71,7 @@ class Reservations(Forkable):
         self._oracle = oracle
         self._resolver = resolver
         self._release_task = BlockingBackgroundTask(sender.net, self._send_releases)
-        self._renewal_task = BlockingBackgroundTask(sender.net, self._renew)
+        self._renewals: Renewals[Reservation, Renewal] = Renewals(sender.net, self._renew)
         self.hot_keys = HotKeys()
         self.begin_anew()
         sender.net.restart_with(self)
@@ -78,7 +79,6 @@ class Reservations(Forkable):
     def begin_anew(self) -> None:
         """See Forkable. The parent releases its reservations."""
         self._unused: deque[Reservation] = deque()
-        self._renewals: dict[Reservation, Renewal] = {}
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class Reservations(Forkable):
         if reservation.is_renewed and reservation.trace:  # a leader that was missing may come in time
             parts_sent = self._parts_of(reservation) if outcome is WaitOutcome.GRANTED else 0
             last_s = self._net.now() + (self._sender.config.reserve_timeout or math.inf) - HOLD_MS_MAX / 1000
-            self._begin_renewals(reservation, Renewal(min(ctx.deadline, last_s), parts_sent))
+            self._renewals.add(reservation, Renewal(min(ctx.deadline, last_s), parts_sent))
         return outcome is WaitOutcome.GRANTED
 
     def keep(self, reservation: Reservation) -> None:
@@ -114,8 +114,8 @@ class Reservations(Forkable):
         try:
             reservation.strictness = Strictness.STRICT
             reservation.is_renewed = True
-            self._begin_renewals(reservation, Renewal(math.inf, 0))
-            self._renewal_task.wake()
+            self._renewals.add(reservation, Renewal(math.inf, 0))
+            self._renewals.wake()
             while not self._net.is_closing:
                 self._net.sleep(RENEW_S)
         finally:
@@ -123,11 +123,11 @@ class Reservations(Forkable):
 
     def end_renewals(self, reservation: Reservation) -> None:
         """Let a reservation expire unless a further attempt acquires it."""
-        self._renewals.pop(reservation, None)
+        self._renewals.remove(reservation)
 
     def release(self, reservation: Reservation, written: Collection[bytes] = ()) -> None:
         """End a reservation. `written` has the keys that the call has committed."""
-        self._renewals.pop(reservation, None)
+        self._renewals.remove(reservation)
         outlasts_writes = reservation.ranges or reservation.is_renewed
         if reservation.is_queued and (outlasts_writes or not all(key in written for key in reservation.keys)):
             reservation.is_queued = False
@@ -242,7 +242,7 @@ class Reservations(Forkable):
                     if (part := part + 1) >= self._parts_of(reservation):
                         reservation.granted(hold_ms)
                         return WaitOutcome.GRANTED
-                    self._begin_renewals(reservation, Renewal(ctx.deadline, None))
+                    self._renewals.add(reservation, Renewal(ctx.deadline, None))
                 if any(reply.contended and not reply.granted and reply.lock is None for reply in replies):
                     outcome = WaitOutcome.STILL_QUEUED
                 if locks := [reply.lock for reply in replies if reply.lock is not None]:
@@ -302,21 +302,17 @@ class Reservations(Forkable):
         if reservation.parts > 1 and reservation.is_queued:
             self._ask_known_leaders(ctx, self._requests_without_keys(reservation, 0))
 
-    def _begin_renewals(self, reservation: Reservation, renewal: Renewal) -> None:
-        self._renewals[reservation] = renewal
-        if not self._renewal_task.is_sleeping:  # a sleep ends before this renewal is due
-            self._renewal_task.wake()
-
     def _renew(self) -> float | None:
-        next_s = (now := self._net.now()) + RENEW_S
-        renewals = {one: renewal for one, renewal in self._renewals.copy().items() if now < renewal.deadline}
+        now = self._net.now()
+        next_s = now + RENEW_S
+        renewals = {one: renewal for one, renewal in self._renewals.states.copy().items() if now < renewal.deadline}
         lost = self._lost_after_renewal(renewals)
         for one, renewal in renewals.items():
             if one in lost and renewal.parts_sent == self._parts_of(one):
                 renewal.parts_sent = 0
             with suppress(NokvError):
                 self._reserve_again(one, renewal, next_s)
-        return max(0.0, next_s - self._net.now()) if self._renewals and not self._net.is_closing else None
+        return max(0.0, next_s - self._net.now()) if self._renewals.states and not self._net.is_closing else None
 
     def _lost_after_renewal(self, reservations: Collection[Reservation]) -> Collection[Reservation]:
         """Renew reservations. Returns those that a leader says it lacks. A late answer is no loss."""
@@ -344,7 +340,7 @@ class Reservations(Forkable):
         ctx = self._sender.context("reserve", 2 * RENEW_S)
         strict = reservation.strictness is Strictness.STRICT
         while renewal.parts_sent is not None and renewal.parts_sent < self._parts_of(reservation):
-            if self._renewals.get(reservation) is not renewal:
+            if self._renewals.states.get(reservation) is not renewal:
                 return
             replies = self._ask(ctx, reservation, renewal.parts_sent, HOLD_MS_MAX, strict=strict, waits=False)
             renewal.parts_sent += bool(replies)

@@ -7,9 +7,9 @@
 - A key is read only once, as long as the values fit into KNOWN_BYTES_MAX.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from nokv.client._sync.lookups import Lookups
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
@@ -22,10 +22,12 @@ from nokv.client.calls.call_context import TRANSACTION_WEIGHT, Admission, CallCo
 from nokv.client.deadline import block_deadline
 from nokv.client.hooks import Hooks
 from nokv.client.lookup import Found, Query
-from nokv.client.transactions.read_set import ReadSet
-from nokv.client.transactions.txn_content import ViewContent
+from nokv.client.transactions.read_set import ReadSet, ScannedRange
 from nokv.client.transactions.write import WINDOW_KEYS_MAX
 from nokv.proto.ids import Ts
+
+KNOWN_BYTES_MAX: Final = 1 << 20
+"""Memory for the values that a transaction has read."""
 
 
 class TxnParts(NamedTuple):
@@ -50,14 +52,27 @@ def admit(admission: Admission, now: float, deadline: float) -> None:
         admission.wait(min(deadline, block_deadline()), TRANSACTION_WEIGHT)
 
 
-class TxnView(ViewContent):
+class TxnView:
     """The snapshot of one attempt."""
 
     def __init__(self, parts: TxnParts, deadline: float) -> None:
-        super().__init__()
+        # Constant
         self._parts = parts
         self._net = parts.sender.net
         self._deadline = deadline
+
+        # Volatile
+        self.ts = Ts(0)
+        """0: no snapshot was taken yet."""
+        self.begun_s = 0.0
+        """When `ts` was issued."""
+        self.is_large = False
+        """Whether its calls may take all of its time. A timeout of one call would waste much work."""
+        self.stable_reads: dict[tuple[bytes, ReadSet], bytes | None] = {}
+        """The stable keys that were read for each set, with their values."""
+        self._known: dict[bytes, tuple[bytes | None, int | None]] = {}
+        """Key -> its value and expiry."""
+        self._known_bytes = 0
         self._last_call: CallContext | None = None
 
     @property
@@ -107,3 +122,32 @@ class TxnView(ViewContent):
             found = Found(self.ts, [], {}, {})
         self._record(query, found, known, reads)
         return found
+
+    def _record(
+        self, query: Query, found: Found, known: Mapping[bytes, tuple[bytes | None, int | None]], reads: ReadSet | None
+    ) -> None:
+        """Remember the values that a read has fetched, add the `known` values to them, and add all to `reads`."""
+        size_bytes = 0
+        for key, value in found.values.items():
+            size_bytes += 100 + len(key) + len(value or b"")
+        if self._known_bytes + size_bytes > KNOWN_BYTES_MAX:
+            self._known = {}
+            self._known_bytes = 0
+        if size_bytes <= KNOWN_BYTES_MAX:
+            self._known_bytes += size_bytes
+            for key, value in found.values.items():
+                self._known[key] = value, found.expiries.get(key, 0)
+        for key, (value, expire_ms) in known.items():
+            found.values[key] = value
+            if expire_ms != 0:
+                found.expiries[key] = expire_ms
+        if reads is not None:
+            for key, value in found.values.items():
+                if key == query.stable and key not in found.expiries:
+                    self.stable_reads[key, reads] = value
+                else:
+                    reads.add_key(key, found.expiries.get(key, 0))
+            if query.limit:
+                reads.add_scan(scanned := ScannedRange(query.range, reverse=query.reverse))
+                scanned.pairs = len(found.pairs)
+                scanned.reached = found.pairs[-1].key if scanned.pairs == query.limit else None

@@ -6,17 +6,17 @@ The first watch imports this module, so a blocking client without watches does n
 import asyncio
 import concurrent.futures
 import math
-import os
-import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import Context
 from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.twins.watch import NO_CHANGE, ChangeSource
+from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.config import ClientConfig
 from nokv.client.connections.connection import BlockingDial, DirectConnection
 from nokv.client.errors import ClientClosedError, TimeoutError
@@ -32,9 +32,8 @@ class BackgroundLoop:
     def __init__(self, config: ClientConfig, dial: BlockingDial | None) -> None:
         self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows cannot wait for the sockets of ZeroMQ
         self._client = AsyncClient(config, dial=None if dial is None else partial(DirectConnection, self._loop, dial))
-        self._thread = threading.Thread(target=self._loop.run_forever, name="nokv-watch", daemon=True)
-        self._thread.start()
-        self._pid = os.getpid()
+        self._helper = BlockingHelper("nokv-watch")
+        self._helper.start(self._loop.run_forever, Context())
 
     def submit(self, work: Coroutine[Any, Any, R]) -> "concurrent.futures.Future[R]":
         """Run a coroutine in the loop.
@@ -62,13 +61,13 @@ class BackgroundLoop:
 
     def stop(self) -> None:
         """End the client and the thread."""
-        if os.getpid() != self._pid or not self._thread.is_alive():
+        if not self._helper.is_running():
             return
         with suppress(Exception):  # the program does not know this client
             self.submit(self._client.close(0.0)).result(1.0)
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(1.0)
-        if not self._thread.is_alive():
+        self._helper.join(1.0)
+        if not self._helper.is_running():
             self._loop.close()
 
 

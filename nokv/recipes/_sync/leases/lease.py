@@ -18,24 +18,33 @@ the lease valid for SAFE_PART of the TTL, counted from the start of the last ren
 """
 
 import math
+import os
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.transactions.reservations import TICK_S
+from nokv.client._sync.interface import TICK_S
 from nokv.client._sync.transactions.txn import Txn
+from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.deadline import deadline
-from nokv.client.errors import ACCESS_ERRORS, ClientClosedError, CommitUnknownError, ConflictError, NokvError
+from nokv.client.errors import (
+    ACCESS_ERRORS,
+    ClientClosedError,
+    CommitUnknownError,
+    ConflictError,
+    NokvError,
+    WrongThreadError,
+)
 from nokv.client.transactions.write import Write
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import Condition
 from nokv.proto.region import printable
 from nokv.recipes._sync.retries import add_to, clean_up, commit_if, log, transact, transact_first
-from nokv.recipes.blocking_helper import BlockingHelper
-from nokv.recipes.errors import as_timeout
-from nokv.recipes.leases.lease_terms import OVERDUE_PART, RENEWALS, LeaseState, Renewer, Terms, Written
+from nokv.recipes.errors import LeaseLostError, as_timeout
+from nokv.recipes.leases.lease_terms import OVERDUE_PART, RENEWALS, ROUNDING_S, SAFE_PART, Renewer, Terms, Written
 
 RENEWED_TOGETHER_MAX: Final = 32
 """Leases in one transaction. It conflicts with the end of each of them, so a larger one would seldom commit."""
@@ -78,8 +87,11 @@ def run_repeatable(
         raise as_timeout(error) from error
 
 
-class Lease(LeaseState):
+class Lease:
     """A lease that this process has."""
+
+    ends_with: Txn | None = None
+    """A transaction whose commit makes the lease unnecessary."""
 
     def __init__(
         self, db: Client, terms: Terms, written: Written, keeper: "Keeper", *, restores: bool = False
@@ -90,15 +102,66 @@ class Lease(LeaseState):
             keeper: renews it in the background once it is started.
             restores: write the value again if it has expired. Other owners may use the same value, see `Renewer`.
         """
-        super().__init__(terms, written, db.expiry_clock())
+        # Constant
+        self.terms = terms
+        self.taken_ts = written.ts
+        self._now = db.expiry_clock().now
+        self._pid = os.getpid()
         self._db = db
         self._renewer = Renewer(written.ts) if restores else None
         self._keeper = keeper
+
+        # Volatile
+        self._is_stopped = False
+        self._since = written.since
+        self._written_ts = written.ts
+        """The timestamp of the last write of the key. Infinite while a write may be in flight."""
+        self._committing: list[Txn] = []
+        """Transactions that have locked the key and begun to commit."""
+        self._denial = ""
+        """Why renewals were refused for lack of rights since the last one that has succeeded."""
+        self.is_guard = False
+        """Whether the lease has guarded a transaction, which reserves the key after a conflict."""
+        self._was_blocked = False
+        """Whether a renewal has failed because of other transactions since the last one that has succeeded."""
+
         keeper.leases[terms.key] = weakref.ref(self)
 
     def __del__(self) -> None:
-        if self._is_unnecessary():  # the renewal ends without a warning. A finalizer must not take the lock of `end`
+        # The keeper must not warn about this lease. `Keeper.remove` takes a lock, which a finalizer must not do.
+        if self._is_unnecessary():
             self._keeper.leases.pop(self.terms.key, None)
+
+    @property
+    def _goes_first(self) -> bool:
+        """Whether the next renewal goes ahead of reservations."""
+        return self.is_guard or self._was_blocked
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is valid, as far as the owner knows."""
+        is_over = self._is_stopped or self.is_inherited or self._is_unnecessary()
+        return not is_over and self.is_recent
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the lease cannot have expired yet."""
+        return self._now() < self._since + SAFE_PART * self.terms.ttl - ROUNDING_S
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that has the lease."""
+        return self._pid != os.getpid()
+
+    def _is_unnecessary(self) -> bool:
+        return self.ends_with is not None and self.ends_with.outcome == "committed"
+
+    def lost(self) -> LeaseLostError:
+        """The error for a lease that was lost."""
+        reason = "belongs to the parent process" if self.is_inherited else "has expired or was taken over"
+        if self._denial and not self.is_inherited:
+            reason = f"was not renewed: {self._denial}"
+        return LeaseLostError(f"the lease of {printable(self.terms.key)} {reason}")
 
     def renew(self) -> None:
         """Extend the lease to a full TTL from now.
@@ -138,7 +201,9 @@ class Lease(LeaseState):
         for lease, age in zip(leases, ages, strict=True):
             lease._was_blocked = False
             if age is not None:
-                lease._since, lease._written_ts, lease._denial = written.since - age * lease.terms.ttl, written.ts, ""
+                lease._since = written.since - age * lease.terms.ttl
+                lease._written_ts = written.ts
+                lease._denial = ""
             elif not lease._is_stopped:
                 log.warning("%s", lease.lost())
                 lease.stop()
@@ -180,9 +245,25 @@ class Lease(LeaseState):
         tx.lock(self.terms.key)
         return True
 
+    def _add_committing(self, tx: Txn) -> bool:
+        """Let renewals wait for a transaction. Returns False if the transaction would conflict with a renewal."""
+        for ended in [other for other in self._committing if other.outcome != "open"]:
+            with suppress(ValueError):  # another thread was faster
+                self._committing.remove(ended)
+        self._committing.append(tx)  # before the check, because a renewal in another thread does the reverse
+        if self._written_ts > tx.start_ts or self.is_inherited:
+            self._committing.remove(tx)
+            return False
+        return True
+
+    def _check_process(self) -> None:
+        if self.is_inherited:
+            raise WrongThreadError(f"the lease of {printable(self.terms.key)} belongs to the process that took it")
+
     def stop(self) -> None:
         """Do not renew the lease any more, and consider it lost."""
-        super().stop()
+        self._written_ts = math.inf
+        self._is_stopped = True
         if not self.is_inherited:  # the thread or task does not exist here
             self._keeper.remove(self.terms.key)
 
@@ -264,7 +345,7 @@ class Keeper:
         while self.leases and not helper.wait_for(lambda: helper.is_ending, due - helper.now()):
             keys = list(self.leases)
             due = math.inf
-            # From the last to the first: a program usually works on the first, and their ends cause conflicts.
+            # Begin with the last leases. A program usually ends the first ones meanwhile, which causes conflicts.
             for end in range(len(keys), 0, -RENEWED_TOGETHER_MAX):
                 pause_s = self._maintain(keys[max(0, end - RENEWED_TOGETHER_MAX) : end])
                 due = min(due, helper.now() + pause_s)

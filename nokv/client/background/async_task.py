@@ -1,7 +1,7 @@
 """One background task of an asynchronous client. It starts when there is work and ends when there is none.
 
 The client uses it for work that may happen after a call has returned, such as committing secondary keys and sending
-heartbeats. The twin for threads is `blocking_background`.
+heartbeats. The twin for threads is `blocking_task`.
 
 - `step` never runs twice at the same time, and no `wake` is lost.
 - `AsyncNet.close` waits for the task, up to its timeout.
@@ -42,7 +42,8 @@ class AsyncBackgroundTask(Forkable):
             while self._has_work.is_set():
                 self._has_work.clear()
                 if (delay_s := await self._step()) is not None:
-                    self.is_sleeping, timer = True, self._net.loop.call_later(delay_s, self._has_work.set)
+                    self.is_sleeping = True
+                    timer = self._net.loop.call_later(delay_s, self._has_work.set)
                     await self._has_work.wait()
                     timer.cancel()
                     self.is_sleeping = False

@@ -1,7 +1,7 @@
 """One background thread of a blocking client. It starts when there is work and ends after IDLE_S without any.
 
 A commit returns as soon as it is decided, and this thread processes the remaining keys. The twin for event loops is
-`async_background`.
+`async_task`.
 
 - `step` never runs twice at the same time, and no `wake` is lost.
 - `BlockingNet.close` waits for the thread, up to its timeout.
@@ -12,8 +12,10 @@ A commit returns as soon as it is decided, and this thread processes the remaini
 
 import threading
 from collections.abc import Callable
+from contextvars import Context
 from typing import Final
 
+from nokv.client.background.blocking_helper import BlockingHelper
 from nokv.client.base.forks import Forkable, restart_after_fork
 from nokv.client.base.guard import Guard
 from nokv.client.connections.blocking_net import BlockingNet
@@ -55,7 +57,7 @@ class BlockingBackgroundTask(Forkable):
             self._idle = False
             self._changed.notify_all()
             if not self._running.locked() and not self._net.is_direct:
-                threading.Thread(target=self._run, name="nokv-helper", daemon=True).start()
+                BlockingHelper("nokv-helper").start(self._run, Context())
         if self._net.is_direct:
             self._run()
 

@@ -1,27 +1,21 @@
-"""A background thread that works for a recipe. The twin for event loops is `async_helper`."""
+"""Runs a function in a background thread. The twin for event loops is `async_helper`."""
 
-import inspect
 import os
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
-from contextvars import Context, copy_context
-from typing import Final, TypeVar
+from contextlib import suppress
+from contextvars import Context
+from typing import Final
 
 from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.base.guard import Guard
-from nokv.client.deadline import deadline
 from nokv.client.hooks import background_context
-from nokv.recipes.arguments import WORK_HINT
-from nokv.recipes.errors import WrongHandler
 
 END_S: Final = 2.0
 """How long `join` waits. A request that is not answered may take longer."""
 CANCEL_S: Final = 0.2
 """How long to wait after `cancel`. A thread that takes longer is blocked, and ends by itself later."""
-
-T = TypeVar("T")
 
 
 class BlockingHelper:
@@ -64,8 +58,9 @@ class BlockingHelper:
                 changed.notify_all()
 
     def wait_for(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Wait until a condition holds or the helper is to end, at most `seconds`. Returns whether it holds."""
-        guard, changed = self._waits.setdefault(os.getpid(), (new := Guard(), new.condition()))
+        """Wait until a condition holds or `end` is called, at most `seconds`. Returns whether it holds."""
+        new = Guard()
+        guard, changed = self._waits.setdefault(os.getpid(), (new, new.condition()))
         with guard:
             timeout_s = min(max(0.0, seconds), threading.TIMEOUT_MAX)
             changed.wait_for(lambda: condition() or self.is_ending, timeout_s)
@@ -80,27 +75,16 @@ class BlockingHelper:
     cancel = end
     """A thread cannot be interrupted."""
 
-    def join(self) -> None:
+    def is_running(self) -> bool:
+        """Whether `main` runs in this process."""
+        thread = self._threads.get(os.getpid())
+        return thread is not None and thread.is_alive()
+
+    def join(self, timeout_s: float = END_S) -> None:
         """Wait for the end of `main`."""
         thread = self._threads.get(os.getpid())
         if thread is not None and thread is not threading.current_thread():
-            thread.join(END_S)
-
-
-def check_handler(handler: object) -> None:
-    """Raises TypeError if the handler needs an event loop."""
-    if inspect.iscoroutinefunction(handler):
-        raise TypeError(f"the handler is an `async def` function: {WORK_HINT}")
-
-
-def call_handler(handler: Callable[[T], object], job: T, timeout_s: float | None) -> None:
-    """Run a handler of the program. Its calls of NoKV fail after the timeout."""
-    with nullcontext() if timeout_s is None else deadline(timeout_s):
-        result = copy_context().run(handler, job)  # its context variables must not reach the next job
-    if inspect.iscoroutine(result):
-        result.close()
-    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise WrongHandler(f"the handler has returned a {type(result).__name__} instead of doing the job: {WORK_HINT}")
+            thread.join(timeout_s)
 
 
 class _Starter(Forkable):
@@ -124,9 +108,7 @@ class _Starter(Forkable):
         with self._guard:
             self.waiting[helper] = due, main
             if self._wakes_at is None:
-                threading.Thread(
-                    target=background_context().run, args=(self._run,), name="nokv-timer", daemon=True
-                ).start()
+                BlockingHelper("nokv-timer").start(self._run)
                 self._wakes_at = due
             elif due < self._wakes_at:
                 self._wakes_at = due

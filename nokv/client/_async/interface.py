@@ -1,0 +1,33 @@
+"""What tables, recipes and the gateway need from the inner parts of a client. `nokv.client` describes the whole
+interface. These are functions instead of methods, so that they do not become a part of the public classes."""
+
+from collections.abc import Awaitable, Callable
+
+from nokv.client._async.client import AsyncClient
+from nokv.client._async.transactions.reservations import TICK_S
+from nokv.client._async.transactions.txn import AsyncTxn
+from nokv.client.calls.call_context import CLOCK_S
+from nokv.client.calls.contention import tenant
+from nokv.client.connections.async_net import across_loops
+from nokv.client.deadline import block_deadline
+from nokv.client.watching.delivery import Decode
+
+__all__ = ["CLOCK_S", "TICK_S", "Decode", "across_loops", "let_others_run", "run_shared", "tenant"]
+
+
+async def let_others_run(target: AsyncClient | AsyncTxn) -> None:
+    """Interrupt a long computation, so that it does not block an event loop."""
+    await target._net.sleep(0)
+
+
+async def run_shared(db: AsyncClient, name: str, work: Callable[[], Awaitable[None]], timeout_s: float) -> None:
+    """Run `work`. If the client already runs work with this name, wait for that work instead, at most `timeout_s`.
+
+    Raises:
+        NokvError: the error of `work`.
+    """
+
+    async def run(_due: float) -> None:
+        await work()
+
+    await db._net.run_shared(name, run, due=min(db._net.now() + timeout_s, block_deadline()))

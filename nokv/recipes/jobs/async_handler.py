@@ -1,0 +1,50 @@
+"""Checks and calls the handler of `async_work`. The twin is `blocking_handler`."""
+
+import asyncio
+import builtins
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from nokv.recipes.arguments import WORK_HINT
+from nokv.recipes.errors import WrongHandler, overdue
+
+T = TypeVar("T")
+
+
+def check_handler(handler: object) -> None:
+    """Raises TypeError if the handler cannot be awaited. A plain function passes, because it may return a coroutine."""
+    if inspect.isasyncgenfunction(handler):
+        raise TypeError("the handler is a generator: remove its `yield`")
+
+
+async def call_handler(handler: Callable[[T], Awaitable[object]], job: T, timeout_s: float | None) -> None:
+    """Run a handler of the program, and cancel it after the timeout. It gets its own task, so that its context
+    variables and cancellations do not reach the next job."""
+
+    async def run() -> BaseException | None:
+        try:
+            result: object = handler(job)
+            if not inspect.isawaitable(result):
+                kind = type(result).__name__
+                raise WrongHandler(f"the handler has returned {kind}, which cannot be awaited: {WORK_HINT}")
+            await result
+        except (KeyboardInterrupt, SystemExit) as stop:  # a task that raises these ends the event loop
+            return stop
+        return None
+
+    limit = asyncio.timeout(timeout_s)
+    try:
+        async with limit:
+            stop = await asyncio.create_task(run(), name="nokv-job")
+    except builtins.TimeoutError as error:
+        if timeout_s is not None and limit.expired():
+            raise overdue(timeout_s) from error.__cause__
+        raise
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is not None and not task.cancelling():
+            raise RuntimeError("the handler has awaited something that was cancelled") from error
+        raise
+    if stop is not None:
+        raise stop

@@ -10,13 +10,14 @@ rate is below half of the best rate, or if a failed call has had an effect or do
 
 import argparse
 import asyncio
+import json
 import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import nokv
 from nokv.recipes import AsyncQueue
@@ -36,6 +37,17 @@ class User:
     id: int
     email: str
     visits: int = 0
+
+
+class Burst(NamedTuple):
+    """The result of one burst. The shares are its rates of successes, divided by the best rate."""
+
+    call: str
+    factor: int
+    best_per_s: float
+    timeout_share: float
+    burst_share: float
+    is_missed: bool
 
 
 class Calls:
@@ -116,13 +128,15 @@ async def steady_rate(call: Callable[[], Awaitable[None]], tasks: int) -> float:
     return sum(await asyncio.gather(*(repeat() for _ in range(tasks)))) / (time.monotonic() - began_s)
 
 
-async def measure(url: str, name: str, timeout_s: float, factors: Sequence[int]) -> bool:
-    """Print the results of one call. Returns whether a limit was missed."""
+async def measure(url: str, name: str, timeout_s: float, factors: Sequence[int]) -> list[Burst]:
+    """Print and return the results of one call."""
     async with (
         nokv.AsyncClient(url, timeout=60, txn_timeout=60) as patient_db,
         nokv.AsyncClient(url, timeout=timeout_s, txn_timeout=timeout_s) as db,
     ):
-        patient, numbers, is_missed = Calls(patient_db), count(), False
+        patient = Calls(patient_db)
+        numbers = count()
+        bursts = []
         await patient.users.create()
         for first in range(0, USERS, 1000):
             await patient.users.put_many(User(id_, f"user{id_}") for id_ in range(first, first + 1000))
@@ -138,10 +152,12 @@ async def measure(url: str, name: str, timeout_s: float, factors: Sequence[int])
             burst_s, done = time.monotonic() - began_s, outcomes["ok"]
             stray = await patient.effects() - before - (0 if name in ("find", "get") else done)
             share = done / timeout_s / max(rates)
+            burst_share = done / burst_s / max(rates)
             print(f"{name}: best {max(rates):,.0f}/s; {factor} times: {share:.2f} of it within the timeout", end=", ")
-            print(f"{done / burst_s / max(rates):.2f} in {burst_s:.1f} s; {dict(outcomes)}; {stray} stray effects")
-            is_missed |= share < RATE_MIN or bool(stray or outcomes.keys() - {"ok", "overloaded"})
-        return is_missed
+            print(f"{burst_share:.2f} in {burst_s:.1f} s; {dict(outcomes)}; {stray} stray effects")
+            is_missed = share < RATE_MIN or bool(stray or outcomes.keys() - {"ok", "overloaded"})
+            bursts.append(Burst(name, factor, max(rates), share, burst_share, is_missed))
+        return bursts
 
 
 def main(arguments: Sequence[str] | None = None) -> bool:
@@ -150,12 +166,17 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     parser.add_argument("calls", nargs="*", metavar="CALL", help=f"default: {' '.join(CALLS)}")
     parser.add_argument("--timeout", type=float, default=10.0, help="seconds")
     parser.add_argument("--factors", type=int, nargs="+", default=[10, 50])
-    options, is_missed = parser.parse_args(arguments), False
+    parser.add_argument("--json", action="store_true", help="end with one report of all results")
+    options = parser.parse_args(arguments)
     if unknown := set(options.calls) - {*CALLS}:
         parser.error(f"unknown calls: {', '.join(sorted(unknown))}; choose from {', '.join(CALLS)}")
+    bursts: list[Burst] = []
     for name in options.calls or CALLS:
         with LocalCluster(1, 1, regions=1) as cluster:
-            is_missed |= asyncio.run(measure(cluster.url, name, options.timeout, options.factors))
+            bursts += asyncio.run(measure(cluster.url, name, options.timeout, options.factors))
+    is_missed = any(burst.is_missed for burst in bursts)
+    if options.json:
+        print(json.dumps({"results": [burst._asdict() for burst in bursts], "passed": not is_missed}))
     return is_missed
 
 

@@ -11,6 +11,7 @@ code is 1 if a limit is missed.
 """
 
 import argparse
+import json
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -90,18 +91,25 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     parser.add_argument("forms", nargs="*", metavar="FORM", help="default: all")
     parser.add_argument("--records", type=int, default=200_000)
     parser.add_argument("--rounds", type=int, default=3)
-    options, is_missed = parser.parse_args(arguments), False
+    parser.add_argument("--json", action="store_true", help="end with one report of all results")
+    options = parser.parse_args(arguments)
     if unknown := set(options.forms) - FORMS.keys():
         parser.error(f"unknown forms: {', '.join(sorted(unknown))}; choose from {', '.join(FORMS)}")
+    results = []
+    is_missed = False
     for form in options.forms or FORMS:
         rounds = [one_round(FORMS[form], options.records) for _ in range(options.rounds)]
-        costs = ", ".join(f"{name} {median(one[name] for one in rounds):.1f}" for name in rounds[0])
+        cpu_us = {name: median(one[name] for one in rounds) for name in rounds[0]}
+        costs = ", ".join(f"{name} {cost:.1f}" for name, cost in cpu_us.items())
         plan = median(one["plan"] / one["scan"] for one in rounds)
         migrate = median(one["migrate"] / one["put_many"] for one in rounds)
         print(f"{form}: µs per record: {costs}")
         print(f"  plan / scan {plan:.1f} (limit {PLAN_TO_SCAN_MAX:g})", end=", ")
         print(f"migrate / put_many {migrate:.1f} (limit {MIGRATE_TO_PUT_MAX:g})", flush=True)
         is_missed |= plan > PLAN_TO_SCAN_MAX or migrate > MIGRATE_TO_PUT_MAX
+        results.append({"form": form, "cpu_us": cpu_us, "ratios": {"plan": plan, "migrate": migrate}})
+    if options.json:
+        print(json.dumps({"rounds": options.rounds, "results": results, "passed": not is_missed}))
     return is_missed
 
 

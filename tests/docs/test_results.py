@@ -13,8 +13,9 @@ def test_the_pages_show_the_recorded_run() -> None:
 
 
 def test_the_chart_is_that_of_the_recorded_commit() -> None:
-    caption = chart_caption(load(RESULTS).parts["workers"])
-    assert caption in CHART.read_text(encoding="utf-8"), "run: python -m ops.bench.published.render"
+    run = load(RESULTS)
+    for text in (chart_caption(run), run.parts["workers"].commit):
+        assert text in CHART.read_text(encoding="utf-8"), "run: python -m ops.bench.published.render"
 
 
 def test_the_recorded_run_follows_the_rules_for_published_results() -> None:

@@ -7,13 +7,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from msgspec import structs
+from msgspec import structs, to_builtins
 
 from ops.bench.comparison.cpu_time import cpu_seconds
-from ops.bench.published import conditions, measure, render
+from ops.bench.comparison.rounds import Sample
+from ops.bench.published import conditions, measure, render, versions
 from ops.bench.published.markdown import number, of_part
 from ops.bench.published.measure import PartError, main, measure_part, measure_parts
-from ops.bench.published.parts import PARTS
+from ops.bench.published.parts import PARTS, UNRECORDED
 from ops.bench.published.render import rendered
 from ops.bench.published.run import ROOT, Machine, Measurement, Report, Run, load, save
 from ops.bench.systems.nokv_peer import parse_version
@@ -26,7 +27,7 @@ EARLIER = Measurement("python -m earlier", COMMIT, "2030-01-02", 0.0, 1.0, [{"ro
 
 
 def run_with(**parts: Measurement) -> Run:
-    return Run(MACHINE, parts)
+    return Run(MACHINE, parts, "9.1")
 
 
 def measured(*reports: Report) -> Measurement:
@@ -197,6 +198,64 @@ def test_results_that_break_a_rule_are_not_rendered(
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("good_conditions")
+@pytest.mark.parametrize(
+    ("part", "user", "message"),
+    [
+        ("workers", 1000, "need root for their control groups: workers"),
+        ("workers", 0, "the chart needs matplotlib"),
+        ("redis", 0, "redis-benchmark is missing"),
+        ("versions", 0, "name it with --oldest-python"),
+    ],
+)
+def test_no_part_runs_if_a_later_part_lacks_something(
+    part: str,
+    user: int,
+    message: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    results = tmp_path / "results.json"
+    monkeypatch.setattr(measure, "PARTS", {"first": printing('{"rounds": 3}', tmp_path), part: PARTS[part]})
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(SystemExit):
+        main(["--output", str(results)])
+    assert message in capsys.readouterr().err
+    assert not results.exists()
+
+
+def test_no_page_is_written_without_matplotlib(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("<!-- results: conditions -->\nstale\n<!-- end -->\n")
+    monkeypatch.setattr(render, "PAGES", [page])
+    monkeypatch.setattr(render, "is_in_history", lambda _commit: True)
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    with pytest.raises(SystemExit):
+        render.main([])
+    assert "the chart needs matplotlib" in capsys.readouterr().err
+    assert "stale" in page.read_text()
+
+
+def test_a_part_may_be_missing_only_in_the_run_of_a_release_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(UNRECORDED, "9.0", {"redis"})
+    run = run_with(**dict.fromkeys(PARTS.keys() - {"redis"}, EARLIER))
+    assert run.faults() == ["these parts are missing: redis"]
+    assert structs.replace(run, release="9.0").faults() == []
+
+
+def test_the_gain_over_a_version_is_the_median_of_the_ratios_in_the_rounds() -> None:
+    rates = {"nokv": (100, 120, 200), "NoKV-0.6": (50, 100, 100)}
+    samples = {name: [Sample(per_s, 1, 1, 0, {}, {}) for per_s in rounds] for name, rounds in rates.items()}
+    medians = {name: rounds[1] for name, rounds in samples.items()}
+    report = {"cases": [{"name": "put-8c-1r"}], "samples": {"put-8c-1r": samples}, "medians": {"put-8c-1r": medians}}
+    assert "| 120 | 100 | 2.00 |" in versions.gains(to_builtins(report))
+
+
 def test_the_time_limit_ends_a_part() -> None:
     with pytest.raises(PartError, match="time limit"):
         measure_part("timeit 'while True: pass'", COMMIT, timeout_s=0.2)
@@ -209,7 +268,7 @@ def test_rendering_replaces_only_the_text_between_markers() -> None:
 
     assert text.startswith("before\n<!-- results: conditions -->\n")
     assert text.endswith("<!-- end -->\nafter\n")
-    assert "0123abcd" in text
+    assert "| 9.1 | 2030-01-02 |" in text
     assert "stale" not in text
 
 

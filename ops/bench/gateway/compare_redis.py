@@ -6,6 +6,7 @@ first. It prints the medians as a Markdown table. Exit code 0 if each ratio reac
 
 import argparse
 import csv
+import json
 import multiprocessing
 import os
 import shutil
@@ -151,6 +152,7 @@ def main() -> int:
     parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.0, help="about the duration of each measurement")
+    parser.add_argument("--json", action="store_true", help="end with one report of all results")
     arguments = parser.parse_args()
     if arguments.rounds < 1 or arguments.seconds < 0.01:
         parser.error("--rounds must be at least 1, and --seconds at least 0.01")
@@ -167,15 +169,19 @@ def main() -> int:
                 print(f"round {number}, {case.title}: {latest}", file=sys.stderr)
 
     print("| per second | NoKV | Redis | ratio | ratios of the rounds | floor |\n|---|--:|--:|--:|--:|--:|")
-    exit_code = EXIT_FINE
+    results = []
+    missed = []
     for case in cases:
         own, other = (statistics.median(rates[case, port]) for port in (ours, theirs))
         ratios = [one / two for one, two in zip(rates[case, ours], rates[case, theirs], strict=True)]
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
         print(f"| {case.title} | {own:,.0f} | {other:,.0f} | {own / other:.2f} | {spread} | {case.floor or ''} |")
+        results.append({"title": case.title, "nokv_per_s": own, "redis_per_s": other, "ratios": ratios})
         if own / other < case.floor:
-            exit_code = EXIT_DEGRADED
-    return exit_code
+            missed.append(f"{case.title}: the ratio is below {case.floor}")
+    if arguments.json:
+        print(json.dumps({"rounds": arguments.rounds, "results": results, "passed": not missed, "missed": missed}))
+    return EXIT_DEGRADED if missed else EXIT_FINE
 
 
 if __name__ == "__main__":

@@ -37,8 +37,13 @@ def rate(report: Report, case: str, system: str) -> str:
 
 def failures(report: Report) -> str:
     """The other system of a comparison, and the number of failed calls."""
+    return paragraph(f"Compared with {report['about']}. {failed_calls(report)}")
+
+
+def failed_calls(report: Report) -> str:
+    """The sentence about the failed calls of a comparison."""
     errors = sum(median["errors"] for of_case in report["medians"].values() for median in of_case.values())
-    return paragraph(f"Compared with {report['about']}. Failed calls and wrong answers in all cases: {errors:,}.")
+    return f"Failed calls and wrong answers in all cases: {errors:,}."
 
 
 def of_parts(names: Sequence[str], show: Callable[..., str]) -> Block:

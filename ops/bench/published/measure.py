@@ -1,8 +1,8 @@
 """`./run bench --publish`: measures all published results, and writes them to docs/performance.json and the manual.
 
 Each part is a program that prints a JSON report. A program without rounds of its own runs three times. The parts run
-one after the other, and each is saved at once. The pages are written when the file has all parts. The comparisons need
-etcd and PostgreSQL, and the part "workers" needs root: see docs/contributing/benchmarks.md.
+one after the other, and each is saved at once. The pages are written when the file has all parts. The run needs root,
+etcd, PostgreSQL, Redis, and the oldest and newest supported Python: see docs/contributing/benchmarks.md.
 
 The program refuses uncommitted changes of the code, a file with results of another commit or machine, and a machine
 that has other work. It discards a part during which the code has changed or other processes have worked.
@@ -13,12 +13,14 @@ Exit code 0 if the file has all parts, also if they have missed limits; 3 if not
 import argparse
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -27,8 +29,8 @@ import msgspec
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE
 from ops.bench.comparison.options import argument
 from ops.bench.comparison.rounds import MissingError
-from ops.bench.published import conditions, render
-from ops.bench.published.parts import PARTS, WITH_ETCD, WITH_POSTGRES
+from ops.bench.published import conditions, render, versions, workers
+from ops.bench.published.parts import PARTS, WITH_ETCD, WITH_POSTGRES, WITH_ROOT
 from ops.bench.published.run import (
     OTHER_CORES_MAX,
     RESULTS,
@@ -134,8 +136,14 @@ def measure_parts(run: Run, parts: Mapping[str, str], commit: str, path: Path, l
     return missing
 
 
-def _check_installed(parts: Collection[str]) -> None:
-    """Raise MissingError if one of the parts lacks a program."""
+def _check_needs(parts: Collection[str]) -> None:
+    """Raise MissingError if one of the parts lacks root, a library or a program."""
+    if (limited := WITH_ROOT.intersection(parts)) and os.geteuid() != 0:
+        raise MissingError(f"these parts need root for their control groups: {', '.join(sorted(limited))}")
+    if "workers" in parts and find_spec("matplotlib") is None:
+        raise MissingError(workers.NO_MATPLOTLIB)
+    if "redis" in parts and not (shutil.which("redis-server") and shutil.which("redis-benchmark")):
+        raise MissingError("redis-server or redis-benchmark is missing: install the package redis-server")
     if WITH_POSTGRES.intersection(parts):
         PostgresPeer()
     if WITH_ETCD.intersection(parts):
@@ -162,7 +170,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=RESULTS,
         help="another file than docs/performance.json; the pages stay as they are",
     )
-    parser.add_argument("--minutes", type=float, default=90.0, help="time limit of all parts together: default 90")
+    parser.add_argument("--minutes", type=float, default=180.0, help="time limit of all parts together: default 180")
     parser.add_argument("--parts", nargs="+", choices=list(PARTS), help="default: all")
     earlier = parser.add_mutually_exclusive_group()
     earlier.add_argument("--resume", action="store_true", help="skip the parts that the file has")
@@ -173,11 +181,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
         metavar="PATH",
         help="also compare this environment or checkout with etcd; it has this commit with compiled modules",
     )
+    parser.add_argument(
+        "--oldest-python",
+        default=f"python{versions.OLDEST_PYTHON}",
+        metavar="PATH",
+        help="the interpreter that is compared with the present one: default %(default)s",
+    )
     options = parser.parse_args(arguments)
     machine, commit = conditions.this_machine(), conditions.present_commit()
     if faults := code_faults(commit):
         parser.error(faults[0])
-    run = load(options.output) if options.output.exists() and not options.new else Run(machine)
+    if options.output.exists() and not options.new:
+        run = load(options.output)
+    else:
+        run = Run(machine, release=versions.release_of(ROOT))
     if run.machine != machine:
         parser.error(f"{options.output} has results of {run.machine}, but this is {machine}: drop them with --new")
     if others := [one for one in run.commits if one != commit]:
@@ -185,7 +202,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     done = run.parts.keys() if options.resume else ()
     parts = {name: text for name, text in PARTS.items() if name in (options.parts or PARTS) and name not in done}
     try:
-        _check_installed(parts)
+        _check_needs(parts)
+        if "versions" in parts:
+            parts["versions"] += f" {versions.install(options.oldest_python)}"
     except MissingError as error:
         parser.error(str(error))
     for name in WITH_ETCD.intersection(parts) if options.compiled else ():

@@ -1,6 +1,6 @@
 """The parts of the published results, and the program that measures each.
 
-The parameters are chosen so that all parts together take about an hour on two slow cores.
+The parameters are chosen so that all parts together take about two hours on two slow cores.
 """
 
 from pathlib import Path
@@ -17,8 +17,17 @@ PARTS: Final = {
     # With one size of values, the cases with many keys need no clusters of their own.
     "etcd-8": "ops.bench.compare_etcd --cases '*-16b-8r,put-8c-8r,get-8c-8r,txn-1c-8r,scan,*-many' --value 128 "
     f"--etcd-load python {COMPARISON}",
+    # `measure` adds the versions.
+    "versions": "ops.bench.compare_versions --cases '*-16b-1r,put-8c-1r,get-8c-1r,get-8c-1n,insert-8c-1n,"
+    f"get-8b-1n,find-8b-1n,page-8b-1n,insert-8b-1n,update-8b-1n,order-8b-1n,job-8b-1n,lock-8b-1n' {COMPARISON}",
+    "redis": "ops.bench.compare_redis --json --rounds 3 --seconds 2",
     "workers": "ops.bench.scaling.workers --json --own-clients --between 2 --between 4 --rounds 3 --seconds 3 "
-    "owned-get owned-find owned owned-update global",
+    "owned-get owned-find owned owned-update global jobs owned-job",
+    "replicated": "ops.bench.scaling.replicated --json --rounds 3 --load owned 3:1:3 3:4:12 6:1:6",
+    "busy-regions": "ops.bench.scaling.replicated --json --rounds 3 --share 0.35 --load put --load owned 3:1:1 3:1:48",
+    "batch-jobs": "ops.bench.neighbours --json --rounds 3",
+    "table-changes": "ops.bench.table_changes --json --rounds 3 --records 20000",
+    "overload": "ops.bench.overload --json update --factors 10",
     "data": "ops.bench.data_costs --megabytes 100",
     "control-plane": "tests.server.manifest.bench --json 100x2000 100x20000",
     "idle": "ops.cluster_tests idle-cost --settle 10 --rounds 3 --seconds 2",
@@ -30,6 +39,12 @@ PARTS: Final = {
     "watches": "ops.cluster_tests watch-cost --parts puts --rounds 3 --seconds 3",
 }
 """The arguments of `python -m` for each part, in the order of the run."""
+UNRECORDED: Final = {
+    "0.6": {"versions", "redis", "replicated", "busy-regions", "batch-jobs", "table-changes", "overload"},
+}
+"""The parts that were added after the run of a release. Their blocks keep their text until the next release's run."""
+WITH_ROOT: Final = {"workers", "replicated", "busy-regions"}
+"""The parts that limit workers by control groups."""
 WITH_POSTGRES: Final = {"application-1", "application-3"}
 WITH_ETCD: Final = {"etcd-1", "etcd-8"}
 """The parts that need these systems. Those with etcd can also measure compiled modules."""

@@ -8,14 +8,15 @@ contain, of a loaded machine, or have fewer than three rounds.
 import argparse
 import re
 from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from ops.bench.published import application, regions, sizing, tables, workers
+from ops.bench.published import application, regions, sizing, tables, versions, workers
 from ops.bench.published.conditions import is_in_history
 from ops.bench.published.run import RESULTS, ROOT, Run, load
 
-BLOCKS: Final = application.BLOCKS | regions.BLOCKS | tables.BLOCKS | sizing.BLOCKS | workers.BLOCKS
+BLOCKS: Final = application.BLOCKS | regions.BLOCKS | tables.BLOCKS | sizing.BLOCKS | versions.BLOCKS | workers.BLOCKS
 PAGES: Final = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "operate" / "sizing.md")
 MARKED: Final = re.compile(r"^<!-- results: (\S+) -->\n.*?^<!-- end -->$", re.DOTALL | re.MULTILINE)
 
@@ -24,6 +25,8 @@ def rendered(page: str, run: Run) -> str:
     """The text of a page with the results of `run` between its markers."""
 
     def block(found: re.Match[str]) -> str:
+        if found[1] in run.unrecorded:
+            return found[0]
         return f"<!-- results: {found[1]} -->\n\n{BLOCKS[found[1]](run)}\n\n<!-- end -->"
 
     return MARKED.sub(block, page)
@@ -37,10 +40,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     lost = [f"this branch does not contain the commit {one}" for one in run.commits if not is_in_history(one)]
     if faults := run.faults() + lost:
         parser.error(f"the results must be measured again: {'; '.join(faults)}")
+    if find_spec("matplotlib") is None:
+        parser.error(workers.NO_MATPLOTLIB)
     texts = {page: rendered(page.read_text(encoding="utf-8"), run) for page in PAGES}
     for page, text in texts.items():
         page.write_text(text, encoding="utf-8")
-    workers.draw_chart(run.parts["workers"], workers.CHART)
+    workers.draw_chart(run, workers.CHART)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from ops.bench.published.parts import PARTS
+from ops.bench.published.parts import PARTS, UNRECORDED
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 RESULTS: Final = ROOT / "docs" / "performance.json"
@@ -92,6 +92,13 @@ class Run(Struct, frozen=True):
 
     machine: Machine
     parts: dict[str, Measurement] = {}
+    release: str = ""
+    """The release of the measured code, such as "0.7"."""
+
+    @property
+    def unrecorded(self) -> set[str]:
+        """The parts that did not exist at the time of the run."""
+        return UNRECORDED.get(self.release, set())
 
     @property
     def commits(self) -> list[str]:
@@ -103,7 +110,7 @@ class Run(Struct, frozen=True):
         found = [f"{name}: {fault}" for name, part in self.parts.items() for fault in part.faults()]
         if len(self.commits) > 1:
             found.append(f"the results are of different commits: {', '.join(self.commits)}")
-        if missing := [name for name in PARTS if name not in self.parts]:
+        if missing := [name for name in PARTS if name not in self.parts and name not in self.unrecorded]:
             found.append(f"these parts are missing: {', '.join(missing)}")
         return found
 

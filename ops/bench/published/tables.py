@@ -32,10 +32,10 @@ PROCESSES: Final = {"client": "clients", "router": "routers", "worker": "workers
 
 
 def conditions(run: Run) -> str:
-    """Commit, dates and machine."""
+    """Release, dates and machine."""
     machine = run.machine
     row = {
-        "commit": ", ".join(run.commits),
+        "NoKV": run.release,
         "date": ", ".join(sorted({part.date for part in run.parts.values()})),
         "CPU": f"{machine.cores} cores, {machine.cpu}",
         "memory": f"{machine.memory_gib} GiB",
@@ -231,6 +231,65 @@ def control_plane(report: Report) -> str:
     return table(("nodes", "regions", *units), rows)
 
 
+def redis(report: Report) -> str:
+    """The gateway beside Redis."""
+    rows = [
+        (
+            row["title"],
+            f"{number(row['nokv_per_s'])} ({statistics.median(row['ratios']):.2f})",
+            number(row["redis_per_s"]),
+            f"{min(row['ratios']):.2f} to {max(row['ratios']):.2f}",
+        )
+        for row in report["results"]
+    ]
+    return table(("per second", "NoKV", "Redis", "ratios of the rounds"), rows)
+
+
+def batch_jobs(report: Report) -> str:
+    """A batch job beside a client that makes single calls."""
+    rows = [
+        (
+            f"`{row['method']}`",
+            row["processes"],
+            number(row["per_s"]),
+            f"{row['kept']:.2f}",
+            f"{row['get']:.1f} times",
+            f"{row['put']:.1f} times",
+            f"{number(row['p99_s'] * 1000)} ms",
+        )
+        for row in report["results"]
+    ]
+    return table(("job", "processes", "keys/s alone", "rate kept", "median get", "median put", "p99 of both"), rows)
+
+
+def table_changes(report: Report) -> str:
+    """The CPU time of the steps of a migration."""
+    titles = {
+        "declared": "with `changes`, of a field without an index",
+        "undeclared": "the same without `changes`",
+        "indexed": "with `changes`, of every value of a unique index",
+    }
+    rows = [
+        (
+            titles[row["form"]],
+            *(number(row["cpu_us"][call]) for call in ("scan", "put_many", "create")),
+            *(f"{number(row['cpu_us'][call])} ({row['ratios'][call]:.1f})" for call in ("plan", "migrate")),
+        )
+        for row in report["results"]
+    ]
+    calls = ("`scan`", "`put_many`", "first `create()`", "`plan()` (to `scan`)", "`migrate()` (to `put_many`)")
+    return table(("migration", *calls), rows)
+
+
+def overload(report: Report) -> str:
+    """The successes of a burst of calls, as shares of the best rate."""
+    rows = [
+        (row["call"], f"{number(row['best_per_s'])}/s", f"{row['timeout_share']:.2f}", f"{row['burst_share']:.2f}")
+        for row in report["results"]
+    ]
+    return table(("call", "best rate", "per second of the timeout", "per second of the whole burst"), rows)
+
+
 BLOCKS: Final[dict[str, Block]] = {
     "conditions": conditions,
     "summary": of_parts(["etcd-1", "etcd-8"], summary),
@@ -247,5 +306,9 @@ BLOCKS: Final[dict[str, Block]] = {
     "crash-all": of_part("crash-all", crashes),
     "crash-one": of_part("crash-one", crashes),
     "zone-loss": of_part("zone-loss", zone_loss),
+    "redis": of_part("redis", redis),
+    "batch-jobs": of_part("batch-jobs", batch_jobs),
+    "table-changes": of_part("table-changes", table_changes),
+    "overload": of_part("overload", overload),
 }
 """The blocks by the names in their markers."""

@@ -1,10 +1,10 @@
-"""The table and the chart that show how the rate of one table grows with the number of workers."""
+"""The tables and the chart that show how the rate of one table grows with the number of workers."""
 
 from pathlib import Path
 from typing import Final
 
 from ops.bench.published.markdown import Block, number, of_part, table
-from ops.bench.published.run import ROOT, Measurement, Report
+from ops.bench.published.run import ROOT, Report, Run
 
 CHART: Final = ROOT / "docs" / "images" / "workers.svg"
 TITLES: Final = {
@@ -13,8 +13,11 @@ TITLES: Final = {
     "owned": "insert with two local indexes",
     "owned-update": "read and change a record with local indexes",
     "global": "insert with two global indexes and a growing key",
+    "jobs": "add, take and finish a job, in eight queues",
+    "owned-job": "insert with local indexes and a job",
 }
 READS: Final = ("owned-get", "owned-find")
+NO_MATPLOTLIB: Final = "the chart needs matplotlib, which is not installed: pip install --editable '.[bench]'"
 
 
 def rates(report: Report) -> str:
@@ -33,34 +36,56 @@ def rates(report: Report) -> str:
     return table((*header, f"CPU µs, {most} workers + routers"), rows)
 
 
-def chart_caption(part: Measurement) -> str:
+def replicated(report: Report) -> str:
+    """The rates of clusters with three replicas and different shapes."""
+    header = ("call", "nodes", "workers on each node", "regions", "per second", "ratio to the first row of the call")
+    rows = [
+        (
+            TITLES.get(one["load"], one["load"]),
+            one["nodes"],
+            one["workers"],
+            one["regions"],
+            number(one["per_s"]),
+            f"{one['factor']:.2f}",
+        )
+        for one in report["results"]
+    ]
+    return table(header, rows)
+
+
+def chart_caption(run: Run) -> str:
     """The conditions of the chart, which must stay with the picture wherever it is shown."""
-    share = f"{part.report['share'] * 100:g} % of a core"
-    return f"One table on one node. Each worker is limited to {share}. Commit {part.commit}."
+    share = f"{run.parts['workers'].report['share'] * 100:g} % of a core"
+    return f"One table on one node. Each worker is limited to {share}. NoKV {run.release}."
 
 
-def draw_chart(part: Measurement, path: Path) -> None:
+def draw_chart(run: Run, path: Path) -> None:
     """Write an SVG file with a line for each call. Reads and writes have their own axes, because reads are faster."""
     import matplotlib  # only the extra `bench` has it, and the tests render the tables without that extra
     from matplotlib.figure import Figure
 
+    part = run.parts["workers"]
     figure = Figure(figsize=(9, 3.8), layout="constrained")
-    figure.supxlabel(chart_caption(part), fontsize="small")
+    figure.supxlabel(chart_caption(run), fontsize="small")
     reads, writes = figure.subplots(1, 2)
     loads = part.report["loads"]
     for at, one in enumerate(loads):
         axes = reads if one["load"] in READS else writes
-        axes.plot(one["workers"], one["per_s"], marker="os^Dv"[at], color=f"C{at}", label=TITLES[one["load"]])
+        axes.plot(one["workers"], one["per_s"], marker="os^DvPX"[at], color=f"C{at}", label=TITLES[one["load"]])
     for axes, title in ((reads, "Reads per second"), (writes, "Writes per second")):
-        top = axes.get_ylim()[1] * 1.25  # leaves space for the legend
+        top = axes.get_ylim()[1] * (1 + 0.1 * len(axes.lines))  # leaves space for the legend
         axes.set(title=title, xlabel="workers", xticks=loads[0]["workers"], ylim=(0, top))
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(axis="y", alpha=0.3)
         axes.legend(loc="upper left", fontsize="small", frameon=False)
     # Without random ids and a date, the same results give the same file.
     with matplotlib.rc_context({"svg.hashsalt": "nokv", "svg.fonttype": "none"}):
-        figure.savefig(path, metadata={"Date": None})
+        figure.savefig(path, metadata={"Date": None, "Source": part.commit})
 
 
-BLOCKS: Final[dict[str, Block]] = {"workers": of_part("workers", rates)}
+BLOCKS: Final[dict[str, Block]] = {
+    "workers": of_part("workers", rates),
+    "replicated": of_part("replicated", replicated),
+    "busy-regions": of_part("busy-regions", replicated),
+}
 """The blocks by the names in their markers."""

@@ -6,6 +6,7 @@ The other client makes one call at a time, with 2 ms between its calls. Each res
 """
 
 import asyncio
+import json
 import multiprocessing
 import sys
 import time
@@ -106,8 +107,10 @@ def measure(job: Job, batch_url: str, web: nokv.Client, seconds: float) -> tuple
 @click.option("--job", "names", multiple=True, default=tuple(JOBS), type=click.Choice(tuple(JOBS)))
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option("--seconds", default=6.0, type=click.FloatRange(3))
-def main(nodes: int, has_users: bool, names: tuple[str, ...], rounds: int, seconds: float) -> None:
+@click.option("--json", "as_json", is_flag=True, help="End with one report of all results.")
+def main(nodes: int, has_users: bool, names: tuple[str, ...], rounds: int, seconds: float, as_json: bool) -> None:
     has_passed = True
+    rows = []
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(nodes, 1, regions=1, curve=has_users))
         batch_url = web_url = cluster.url
@@ -123,7 +126,10 @@ def main(nodes: int, has_users: bool, names: tuple[str, ...], rounds: int, secon
             results = [measure(JOBS[name], batch_url, web, seconds) for _ in range(rounds)]
             rate, kept, get, put, p99 = map(median, zip(*results, strict=True))
             print(f"| {name} | {rate:,.0f} | {kept:.2f} | {get:.1f} times | {put:.1f} times | {p99 * 1000:.0f} ms |")
+            rows.append({**JOBS[name]._asdict(), "per_s": rate, "kept": kept, "get": get, "put": put, "p99_s": p99})
             has_passed &= max(get, put) <= SLOWDOWN_MAX and kept >= KEPT_RATE_MIN
+    if as_json:
+        print(json.dumps({"rounds": rounds, "results": rows, "passed": has_passed}))
     sys.exit(not has_passed)
 
 

@@ -75,9 +75,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--share", type=float, default=0.07, help="of a core for each worker; 1: no limit")
     parser.add_argument("--seconds", type=float, default=5, help="of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--json", action="store_true", help="end with one report of all results")
     options = parser.parse_args(arguments)
     if options.share < 1 and os.geteuid():
         parser.error("a control group needs root; with a core for each worker, use --share 1")
+    results = []
     for load in options.load or LOADS:
         rounds = [[measure(load, shape, options) for shape in options.shapes] for _ in range(options.rounds)]
         for at, shape in enumerate(options.shapes):
@@ -86,7 +88,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 "factor": round(median(periods[at].per_s / periods[0].per_s for periods in rounds), 2),
                 "busy": round(median(mean(periods[at].busy) for periods in rounds), 2),
             }
-            print(json.dumps({"load": load, **shape._asdict(), **result}), flush=True)
+            results.append({"load": load, **shape._asdict(), **result})
+            print(json.dumps(results[-1]), flush=True)
+    if options.json:
+        print(json.dumps({"rounds": options.rounds, "results": results}))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,12 @@
-"""Checks the conditions of a commit in its log entry: a key has a given value or none, or a range is empty. A client
-that can guess this state need not read it first.
+"""Checks the conditions of a commit in its log entry: a key has a given value or none, or a range is empty.
 
-- A condition concerns the state at the commit, whatever happened since start_ts.
-- The commit must follow the versions that satisfy its conditions, so it depends on them like an update.
-- A lock that may commit in the same step or earlier refuses the request, like a read.
+A client that can guess the state of its keys need not read them first.
+
+- A condition is checked against the state at the commit. Changes since start_ts do not matter.
+- The commit timestamp must be above the versions that satisfy the conditions, just as an update commits above the
+  version that it changes.
+- A lock refuses the request, as it would refuse a read, if the lock may commit in the same step as the request or
+  earlier. A step is the interval between two timestamps of the oracle (proto.ids.TS_STEP).
 """
 
 from collections.abc import Sequence
@@ -20,7 +23,10 @@ from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import decode_key, encode_bounds, encode_key
 
 VISITED_MAX: Final = 128
-"""Records that the ranges of one commit may have. Replicas of all versions must agree on this number."""
+"""Maximum number of records that one commit reads to check its ranges.
+
+Replicas of all versions must agree on this number.
+"""
 
 _LOCK: Final = ColumnFamily.LOCK
 _WRITE: Final = ColumnFamily.WRITE
@@ -30,10 +36,12 @@ _Outcome = Ts | ReadConflict | KeyIsLocked
 def check_conditions(
     reader: Reader, conditions: Sequence[Condition], states: Sequence[KeyState], start_ts: Ts, commit_ts: Ts
 ) -> _Outcome:
-    """The newest version that the conditions depend on (0: none), or the first refusal.
+    """Return the timestamp of the newest version that the conditions depend on (0 if none), or the first refusal.
 
     A range with more than VISITED_MAX records counts as not empty. The client then reads the range itself.
-    `states`: the keys that the commit has read already. Most conditions concern keys that it writes.
+
+    `states` has the keys that the commit has already read. This saves reads, because most conditions concern keys that
+    the commit writes.
     """
     newest_ts = NO_TS
     visited = 0
@@ -58,7 +66,7 @@ def has_no_records(reader: Reader, low: bytes, high: bytes) -> bool:
 
 
 def _check_key(reader: Reader, condition: Condition, state: KeyState | None, start_ts: Ts, commit_ts: Ts) -> _Outcome:
-    """`state`: that of the key, if it is known and has no lock."""
+    """Check the condition on one key. The caller passes `state` if it has already read the key and found no lock."""
     key = condition.key
     if state is not None:
         encoded = state.encoded
@@ -75,7 +83,10 @@ def _check_key(reader: Reader, condition: Condition, state: KeyState | None, sta
 def _check_range(
     reader: Reader, start: bytes, end: bytes, start_ts: Ts, commit_ts: Ts, visited: int
 ) -> tuple[_Outcome, int]:
-    """`visited`: the records of earlier ranges. The result has the new number."""
+    """Check that a range is empty.
+
+    `visited` counts the records that were read for earlier ranges. Returns the outcome and the new count.
+    """
     newest_ts = NO_TS
     (low, high) = encode_bounds(start, end)
     if has_no_records(reader, low, high):

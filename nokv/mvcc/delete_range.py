@@ -117,8 +117,11 @@ def _collect(reader: Reader, request: DeleteRangeRequest, low: bytes, high: byte
 
 
 def _deletion_ts(reader: Reader, request: DeleteRangeRequest, encoded: bytes, newest: tuple[bytes, bytes]) -> Ts | None:
-    """0 if the key must be deleted. If this request has deleted the key before, the commit_ts of the deletion. None if
-    the key must not be deleted."""
+    """Decide whether the request deletes a key.
+
+    Returns 0 if the key must be deleted, and None if it must stay. If an earlier execution of this request has deleted
+    the key, returns the commit_ts of that deletion.
+    """
     newest_ts = decode_ts(newest[0])
     start_ts = request.start_ts
     outcome = outcome_of(reader, encoded, start_ts) if newest_ts > start_ts else None

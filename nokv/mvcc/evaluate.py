@@ -157,7 +157,7 @@ def evaluate_read(
     """Answer one read request from the state of `reader`. Ranges are clipped to the region.
 
     A read at timestamp 0 is never refused, because no version exists at this timestamp that could have been collected.
-    `scan` explains `index`, and `changes` explains `recent`.
+    `index` is passed to `scan`, and `recent` is passed to `changes`. Both only make reads faster.
 
     REQUIRES: validate(request, limits) found nothing; this replica may answer.
     """

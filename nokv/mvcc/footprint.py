@@ -1,5 +1,7 @@
-"""Describes a request by the keys, timestamps and work that it involves. A worker does this once, so that its queues,
-checks and statistics need not tell the kinds of requests apart.
+"""Describes a request by the keys, timestamps and work that it involves.
+
+A worker computes this footprint once for each request, so that its queues, checks and statistics need not tell the
+kinds of requests apart.
 
 Every decoded request has a footprint, even if `validate` refuses it.
 """
@@ -15,7 +17,10 @@ from nokv.proto import kv
 from nokv.proto.ids import LATEST, Ts, start_of_step
 
 RANGE_KEYS: Final = 1024
-"""A command over a range counts as this many keys. It may read thousands (ApplyLimits), at a microsecond each."""
+"""A command over a range counts as this many keys.
+
+Such a command may read thousands of keys (ApplyLimits), and each read takes a microsecond.
+"""
 REFRESHED_RANGE_KEYS: Final = 256
 """The ranges that a commit refreshes count as this many keys (ApplyLimits.refresh_visited_max, at 1 µs each)."""
 
@@ -27,34 +32,43 @@ _span: Final = attrgetter("key", "end")
 
 
 class Footprint(Struct, gc=False):
-    """A request with all that a leader must know about it before the evaluation."""
+    """A request, together with the facts that a leader needs before the request is evaluated."""
 
     request: kv.KvRequest
     keys: tuple[bytes, ...] = ()
-    """The keys that it reads or writes."""
+    """The keys that the request reads or writes."""
     read_ts: Ts = NO_TS
-    """The timestamp at which it reads, or 0. The leader assigns only higher commit timestamps afterwards. Writes have
-    one too, because the result of a check or of a delete_range must remain valid at start_ts."""
+    """The timestamp at which the request reads, or 0.
+
+    The leader assigns only higher commit timestamps afterwards. Writes have a read timestamp too, because the result of
+    a check or of a delete_range must remain valid at start_ts.
+    """
     commit_ts: Ts = NO_TS
-    """The commit timestamp that it contains, or a lower bound for it. 0: neither."""
+    """The commit timestamp in the request, or a lower bound for the commit timestamp. 0 if the request has neither."""
     bounds: tuple[bytes, bytes] | None = None
-    """The range that it reads or writes. An empty end means the end of the region."""
+    """The range that the request reads or writes. An empty end means the end of the region."""
     spans: Sequence[kv.Span] = ()
-    """Further keys and ranges that it depends on."""
+    """Further keys and ranges that the request depends on."""
 
     observes: bool = True
-    """Whether it depends on the data at `read_ts`. Other writes commit above all existing versions."""
+    """Whether the request depends on the data at `read_ts`.
+
+    If a write does not, it commits above all existing versions.
+    """
     has_snapshot: bool = True
-    """False: the start_ts only identifies the write, and says nothing about its age."""
+    """Whether start_ts is a snapshot.
+
+    If not, start_ts only identifies the write and does not show how old the write is.
+    """
     refreshes: bool = False
     """Whether a write refreshes reads in its log entry."""
 
     calls: int = 1
-    """The number of calls in it. Clients combine calls of concurrent tasks."""
+    """The number of client calls in the request. A client combines the calls of concurrent tasks into one request."""
     size: int = 1
-    """The number of keys or items that it names."""
+    """The number of keys or items that the request names."""
     page: int = 0
-    """The number of keys that it may find in its range."""
+    """The number of keys that the request may find in its range."""
     work: int = 1
     """The cost of applying a write, in keys. A small request can cause much work."""
 
@@ -65,10 +79,11 @@ class Footprint(Struct, gc=False):
         return key in self.keys
 
     def is_within(self, region_start: bytes, region_end: bytes) -> bool:
-        """Whether everything that the request names lies in the region. `region_end` b"": the region has no end."""
+        """Whether everything that the request names lies in the region. An empty `region_end` is unbounded."""
         for key in self.keys:
             if (key < region_start or b"" < region_end <= key) and type(self.request) is not kv.LookupRequest:
-                return False  # a lookup reads such a key in its own region, or leaves it out
+                # A lookup is exempt: it reads an outside key from the region that has the key, or leaves the key out.
+                return False
         if self.bounds is not None:
             start, end = self.bounds
             if start < region_start or (region_end and (start >= region_end or end > region_end)):

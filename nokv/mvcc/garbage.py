@@ -1,5 +1,6 @@
-"""Predicts what garbage collection (gc.py) would remove, so that it runs only where it has an effect. Nothing here
-writes, and no result of a log entry depends on this module.
+"""Predicts what garbage collection (gc.py) would remove, so that collection runs only where it has an effect.
+
+Nothing here writes, and no result of a log entry depends on this module.
 
 The *due timestamp* of a key is the lowest safe point at which `gc` removes one of its records. A key that has only a
 value without an expiry is NEVER due. All keys are encoded keys.
@@ -16,7 +17,7 @@ from nokv.storage.keys import TS_BYTES, after_versions, decode_ts, encode_ts
 
 NEVER: Final = LATEST
 RUN_KEYS_MIN: Final = 16
-"""Fewer deleted keys in a row are collected one by one."""
+"""Minimum number of adjacent deleted keys that are collected together. Shorter runs are collected key by key."""
 VERSIONS_READ_MAX: Final = 6
 """Number of versions of a key that are read one by one before a seek skips to the oldest ones."""
 
@@ -27,10 +28,12 @@ _END: Final = (b"", b"")
 
 
 def due_after_write(cf: ColumnFamily, stored: bytes, raw: bytes, is_first: bool) -> Ts:
-    """A new record does not lower the due timestamp of its key below this one, in whichever order records are written.
-    `is_first`: the key had no commit record."""
+    """The lowest due timestamp that a new record can give its key, in whichever order records are written.
+
+    `is_first` says that the key had no commit record before.
+    """
     if len(stored) <= TS_BYTES:
-        return NEVER  # an engine stores any key, and only a read reports it as damaged
+        return NEVER  # The key is malformed. An engine stores any key, and only a read reports the damage.
     if cf is not _WRITE:
         return Ts(decode_ts(stored) + 1) if is_rollback(raw) else NEVER
     return _due_alone(stored, raw) if is_first else decode_ts(stored)
@@ -79,8 +82,11 @@ def survey(reader: Reader, low: bytes, high: bytes, keys_max: int) -> tuple[dict
 def dead_run(
     reader: Reader, low: bytes, high: bytes, safe_point: Ts, keys_max: int, records_max: int
 ) -> tuple[list[bytes], list[_Record]]:
-    """The first keys of a range and their commit records, as long as `gc` removes all of these: the newest one is below
-    the safe point, and is a deletion or the only record and a LOCK."""
+    """Return the run of keys at the start of a range whose commit records are all garbage, and these records.
+
+    A key belongs to the run if its newest commit is below the safe point, and if that commit is either a deletion or a
+    LOCK without older records.
+    """
     keys = list[bytes]()
     records = list[_Record]()
     oldest = encode_ts(safe_point)
@@ -103,8 +109,11 @@ def dead_run(
 
 
 def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tuple[Ts, int]:
-    """The highest timestamp up to `safe_point` at which `gc` removes about `records_max` records of a key at most, and
-    about how many it removes."""
+    """Limit the collection of one key to about `records_max` records.
+
+    Returns the highest timestamp up to `safe_point` at which `gc` stays within this limit, and the approximate number
+    of records that `gc` removes at that timestamp.
+    """
     end = after_versions(key)
     commits = list(islice(reader.scan(_WRITE, key + encode_ts(safe_point), end, reverse=True), records_max + 2))
     if len(commits) > records_max + 1:
@@ -114,7 +123,8 @@ def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tup
     stored = reader.seek_key(_DEFAULT, key + encode_ts(safe_point))
     while stored is not None and stored < end:
         txn_records += 1
-        if txn_records > len(commits) + records_max:  # most of them are rollback records, so they are short
+        # Most of these records are rollback records, which are short and cheap to read.
+        if txn_records > len(commits) + records_max:
             last = next(islice(reader.scan(_DEFAULT, key, end, reverse=True), records_max, None))
             return decode_ts(last[0]), records_max
         stored = reader.seek_key(_DEFAULT, stored + b"\0")
@@ -122,8 +132,11 @@ def portion(reader: Reader, key: bytes, safe_point: Ts, records_max: int) -> tup
 
 
 def obsolete_bytes(reader: Reader, low: bytes, high: bytes, safe_point: Ts, cost_max: int) -> Iterator[int]:
-    """The bytes of the versions with low <= key < high that `gc` would remove, in portions. Each portion costs about
-    `cost_max` (SCAN_COST_BYTES), and the engine may change between two portions."""
+    """The bytes of the versions with low <= key < high that `gc` would remove, in portions.
+
+    Each portion costs about `cost_max` units, where a record and SCAN_COST_BYTES obsolete bytes each count as one unit.
+    The engine may change between two portions.
+    """
     replaced = b""  # the key whose further versions are invisible at the safe point
 
     def next_portion(start: bytes) -> tuple[int, bytes | None]:
@@ -152,14 +165,17 @@ def obsolete_bytes(reader: Reader, low: bytes, high: bytes, safe_point: Ts, cost
 
 
 def _due_alone(stored: bytes, raw: bytes) -> Ts:
-    """When a commit record is removed although no newer version replaces it."""
+    """The safe point from which a commit record is garbage even if no newer version replaces it."""
     if is_permanent_put(raw):
         return NEVER
     return Ts(min(max(decode_ts(stored) + 1, ts_of(expiry_of(raw))), NEVER))
 
 
 def _due_of_commits(oldest: list[_Record]) -> Ts:
-    """`oldest`: commit records of a key, the oldest first. No record is due before one of the first two."""
+    """The earliest due timestamp among the commit records of a key.
+
+    `oldest` lists the records from old to new. Only the first two matter, because no later record is due earlier.
+    """
     due = _due_alone(oldest[0][0], oldest[0][1]) if oldest else NEVER
     if len(oldest) < 2:
         return due
@@ -168,7 +184,10 @@ def _due_of_commits(oldest: list[_Record]) -> Ts:
 
 
 def _with_rollbacks(reader: Reader, key: bytes, commits: list[_Record], due: Ts) -> Ts:
-    """Lower `due` to the oldest rollback record. The long values of `commits` are not read if the key has none."""
+    """Lower `due` to the safe point at which the key's oldest rollback record becomes garbage.
+
+    If the key has no rollback record, the long values of `commits` are not read.
+    """
     low = key + encode_ts(Ts(due - 1))
     end = after_versions(key)
     stored = reader.seek_key(_DEFAULT, low)

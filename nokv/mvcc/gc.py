@@ -44,7 +44,7 @@ class _Commits:
         self._end: Final = end
         self._records: Iterator[tuple[bytes, bytes]] = iter(())
         self.key = b""
-        """b"" at the end."""
+        """The stored key of the current record, or b"" after the last record."""
         self.raw = b""
         self.seek(start)
 
@@ -78,7 +78,7 @@ class _TxnRecords:
         self._reader: Final = reader
         self._end: Final = end
         self.key = b""
-        """b"" at the end."""
+        """The stored key of the current record, or b"" after the last record."""
         self.seek(start)
 
     def seek(self, start: bytes) -> None:
@@ -154,10 +154,12 @@ def gc(engine: Engine, request: GcRequest, *, region_start: bytes, region_end: b
 def _remove_dead_run(
     engine: Engine, low: bytes, high: bytes, safe_point: Ts, keys_max: int, budget: _Budget
 ) -> tuple[int, bytes]:
-    """Remove the first keys of a range, as long as all their records are garbage. Returns their number and their end.
+    """Remove the first keys of a range, as long as all their records are garbage.
+
+    Returns the number of removed keys and the end of the removed range.
 
     This has the same effect as `_garbage_of`, in a fraction of the time (ops/bench/scaling/queue_costs.py). Rollback
-    records and the key at which the budget ends are left to that function.
+    records and the key at which the budget ends are left to `_garbage_of`.
     """
     keys, records = dead_run(engine, low, high, safe_point, keys_max, budget.records - 1)
     if len(keys) < RUN_KEYS_MIN:
@@ -252,8 +254,10 @@ def _remove(engine: Engine, garbage: _Garbage) -> None:
 class GcState(Struct, array_like=True, frozen=True):
     """A region's safe point and the progress of its collection. The two timestamps never decrease.
 
-    `safe_point`: reads and new transactions below it are refused. `collected`: the safe point of the latest pass of
-    collection, at most `safe_point`. `cursor`: the key at which this pass continues, or None when it is complete.
+    Reads and new transactions below `safe_point` are refused. A pass collects the whole region in key order.
+    `collected` is the safe point of the latest pass, and is at most `safe_point`. `cursor` is the key at which this
+    pass continues, or None when the pass is complete.
+
     Only leaders of versions up to 0.3 make passes. All replicas keep the cursor, so that their records are equal.
     """
 

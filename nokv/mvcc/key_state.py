@@ -54,8 +54,9 @@ StoredCommit = tuple[bytes, bytes]
 class KeyState:
     """The state of one key for the transaction `start_ts`.
 
-    `newest`: the newest commit of any kind, at `newest_ts` (0: none). `outcome`: the outcome of the transaction on this
-    key (see `outcome_of`). The outcome is None while the key has a lock of the transaction.
+    `newest` is the newest commit of any kind, and `newest_ts` is its timestamp, or 0 if there is no commit. `outcome`
+    is the outcome of the transaction on this key (see `outcome_of`). The outcome is None while the key has a lock of
+    the transaction.
     """
 
     key: bytes
@@ -106,8 +107,11 @@ def read_key_state(reader: Reader, key: bytes, start_ts: Ts) -> KeyState:
 
 
 def committed_keys(reader: Reader, keys: Sequence[bytes], start_ts: Ts, commit_ts: Ts) -> dict[bytes, bool] | None:
-    """For each encoded key with a commit, whether another transaction has committed it above start_ts. None if such a
-    commit is not below `commit_ts`, or if a key has a lock or a record of the transaction."""
+    """Map each encoded key that has a commit to whether another transaction has committed the key above start_ts.
+
+    Returns None if the keys need the full check: a commit above start_ts is at or above `commit_ts`, or a key is
+    locked, or a key has a record of this transaction.
+    """
     started = encode_ts(start_ts)
     newer: dict[bytes, bool] = {}
     seek_key = reader.seek_key
@@ -217,13 +221,17 @@ def current_value(reader: Reader, state: KeyState, ts: Ts) -> tuple[Ts, bytes | 
 
 
 def value_at(reader: Reader, encoded: bytes, commit: StoredCommit | None, ts: Ts) -> tuple[Ts, bytes | None, int]:
-    """The newest version at or below `commit`: its timestamp (0: none), its value unless that has expired at `ts`, and
-    its expiry."""
+    """Return the timestamp, value and expiry of the newest version at or below `commit`.
+
+    The timestamp is 0 if there is no version. The value is None if it was deleted or has expired at `ts`.
+    """
     if commit is None:
         return _NO_VERSION
-    if (value := permanent_short_value(commit[1])) is not None:  # saves decoding: case `get-many` of the benchmarks
+    # This fast path avoids decoding the record (benchmark `get-many`).
+    if (value := permanent_short_value(commit[1])) is not None:
         return decode_ts(commit[0]), value, 0
-    txn_key = permanent_long_value_key(commit[0], commit[1])  # as for most definitions of tables: load `owned-find`
+    # Most table definitions are long values without an expiry and take this fast path (benchmark `owned-find`).
+    txn_key = permanent_long_value_key(commit[0], commit[1])
     if txn_key is not None and (raw := reader.get(_DEFAULT, txn_key)) and raw[0] == _VALUE:
         return decode_ts(commit[0]), raw[1:], 0
     version = newest_version(reader, encoded, (decode_ts(commit[0]), decode_commit(commit[1])))

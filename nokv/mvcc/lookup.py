@@ -1,8 +1,9 @@
 """Reads keys, a page of a range, and the keys that the values of the page name, in one step. An index lookup then needs
 one request. FoundationDB calls this a mapped range.
 
-At LATEST the result is the newest state, which equals a snapshot only if time and locks do not matter. So
-such a lookup has no result if it meets a lock or a value that expires, or if the client could not continue it.
+At LATEST a lookup reads the newest state. That state equals a snapshot only if neither time nor locks affect it. So a
+lookup at LATEST has no result if it meets a lock or a value that expires, or if the result is incomplete and the client
+could not read the rest.
 """
 
 from collections.abc import Mapping
@@ -22,17 +23,26 @@ from nokv.storage.keys import encode_bounds
 
 NEWEST_KEYS_MAX: Final = 128
 NEWEST_VISITED_MAX: Final = 512
-"""Keys and records of a lookup at LATEST. A leader evaluates it on arrival, so it must take less than a millisecond."""
+"""Maximum numbers of keys and records that a lookup at LATEST reads.
+
+A leader evaluates such a lookup as soon as it arrives, so the lookup must take less than a millisecond.
+"""
 NEWEST_VALUES_MAX: Final = 16
 NEWEST_VALUE_BYTES_MAX: Final = 4096
-"""Limits of the NewestValues of a region, which hold the definitions of its tables."""
+"""Maximum number and size of the values in a region's NewestValues. These values are the definitions of its tables."""
 
 NewestValues = dict[bytes, GetReply | None]
-"""The newest versions of some keys without a lock or an expiry. Lookups fill it, and each write must empty it."""
+"""A cache of the newest versions of some keys without a lock or an expiry.
+
+Lookups fill the cache, and each write must empty it.
+"""
 
 
 class Leaders(Protocol):
-    """The other regions whose data the reader has. `group`, `issued_ts`: see LookupReply."""
+    """Gives a lookup access to other regions whose data is in the same engine.
+
+    LookupReply explains `group` and `issued_ts`.
+    """
 
     group: int
 
@@ -40,7 +50,10 @@ class Leaders(Protocol):
     def value_leases(self) -> Mapping[bytes, ValueLease]: ...
     def issued_ts(self) -> Ts: ...
     def join(self, key: bytes, ts: Ts) -> Region | None:
-        """Begin a read at `ts` in the region of a key, and return the region. None: it cannot be read here and now."""
+        """Begin a read at `ts` in the region of a key, and return the region.
+
+        Returns None if this worker cannot read the region immediately.
+        """
 
 
 def lookup(
@@ -54,9 +67,13 @@ def lookup(
     issued_ts: Ts = NO_TS,
     newest: NewestValues | None = None,
 ) -> LookupReply | KeyIsLocked:
-    """The reply at `request.ts`. It lacks the keys that `leaders` cannot read, and those after `limits.scan_bytes_max`.
+    """Evaluate a lookup at `request.ts`.
 
-    `issued_ts`: for a read at LATEST, a timestamp that the oracle has issued. Keys that were dead then are skipped.
+    The reply leaves out the keys that `leaders` cannot read, and all further keys once it has reached
+    `limits.scan_bytes_max`.
+
+    For a read at LATEST, `issued_ts` is a timestamp that the oracle has issued. The scan may skip keys that have had no
+    value since that timestamp.
 
     REQUIRES: validate(request, limits) found nothing; the range lies in the region.
     """
@@ -115,7 +132,8 @@ def lookup(
         if not isinstance(found, GetReply):
             if start == region_start or ts == LATEST:
                 return found
-            continue  # only the region of a lock reports it, because that hurries its cleanup
+            # The lock is in another region. That region must report the lock, because the report speeds up its cleanup.
+            continue
         if found.passed_ts:
             continue
         values[key] = found.value
@@ -131,8 +149,11 @@ def lookup(
 
 
 def _get_prefix(reader: Reader, key: bytes, ts: Ts, newest: NewestValues) -> GetReply | KeyIsLocked:
-    """`get` for a prefix of the range, such as the definition of a table. All lookups of the table read this key, which
-    would take a fifth of their time (`python -m ops.bench.scaling.workers owned-find`)."""
+    """A cached `get` for a key that is a prefix of the range, such as the definition of a table.
+
+    All lookups of the table read this key. Without the cache, that would take a fifth of their time
+    (`python -m ops.bench.scaling.workers owned-find`).
+    """
     if key not in newest and len(newest) < NEWEST_VALUES_MAX:
         found = get(reader, key, LATEST)
         if isinstance(found, GetReply) and not (found.passed_ts or found.expire_ms):
@@ -144,7 +165,11 @@ def _get_prefix(reader: Reader, key: bytes, ts: Ts, newest: NewestValues) -> Get
 def _further_pages(
     reader: Reader, request: LookupRequest, region_end: bytes, limits: Limits, index: RangeIndex | None
 ) -> tuple[ScanReply, ...]:
-    """The pages of concurrent calls. They share the limits of one page, and a lock delays only its own call."""
+    """Read the pages of concurrent calls that the client has combined in this request.
+
+    The pages share the limits of one page. A page that meets a lock is returned empty and unfinished, so the lock does
+    not delay the other calls.
+    """
     pages = []
     count = len(request.pages)
     for page in request.pages:
@@ -174,11 +199,12 @@ def newest_lookup(
     issued_ts: Ts,
     newest: NewestValues | None = None,
 ) -> LookupReply | None:
-    """The reply to a lookup at LATEST. None: the lookup needs a timestamp. The arguments are those of `lookup`."""
+    """The reply to a lookup at LATEST, or None if the lookup needs a timestamp. The arguments are as for `lookup`."""
     if len(request.keys) + request.limit > NEWEST_KEYS_MAX:
         return None
     if request.limit and reader.seek_key(ColumnFamily.LOCK, b"\0") is not None:  # most workers have no lock at all
-        # A scan at LATEST passes the locks of primaries, whose transactions may have their commit timestamps already.
+        # A scan at LATEST ignores locks on primary keys. But their transactions may already have commit timestamps, so
+        # the range must have no lock at all.
         locks = reader.scan(ColumnFamily.LOCK, *encode_bounds(request.start, request.end or region_end))
         if next(locks, None) is not None:
             return None

@@ -6,9 +6,10 @@ evaluated as a ConditionalWriteRequest.
   repeated request may also contain only some of the mutations, but no others (`_repeated`).
 - Blind writes and updates do not conflict with newer commits of their keys. The whole transaction commits above these
   commits, up to `ts_limit`. An update is evaluated on the newest value.
-- Every version above start_ts refuses the reads, even if it is above the commit timestamp. So the refusal is final.
-- A refused request changes nothing, unless a duplicate could succeed later. So a blind request, a condition or an
-  update that is refused for good leaves a rollback record.
+- The request is refused if a key that the transaction has read has any version above start_ts, even a version above the
+  commit timestamp. So this refusal is final.
+- A refused request changes nothing, unless a duplicate could succeed later. A duplicate could succeed if the request is
+  blind or has a condition or an update. So the final refusal of such a request leaves a rollback record.
 - Three refusals are not final: KeyIsLocked; CommitTsTooLow, after which the request needs a new timestamp; and
   LimitExceeded for REFRESH_LIMIT, after which the client commits in two phases.
 - Puts of short values to keys without conflicts take a shorter path, which writes the same bytes
@@ -102,7 +103,8 @@ def one_phase(
     if are_short_puts(write) and start_ts >= safe_point and commit_short_puts(engine, write, commit_ts, limits):
         return OnePhaseReply(commit_ts)
     if write is request and (write.reads or write.conditions):
-        ts_limit = end_of_step(commit_ts)  # the leader protects the reads of a stamped write only for its own step
+        # The leader protects the reads of a ConditionalWriteRequest only within the step of its commit timestamp.
+        ts_limit = end_of_step(commit_ts)
     states = [read_key_state(engine, mutation.key, start_ts) for mutation in write.mutations]
     effective_ts = commit_ts
     locked = None
@@ -134,7 +136,11 @@ def one_phase(
 
 
 def _conflict(write: OnePhaseRequest, states: Sequence[KeyState], *, passes_commits: bool) -> WriteConflict | None:
-    """The first conflict. An update, or any mutation with `passes_commits`, conflicts only with its own rollback."""
+    """The first write conflict, or None.
+
+    Updates ignore newer commits, and with `passes_commits` all mutations do. Such a mutation conflicts only if its
+    transaction was rolled back on the key.
+    """
     for at, state in enumerate(states):
         is_exempt = state.outcome is None and (passes_commits or write.mutations[at].op is _UPDATE)
         if not is_exempt and (conflict := state.conflict()) is not None:
@@ -194,7 +200,7 @@ def _commit(
 def refresh_in_entry(
     engine: Engine, request: ExtendedOnePhaseRequest, commit_ts: Ts, limits: ApplyLimits
 ) -> RefreshRefusal | LimitExceeded | None:
-    """Why the reads of the request do not hold for the whole step of `commit_ts`. None if they hold."""
+    """Check that the reads of the request stay valid for the whole step of `commit_ts`. Returns a refusal or None."""
     visited_max = limits.refresh_visited_max
     ts = end_of_step(commit_ts)
     outcome = refresh(engine, request.reads, request.start_ts, ts, versions_ts=LATEST, visited_max=visited_max)

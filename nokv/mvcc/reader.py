@@ -39,7 +39,7 @@ def get(reader: Reader, key: bytes, ts: Ts) -> GetReply | KeyIsLocked:
             return locked_error(key, lock)
         if ts == LATEST and lock.kind is not WriteKind.LOCK:
             passed_ts = lock.start_ts
-    # `seek_commit` and the usual case of `value_at` are inlined: case `get-many` of the benchmarks
+    # `seek_commit` and the usual case of `value_at` are inlined for speed (benchmark `get-many`).
     commit = reader.seek(_WRITE, encoded if ts == LATEST else encoded + encode_ts(ts))
     if commit is None or not commit[0].startswith(encoded):
         return GetReply(None, NO_TS, 0, passed_ts)

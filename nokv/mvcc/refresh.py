@@ -3,7 +3,8 @@ timestamp. The transaction then behaves as if it had run entirely at that timest
 
 - A span has changed if one of its keys has a version above start_ts, or a value that has expired since start_ts. A
   committed LOCK is no change. The keys of a range include those that did not exist at start_ts.
-- A lock of another transaction that may commit at or below the commit timestamp refuses the refresh, like any read.
+- A lock of another transaction that may commit at or below the commit timestamp refuses the refresh, as it would refuse
+  any read.
 - The work of one call is bounded. The reply says where the next call continues, and every call makes progress.
 
 The leader ensures that nothing commits in the spans below the commit timestamp afterwards. The documentation of the
@@ -44,7 +45,8 @@ def refresh(
     Args:
         versions_ts: versions up to this timestamp count as changes. It is at least `ts`.
         visited_max: number of records after which the check ends.
-        index: lets the check skip dead keys. It affects where the check ends, so a log entry must not use it.
+        index: lets the check skip dead keys. The index differs between replicas and affects where the check ends, so a
+            log entry must not use it.
 
     REQUIRES: the spans lie in the region.
     """
@@ -111,7 +113,10 @@ class _Check:
         return locked or resume or None
 
     def _change(self, encoded: bytes, commit: StoredCommit) -> ReadConflict | None:
-        """The change of a key, given its newest commit."""
+        """Return a conflict if the key was changed or has expired since start_ts.
+
+        `commit` is the key's newest commit.
+        """
         commit_ts = decode_ts(commit[0])
         if commit_ts <= self._start_ts and is_permanent_put(commit[1]):
             return None

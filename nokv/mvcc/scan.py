@@ -2,7 +2,8 @@
 versions. So a page ends when it reaches a limit on pairs, bytes or records read, and says where the next page starts.
 The scan is complete only when `more` is False. An empty page does not mean the end of the range.
 
-- Every page makes progress. The walks yield each key at most once, because a page may end before any yielded key.
+- Every page makes progress. `versions_up` and `_versions_down` yield each key at most once, because a page may end
+  before any yielded key.
 - A lock refuses the scan if the scan reaches its key before another limit ends the page. The first lock that
   refuses the scan, in scan direction, is reported.
 - The scan reads a limited number of records for each key, however many versions the key has. An index lets
@@ -52,7 +53,7 @@ def scan(
     """A page of the pairs of start <= key < end (b"" as end: unbounded) that are visible at `ts`.
 
     The page ends after the pair or record that reaches `bytes_max` or `visited_max`. If `more` is set, `resume` is the
-    `start` of the next page, or its `end` with `reverse`. `index`: the range index of the engine that `reader` reads.
+    `start` of the next page, or its `end` with `reverse`. `index` is the range index of the engine that `reader` reads.
     The range index affects only where pages end. A scan at LATEST also returns expired values, so it skips only the
     keys that have had no value from `dead_since` on.
     """
@@ -88,12 +89,12 @@ def scan(
         visited += cost
         if commit is None:
             continue
-        value = permanent_short_value(commit[1])  # saves decoding the record: case `scan` of the benchmarks
+        value = permanent_short_value(commit[1])  # This fast path avoids decoding the record (benchmark `scan`).
         if value is None or expiring_only:
             version = visible_version(reader, encoded, commit, ts)
             if version is None:
                 continue
-            skips.dead = 0  # the walk takes a committed LOCK for a dead key, whatever is below it
+            skips.dead = 0  # `Skips` counts a key whose newest commit is a LOCK as dead, but this key has a value.
             if expiring_only and not version[1].expire_ms:
                 continue
             if version[1].expire_ms:
@@ -167,7 +168,10 @@ class Skips:
         self.ts: Final = ts
 
     def beyond(self, encoded: bytes, raw: bytes, *, reverse: bool = False) -> bytes:
-        """The key at which the scan continues after a key with this commit record. b"": at the next key."""
+        """The key at which the scan continues after a key with this commit record.
+
+        Returns b"" if nothing can be skipped.
+        """
         index = self._index
         if index is None or _has_value(raw, self._empty_since):
             self.dead = 0

@@ -3,13 +3,14 @@ concurrent clients do not conflict. `kv.SequenceRequest` defines the terms.
 
 - The leader looks for free items when it proposes the request (`free_names`), and writes their names into the entry.
   Replicas check only these names, because the search uses the scan index, which differs between replicas.
-- If the items lie in another region, the client lists them, and the leader chooses among these names. A queue that
-  is cut stays free of conflicts in this way (benchmark: ops/bench/scaling/queue_costs.py).
+- If the items lie in another region, the client lists them, and the leader chooses among these names. In this way, a
+  queue that is split over several regions stays free of conflicts (benchmark: ops/bench/scaling/queue_costs.py).
 - An item that is no longer free is left out. So a claim may return fewer items than the sequence has.
-- A claim can join or leave the line of the clients that wait for items (`kv.Line`), which saves them a log entry.
-- The keys differ between the attempts of a request. So only the receipt key shows whether the request was applied.
-  After any commit of that key, the request writes nothing and returns no items. So a client can also end a request
-  whose outcome it does not know, by a transaction that locks the key.
+- A claim can join or leave the line of the clients that wait for items (`kv.Line`), so a client needs no separate log
+  entry for that.
+- Each attempt of a request may write different keys. So only the receipt key shows whether the request was applied.
+  After any commit of that key, the request writes nothing and returns no items. A client that does not know the outcome
+  of a request can therefore commit a lock on the receipt key, to ensure that the request is not applied later.
 """
 
 from functools import partial
@@ -42,11 +43,11 @@ from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import decode_ts, encode_bounds, encode_key
 
 SEARCHED_ITEMS_MAX: Final = 4096
-"""Items that a leader passes in the search for free ones, at about 10 µs each."""
+"""Maximum number of items that a leader checks in a search for free items, at about 10 µs each."""
 VISITED_MAX: Final = 2048
-"""Records that one scan of the search reads."""
+"""Maximum number of records that one scan of the search reads."""
 CLAIMED_BYTES_MAX: Final = 1 << 20
-"""Bytes of values after which a claim ends. It is equal on all replicas."""
+"""A claim takes no further items once their values have this many bytes. The limit must be equal on all replicas."""
 
 _PAGE: Final = 32
 
@@ -84,7 +85,7 @@ def free_names(
 def unlocked_items(
     reader: Reader, start: bytes, end: bytes, ts: Ts, size: int, index: RangeIndex | None, dead_since: Ts = NO_TS
 ) -> ScanReply:
-    """A page of the keys of items. It leaves out an item that is locked. `dead_since`: see `scan`."""
+    """Read a page of item keys, without the items that are locked. `dead_since` is passed to `scan`."""
     read = partial(
         scan,
         reader,
@@ -123,7 +124,8 @@ def write_sequence(
     for suffix, value in request.appended:
         key = request.prefix + name_at(commit_ts) + suffix
         mutations[key] = Mutation(MutationOp.PUT, key, value)
-    is_outdated = claim is not None and 0 < claim.listed_ts < safe_point  # later writes of the marks may be collected
+    # If the items were listed below the safe point, later writes of their marks may have been collected.
+    is_outdated = claim is not None and 0 < claim.listed_ts < safe_point
     claimed = [] if claim is None or is_outdated else _claimable(engine, request, claim, ts_limit, region_end)
     for _name, _value, marks in claimed:
         mutations |= {mark.key: mark for mark in marks}
@@ -166,7 +168,7 @@ def _claimable(
 
 
 def _is_free(reader: Reader, claim: Claim, name: bytes, ts: Ts, region_end: bytes) -> bool:
-    """Whether the region can mark the item, and no mark forbids that."""
+    """Whether an item can be claimed: this region can write all its marks, and no existing mark forbids the claim."""
     for mark in claim.marks:
         key = mark.prefix + name + mark.suffix
         if len(key) > KEY_BYTES_MAX or (region_end and key >= region_end):

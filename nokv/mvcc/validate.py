@@ -235,7 +235,11 @@ def _conditions(request: ConditionalWriteRequest, limits: Limits) -> Refusal | N
 
 
 def _sequence(request: SequenceRequest, limits: Limits) -> Refusal | None:
-    """Check the mutations for a name of the shortest length. A claim leaves out the items whose marks are too long."""
+    """Check a SequenceRequest.
+
+    The names of the items are not known yet, so the mutations are checked with the shortest possible name. A claim
+    later leaves out the items whose marks would have too long keys.
+    """
     claim = request.claim
     name = name_at(request.start_ts)[:NAME_DIGITS]
     names = request.names
@@ -392,7 +396,10 @@ def _read_keys(keys: Sequence[bytes], limits: Limits) -> Refusal | None:
 
 
 def _txn_keys(keys: Sequence[bytes], limits: Limits) -> Refusal | None:
-    """The error in keys whose locks are to be removed. The limit may have been lowered since they were locked."""
+    """Check the keys whose locks are to be removed.
+
+    The default number of keys is always allowed, because the limit may have been lowered since the keys were locked.
+    """
     keys_max = max(limits.txn_keys_max, LIMITS.txn_keys_max)
     if len(keys) > keys_max:
         return LimitExceeded("txn_keys_max", keys_max, len(keys))

@@ -53,10 +53,13 @@ _KINDS: Final = tuple(WriteKind)
 _PUT: Final = int(WriteKind.PUT)
 _DELETE: Final = int(WriteKind.DELETE)
 _LOCKED: Final = int(WriteKind.LOCK)
-"""Python 3.11 needs over ten times as long to look up a member of an enum as a global name."""
+"""The kinds as plain integers.
+
+In Python 3.11, looking up an enum member takes over ten times as long as looking up a global name.
+"""
 _COMMIT_BYTES: Final = _COMMIT.size
 _DESCENDING: Final = bytes(range(255, -1, -1))
-"""Translates a timestamp of a record into that of a key."""
+"""A table for `bytes.translate` that inverts all bits, because keys store their timestamps in descending order."""
 _VALUE: Final = bytes([TxnRecordTag.VALUE])
 ROLLBACK_RECORD: Final = bytes([TxnRecordTag.ROLLED_BACK])
 """The transaction record of a rolled back transaction."""
@@ -122,7 +125,7 @@ def decode_lock(raw: bytes) -> LockRecord:
 
 
 def with_min_commit_ts(raw: bytes, known: Mapping[tuple[Ts, bytes], Ts]) -> bytes:
-    """The bytes of a lock with the min_commit_ts that is known for its start_ts and primary, if that is higher."""
+    """Raise the min_commit_ts of an encoded lock to the value that `known` has for the lock's start_ts and primary."""
     kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes = _LOCK.unpack_from(raw)
     min_commit_ts = max(min_commit_ts, known.get((start_ts, raw[_LOCK.size : _LOCK.size + primary_bytes]), 0))
     return _LOCK.pack(kind, flags, start_ts, ttl_ms, min_commit_ts, txn_size, primary_bytes) + raw[_LOCK.size :]
@@ -132,7 +135,7 @@ def with_min_commit_ts(raw: bytes, known: Mapping[tuple[Ts, bytes], Ts]) -> byte
 
 
 def encode_put(start_ts: Ts, value: bytes | None, *, raised: bool = False, expire_ms: int = 0) -> bytes:
-    """The commit record of a PUT. `value` None: the value is in the transaction record."""
+    """The commit record of a PUT. `value` is None if the value is in the transaction record."""
     head = _PUT | (_RAISED if raised else 0)
     if expire_ms:
         inline = 0 if value is None else _INLINE
@@ -187,7 +190,7 @@ def is_permanent_put(raw: bytes) -> bool:
 
 
 def permanent_short_value(raw: bytes) -> bytes | None:
-    """The value of a commit record that contains it and does not expire. None for any other commit record."""
+    """The value that is stored inside a commit record. None if the record contains no value or the value expires."""
     return raw[_COMMIT_BYTES:] if len(raw) >= _COMMIT_BYTES and raw[0] & ~_RAISED == _INLINE else None
 
 
@@ -215,7 +218,7 @@ def is_lock(raw: bytes) -> bool:
 
 
 def txn_keys(commits: Iterable[tuple[bytes, bytes]]) -> set[bytes]:
-    """The stored keys of the transaction records that belong to these commit records, each with its stored key."""
+    """The stored keys of the transaction records that belong to `commits`, which are pairs of stored key and record."""
     return {
         stored[:-TS_BYTES] + raw[1:_COMMIT_BYTES].translate(_DESCENDING)
         for stored, raw in commits

@@ -45,10 +45,12 @@ class LockRecord(Struct, frozen=True, gc=False):
     transaction record. `value_ttl_ms` of a PUT is the time to live of the value after its commit. 0: the value does
     not expire.
 
-    Three fields need data format 2. `value_expire_ms`: the expiry that an update keeps or a put names, in place of a
-    time to live. `raised`: the key of an update has a commit above start_ts. And `is_update`.
+    Three fields need data format 2. `value_expire_ms` is a fixed expiry that replaces the time to live: an update keeps
+    the expiry of the old value, and a put may name an expiry. `raised` says that the key of an update has a commit
+    above start_ts. `is_update` says that the value is the result of an update.
 
-    `is_closed` needs format 6: the owner is taking its commit timestamp.
+    `is_closed` needs format 6. It says that the lock's owner is fetching its commit timestamp, so readers may no longer
+    raise min_commit_ts.
     """
 
     kind: WriteKind
@@ -66,8 +68,11 @@ class LockRecord(Struct, frozen=True, gc=False):
 
     @property
     def may_be_pushed(self) -> bool:
-        """Whether a reader may raise min_commit_ts. The owner of a lock without one does not expect that its commit
-        timestamp can be refused. That of a `raised` lock only keeps the commit above the key's other commits."""
+        """Whether a reader may raise min_commit_ts.
+
+        If a lock has no min_commit_ts, its owner does not expect that a commit timestamp can be refused. In a `raised`
+        lock, min_commit_ts serves only to keep the commit above the key's other commits.
+        """
         return bool(self.min_commit_ts) and not (self.raised or self.is_closed)
 
 

@@ -40,7 +40,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Page:
-    """A group of neighbouring ranges. `changed`: the page was not stored since its last change."""
+    """A group of neighbouring ranges. `changed` says that the page was not stored since its last change."""
 
     __slots__ = ("_gaps", "_since", "_since_falls", "changed", "number", "ranges", "starts")
 
@@ -111,7 +111,7 @@ class EmptyRanges:
     def __init__(
         self, pages: Iterable[Page] = (), *, ranges_max: int = RANGES_MAX, page_ranges_max: int = PAGE_RANGES_MAX
     ) -> None:
-        """`pages`: the stored pages, in any order."""
+        """`pages` are the stored pages, in any order."""
         self._ranges_max: Final = ranges_max
         self._page_ranges_max: Final = page_ranges_max
         self.pages = sorted(pages, key=lambda page: page.starts[0])

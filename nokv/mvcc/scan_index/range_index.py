@@ -57,7 +57,10 @@ class IndexLimits(NamedTuple):
     """Minimum number of adjacent dead keys that form a range. For one or two keys, skipping is no cheaper than
     reading."""
     pending_max: int = 16
-    """Number of deletions that are processed together. A scan starts this at half the number."""
+    """Number of deletions that are processed together.
+
+    A scan processes the pending deletions as soon as there are half as many.
+    """
     explore_every: int = 8
     """The index explores the neighbours of one in this many deletions that are not next to an empty range."""
     explore_keys_max: int = 512
@@ -100,9 +103,12 @@ class RangeIndex:
         self._pending: list[bytes] = []
         """Keys that were deleted or got a value that expires, and are not yet processed."""
         self._now = NO_TS
-        """The present time, as far as the latest commits and scans show it. Only speed depends on it."""
+        """The present time, as far as the latest commits and scans show it.
+
+        A wrong value makes scans slower, but not wrong.
+        """
         self._stops: list[bytes] = []
-        """See `stopping_at`. The keys are sorted."""
+        """The sorted keys that no scan may skip. `stopping_at` sets them."""
         self._isolated = 0
         self._stored = False
         """Whether the open transaction contains an index."""
@@ -146,20 +152,23 @@ class RangeIndex:
     # ---- skipping ---------------------------------------------------------------------------------------------------
 
     def skip_up(self, key: bytes, ts: Ts) -> bytes:
-        """As `EmptyRanges.skip_up`, but not beyond the next stop."""
+        """Like `EmptyRanges.skip_up`, but never skips a key that was passed to `stopping_at`."""
         found = self.ranges.skip_up(key, ts)
         at = bisect_right(self._stops, key)
         return min(found, self._stops[at]) if at < len(self._stops) else found
 
     def skip_down(self, key: bytes, ts: Ts) -> bytes:
-        """As `EmptyRanges.skip_down`, but not beyond the next stop."""
+        """Like `EmptyRanges.skip_down`, but never skips a key that was passed to `stopping_at`."""
         found = self.ranges.skip_down(key, ts)
         at = bisect_left(self._stops, key)
         return max(found, after_versions(self._stops[at - 1])) if found and at else found
 
     @contextmanager
     def stopping_at(self, keys: Iterable[bytes]) -> Iterator[None]:
-        """Let no scan skip these encoded keys, so that the index serves a reader in which they have further commits."""
+        """Prevent scans from skipping these encoded keys.
+
+        The index can then be used with a reader that has additional commits of these keys, which the engine lacks.
+        """
         self._stops = sorted(keys)
         try:
             yield
@@ -180,7 +189,7 @@ class RangeIndex:
         if is_lock(raw):
             return  # a LOCK changes no value
         key = stored[:-TS_BYTES]
-        self._now = decode_ts(stored)  # also if it is lower: a scan may have read far in the future
+        self._now = decode_ts(stored)  # The time may also go back, because a scan may have set it far into the future.
         if not is_deletion(raw) and (found := self.ranges.covering(key)) is not None:
             self._add_expiring(found, stored)
         else:
@@ -217,8 +226,11 @@ class RangeIndex:
             reached = self.ranges.skip_up(key, LATEST)
 
     def removed(self, keys: Sequence[bytes]) -> None:
-        """Update the index after adjacent commit records were removed. A range may have no keys left. Only the first
-        and the last key may have other versions, and so a value."""
+        """Update the index after adjacent commit records were removed.
+
+        A range without any remaining keys is dropped. Only the first and the last key may still have other versions, so
+        only these two keys can have a value.
+        """
         at = 0
         last = len(keys) - 1
         while at <= last:
@@ -233,8 +245,10 @@ class RangeIndex:
             at = bisect_left(keys, end, at + 1, last)
 
     def _update_range(self, found: EmptyRange, key: bytes, *, new: bool = False) -> bool:
-        """Update the range after a record of a key in it was written or removed. `new`: the key was not counted
-        before. Returns False if the key has no records."""
+        """Update the range after a record of a key in it was written or removed.
+
+        `new` says that the key was not counted before. Returns False if the key has no records.
+        """
         newest = self._engine.seek(_WRITE, key)
         if newest is None or not newest[0].startswith(key):
             return False
@@ -246,9 +260,11 @@ class RangeIndex:
         return True
 
     def _add_expiring(self, found: EmptyRange, stored: bytes) -> None:
-        """Update an empty range into which a value that expires was written. The range remains, with a later `since`.
-        But a range that is already empty is split. So is a full range, because new values could otherwise postpone its
-        `since` for ever."""
+        """Update an empty range into which a value that expires was written.
+
+        The range remains, with a later `since`. But a range that is already empty is split. A full range is split too,
+        because new values could otherwise postpone its `since` for ever.
+        """
         key = stored[:-TS_BYTES]
         if found.keys < self.limits.range_keys_max and found.since > self._now:
             self._update_range(found, key, new=self._is_new(key))
@@ -380,7 +396,10 @@ class RangeIndex:
         return key, dead
 
     def _key_dead_since(self, key: bytes) -> Ts | None:
-        """The timestamp from which on the records of a key give no value. None if they name no such timestamp."""
+        """The timestamp from which on a key has no value.
+
+        None if the key has no records or a value that does not expire.
+        """
         newest = self._engine.seek(_WRITE, key)
         if newest is None or not newest[0].startswith(key):
             return None

@@ -69,7 +69,10 @@ def prewrite(
 
 
 def _are_free(reader: Reader, request: PrewriteRequest, keys: list[bytes]) -> bool:
-    """Whether all encoded keys can be locked, as far as this shows without decoding a record."""
+    """A quick check that all encoded keys can be locked.
+
+    It decodes no record, so False only asks for the full check.
+    """
     committed = committed_keys(reader, keys, request.start_ts, request.start_ts)
     if committed is None:
         return False

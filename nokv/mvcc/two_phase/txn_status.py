@@ -88,7 +88,7 @@ def _alive(engine: Engine, encoded: bytes, lock: LockRecord, request: CheckTxnSt
 
 
 def heartbeat(engine: Engine, request: TxnHeartbeatRequest) -> TxnHeartbeatReply | TxnNotFound:
-    """Extend the lock's TTL to the requested one, and close the lock if requested. A heartbeat undoes neither.
+    """Extend the lock's TTL, and close the lock if requested. A heartbeat never shortens a TTL or reopens a lock.
 
     REQUIRES: validate(request) found nothing.
     """

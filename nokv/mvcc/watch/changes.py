@@ -53,7 +53,7 @@ def changes(
 ) -> ChangesReply | KeyIsLocked:
     """A page of the changes of start <= key < end (b"" as end: unbounded) with after_ts < commit_ts <= ts.
 
-    `recent`: the record of recent changes of the region that contains the range. It affects only the cost.
+    `recent` has the recent commits of the region that contains the range. It affects the cost, but not the result.
 
     REQUIRES: validate(request) found nothing.
     """
@@ -96,7 +96,11 @@ def changes(
 
 
 def _fence(locks: Locks, limits: Limits) -> ChangesReply | KeyIsLocked:
-    """Only the lock on a primary refuses a fence, because reads at LATEST pass it. All reads stop at other locks."""
+    """Answer a fence, which is a request with after_ts == ts. A fence returns no changes and only checks for locks.
+
+    Only a lock on a primary key refuses a fence, because reads at LATEST ignore such a lock. Other locks stop all reads
+    anyway.
+    """
     visited = 0
     while locks.encoded:
         if visited >= limits.scan_visited_max:

@@ -54,9 +54,12 @@ class RecentChanges:
         self.id: Final = record_id
         self.entries_max = entries_max
         self._entries: list[Entry] = []
-        """In the order of their timestamps."""
+        """The recorded commits, in the order of their timestamps."""
         self._by_key: list[Entry] = []
-        """Empty, or the same entries in the order of their keys, except for `_unsorted`."""
+        """The same entries sorted by key, except for those in `_unsorted`.
+
+        The list is empty until a request needs it.
+        """
         self._unsorted: list[Entry] = []
         self._added: list[Entry] = []
         """Commits that are not in `_entries` yet."""

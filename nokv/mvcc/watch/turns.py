@@ -1,8 +1,9 @@
-"""Decides whether a client in the line of a sequence must wake. The leader does this after each relevant change, so a
-waiter sends one request however often the line moves.
+"""Decides whether to wake a client that waits in line for an item of a sequence.
 
-The result is only a hint, because the claim that follows checks everything again. So it needs no confirmed timestamp.
-If the state is unusual or too large, the client is told to read it itself.
+The leader decides again after each relevant change, so a waiter sends only one request, however often the line moves.
+
+The result is only a hint, because the claim that follows checks everything again. So the decision needs no confirmed
+timestamp. If the state of the sequence is unusual or too large, the reply tells the client to read that state itself.
 """
 
 from typing import Final, NamedTuple
@@ -21,7 +22,7 @@ from nokv.storage.engine import Reader
 from nokv.storage.keys import successor
 
 PAGE_SIZES: Final = (8, 32, 128, 256, 512, 1024)
-"""The pages of one search for a free item. Most searches end at one of the first items."""
+"""The sizes of the successive pages of one search for a free item. Most searches end at one of the first items."""
 MUST_READ: Final = AwaitChangeReply(changed=True)
 
 
@@ -36,7 +37,10 @@ class Awaited(NamedTuple):
 def decide_turn(
     reader: Reader, request: AwaitChangeRequest, ts: Ts, index: RangeIndex | None = None
 ) -> AwaitChangeReply | Awaited:
-    """The reply to a request with a turn, or what it waits for. `ts`: the newest known timestamp."""
+    """Return the reply to a request that waits for its turn, or the keys for whose change it must go on waiting.
+
+    `ts` is the newest timestamp that the leader knows.
+    """
     turn = request.turn
     assert turn is not None
     ticket = turn.line + turn.ticket
@@ -69,8 +73,12 @@ def decide_turn(
 def _search_items(
     reader: Reader, request: AwaitChangeRequest, turn: Turn, ts: Ts, index: RangeIndex | None
 ) -> AwaitChangeReply | Awaited:
-    """The result for the first waiter. It reads at LATEST, because a commit in two phases may lie above `ts`."""
-    now = max(ts, request.after_ts)  # not for scans: the index must not learn from an unchecked timestamp
+    """Search for a free item on behalf of the first waiter in the line.
+
+    The search reads at LATEST, because a two-phase commit may have a timestamp above `ts`.
+    """
+    # Scans do not get `now`, because the client's timestamp is unchecked and must not influence the scan index.
+    now = max(ts, request.after_ts)
     due_ms = turn.until_ms
     start = request.start
     for size in PAGE_SIZES:
@@ -103,7 +111,7 @@ def _without_free_item(request: AwaitChangeRequest, turn: Turn, due_ms: int) -> 
 
 
 def _due_ts(name: bytes) -> Ts | None:
-    """None: the name does not begin with a timestamp."""
+    """The timestamp at the start of an item's name, or None if the name does not begin with a timestamp."""
     try:
         return Ts(int(name[:NAME_DIGITS], 16))
     except ValueError:

@@ -13,20 +13,29 @@ from nokv.proto.frame import Kind
 from nokv.proto.replication.cluster_records import RECORDS_FORMAT
 
 PERMISSION: Final = "permission denied"
-"""The field in InvalidArgument for a request that the rights of its sender do not allow. Clients of all versions know
-this error type, and do not repeat the request."""
+"""`InvalidArgument.field` has this value if the sender lacks the rights for a request.
+
+Clients of all versions know this error type, and do not repeat the request.
+"""
 RIGHTS_UNKNOWN: Final = ServerIsBusy("this node does not know the current access rights yet", 100)
 """The refusal while the `Freshness` of a node is not CURRENT."""
 QUOTA: Final = "quota exceeded"
-"""The field in InvalidArgument for a write beyond the bytes of a role. After LimitExceeded, clients would try again
-with smaller batches."""
+"""`InvalidArgument.field` has this value if a write exceeds the storage quota of a role.
+
+The error is not LimitExceeded, because clients would then try again with smaller batches.
+"""
 THROTTLED: Final = "throttled: "
-"""The beginning of the reason in ServerIsBusy for a user's request that must wait."""
+"""`ServerIsBusy.reason` begins with this text if a request must wait because of a limit for its user."""
 LIMITS_FORMAT: Final = 4
-"""The data format that limits of roles need. Older nodes would ignore them, and drop them when they change a role."""
+"""Roles can have limits from this data format on.
+
+Older nodes would ignore the limits, and would drop them when they change a role.
+"""
 BUSY_SHARE: Final = 0.125
-"""When a router begins to use this share of a role's rate, the other routers learn it at once. Otherwise each of them
-would allow the whole rate for some seconds."""
+"""When a router begins to use this share of a role's request rate, the other routers are told at once.
+
+Otherwise each router would allow the whole rate for some seconds.
+"""
 LIMIT_MAX: Final = (1 << 63) - 1
 
 
@@ -41,7 +50,7 @@ def is_denial(detail: ErrorDetail | None) -> TypeGuard[InvalidArgument]:
 
 
 def over_quota(reason: str) -> InvalidArgument:
-    """The refusal of a write beyond the bytes of a role."""
+    """The refusal of a write that exceeds the storage quota of a role."""
     return InvalidArgument(QUOTA, reason)
 
 
@@ -59,11 +68,11 @@ class Role(Struct, array_like=True, frozen=True):
     """A named set of rights.
 
     `read` and `write` are prefixes of keys; b"" stands for all keys. The right to write includes the right to read.
-    `monitor`: see the state of the cluster. `admin`: everything. `gateway`: read all users and roles with the
-    hashes of the passwords, as the Redis gateway does.
+    `monitor` lets a user see the state of the cluster. `admin` allows everything. `gateway` lets a user read all users
+    and roles with the hashes of the passwords, as the Redis gateway does.
 
-    `max_rate`: requests per second of all its users together. `max_bytes`: stored bytes under the prefixes in `write`.
-    0: no limit.
+    `max_rate` limits the requests per second of all users of the role together. `max_bytes` limits the bytes that are
+    stored under the prefixes in `write`. In both fields, 0 means no limit.
     """
 
     name: str
@@ -82,9 +91,9 @@ class Role(Struct, array_like=True, frozen=True):
 
 
 class RoleUsage(Struct, array_like=True, frozen=True):
-    """What a role with limits uses in the whole cluster. Only what has a limit is measured.
+    """The storage and the request rate that a role uses in the whole cluster. Each is measured only if it is limited.
 
-    `rates`: (store, index of a router, requests per second) for the routers that serve the role.
+    `rates` has (store, index of a router, requests per second) for the routers that serve the role.
     """
 
     stored_bytes: int = 0
@@ -101,8 +110,8 @@ class RoleUsage(Struct, array_like=True, frozen=True):
 class User(Struct, array_like=True, frozen=True):
     """A person or program, which has the rights of all its roles.
 
-    `keys`: the public CURVE keys (Z85) with which the user connects. `password_hash`: for the Redis gateway; "": the
-    user has no password.
+    `keys` are the public CURVE keys (Z85) with which the user connects. The Redis gateway checks passwords against
+    `password_hash`, which is empty if the user has no password.
     """
 
     name: str
@@ -112,7 +121,11 @@ class User(Struct, array_like=True, frozen=True):
 
 
 class AccessPolicy(Struct, array_like=True, frozen=True):
-    """Users and roles, ordered by name. They apply only while `enabled`. `revision`: that of the cluster records."""
+    """All users and roles, ordered by name.
+
+    Rights are enforced only while `enabled` is set. `revision` is the revision of the cluster records from which the
+    policy was read.
+    """
 
     enabled: bool = False
     users: tuple[User, ...] = ()
@@ -133,14 +146,18 @@ class AccessPolicy(Struct, array_like=True, frozen=True):
 
 
 class LastChange(Struct, array_like=True, frozen=True):
-    """The revision of the cluster records with which the policy last changed, and who did what, for the logs."""
+    """The last change of the policy.
+
+    `revision` is the revision of the cluster records that made the change. `text` says who did what, and is written to
+    the logs.
+    """
 
     revision: int = 0
     text: str = ""
 
 
 class Freshness(IntEnum):
-    """Whether a node has the current policy. It serves users only if it has."""
+    """Whether a node has the current policy. A node serves users only while its policy is current."""
 
     CURRENT = 0
     UNCONFIRMED = 1
@@ -161,13 +178,15 @@ class AccessRequest(Struct, array_like=True, frozen=True):
 
 
 class AccessReply(Struct, array_like=True, frozen=True):
-    """`user`: the owner of the sender's key; "" if there is none. A sender without the right `gateway` gets a policy
-    with only that user and its roles."""
+    """The policy, and the name of the user who owns the sender's key ("" if nobody owns it).
+
+    If the sender lacks the right `gateway`, the policy contains only that user and the user's roles.
+    """
 
     policy: AccessPolicy
     user: str = ""
     usage: dict[str, RoleUsage] = {}
-    """By the names of the roles in `policy` that have limits."""
+    """The usage of each role in `policy` that has limits, by the name of the role."""
 
 
 # ---- changes --------------------------------------------------------------------------------------------------------
@@ -180,13 +199,13 @@ class AddRole(Struct, array_like=True, frozen=True, tag=1):
 
 
 class GrantRights(Struct, array_like=True, frozen=True, tag=2):
-    """Add the rights of `role` to the role with its name."""
+    """Add the rights of `role` to the existing role of the same name."""
 
     role: Role
 
 
 class RevokeRights(Struct, array_like=True, frozen=True, tag=3):
-    """Take the rights of `role` from the role with its name."""
+    """Take the rights of `role` from the existing role of the same name."""
 
     role: Role
 
@@ -204,7 +223,7 @@ class AddUser(Struct, array_like=True, frozen=True, tag=5):
 
 
 class ChangeUser(Struct, array_like=True, frozen=True, tag=6):
-    """Change a user. `password_hash` None: the password stays."""
+    """Change a user. If `password_hash` is None, the password stays as it is."""
 
     name: str
     add_keys: tuple[str, ...] = ()
@@ -221,13 +240,13 @@ class RemoveUser(Struct, array_like=True, frozen=True, tag=7):
 
 
 class SwitchAccess(Struct, array_like=True, frozen=True, tag=8):
-    """Begin or end to apply users and roles."""
+    """Switch access control on or off."""
 
     enabled: bool
 
 
 class LimitRole(Struct, array_like=True, frozen=True, tag=9):
-    """Change the limits of a role. None: the limit stays. 0: it is removed."""
+    """Change the limits of a role. None keeps a limit as it is, and 0 removes the limit."""
 
     name: str
     max_rate: int | None = None

@@ -28,7 +28,7 @@ from nokv.proto.vitals import StoreSpace
 
 
 class RegionRoute(Struct, array_like=True, frozen=True, gc=False):
-    """A region and its leader, according to the sender. 0: the leader is unknown."""
+    """A region and its leader, according to the sender. `leader_store` is 0 if the leader is unknown."""
 
     region: Region
     leader_store: StoreId = StoreId(0)
@@ -42,7 +42,7 @@ class Hello(Struct, array_like=True, frozen=True):
     """First frame of a client's connection. The node replies to a Hello with HelloReply, ProtocolMismatch or
     ClusterMismatch.
 
-    `cluster_id` 0: any cluster. The version byte of the header is checked before this body is decoded.
+    A `cluster_id` of 0 accepts any cluster. The version byte of the header is checked before this body is decoded.
     """
 
     protocol: int
@@ -53,8 +53,8 @@ class Hello(Struct, array_like=True, frozen=True):
 class HelloReply(Struct, array_like=True, frozen=True):
     """The store that replies, and its limits in bytes and counts. The names of the limits are those of nokv.config.
 
-    `directory`: a digest that identifies the store's data directory, empty if it is unknown. `lost`: the stores that
-    a recovery has given up, each with this digest.
+    `directory` is a digest that identifies the store's data directory, or empty if unknown. `lost` lists the stores
+    that a recovery has given up, each with the digest of its data directory.
     """
 
     protocol: int
@@ -90,7 +90,7 @@ class RoutesRequest(Struct, array_like=True, frozen=True):
 
 
 class RoutesReply(Struct, array_like=True, frozen=True):
-    """Stores, and regions in key order. `more`: there are further regions after the end of the last one."""
+    """Stores, and regions in key order. `more` says that there are further regions after the end of the last one."""
 
     cluster_id: ClusterId
     stores: tuple[StoreInfo, ...]
@@ -103,8 +103,8 @@ class RoutesReply(Struct, array_like=True, frozen=True):
 class TsoRequest(Struct, array_like=True, frozen=True, omit_defaults=True):
     """Ask group 0's leader for `count` timestamps. The reply may contain fewer timestamps, but at least one.
 
-    `above`: the oracle first moves its clock past this timestamp. A restore needs this. Older nodes ignore the field,
-    so the sender must check the reply.
+    If `above` is set, the oracle first moves its clock past this timestamp, as a restore from a backup requires. Older
+    nodes ignore the field, so the sender must check the reply.
     """
 
     count: int
@@ -114,10 +114,10 @@ class TsoRequest(Struct, array_like=True, frozen=True, omit_defaults=True):
 class TsoReply(Struct, array_like=True, frozen=True):
     """The timestamps first, first + step, ..., `count` of them, all newer than every timestamp issued before.
 
-    `origin`: no timestamp of this cluster's history is lower. A cluster that is founded again has another origin, even
-    with the same id. So has a cluster that `TsoRequest.above` has moved beyond its window, because the skipped
-    timestamps belong to the cluster of a backup. 0: unknown, because an older version has founded the cluster or runs
-    on this node.
+    `origin` is a lower bound for all timestamps in this cluster's history. A cluster that is founded again has another
+    origin, even with the same id. The origin also changes when `TsoRequest.above` moves the oracle beyond its window,
+    because the skipped timestamps belong to the cluster that made the backup. The origin is 0 if it is unknown, because
+    an older version has founded the cluster or runs on this node.
     """
 
     first: Ts
@@ -205,7 +205,8 @@ class HoldSafePointRequest(Struct, array_like=True, frozen=True):
     """Keep the versions that a read at `ts` needs, for `ttl_ms` after this request. A request with the same name renews
     the hold.
 
-    `ts` 0 releases the hold. `name`: 1 to 64 bytes, unique in the cluster. `purpose` is shown to operators.
+    `ts` 0 releases the hold. `name` has 1 to 64 bytes and must be unique in the cluster. `purpose` is shown to
+    operators.
     """
 
     name: str
@@ -241,7 +242,8 @@ class ReplicaHashRequest(Struct, array_like=True, frozen=True):
 class ReplicaHashReply(Struct, array_like=True, frozen=True):
     """SHA-256 over (column family, key, value) of the page's records, and the applied index at which it was computed.
 
-    `cursor` b"": the region is finished. Replicas are equal if all their pages are equal at the same applied index.
+    An empty `cursor` means that the region is finished. Replicas are equal if all their pages are equal at the same
+    applied index.
 
     If the request has a timestamp, the hash is the sum of SHA-256 over each pair, modulo 2**256. Pages end at different
     keys, depending on a replica's old versions. So replicas that have applied all commits up to the timestamp are equal
@@ -253,8 +255,10 @@ class ReplicaHashReply(Struct, array_like=True, frozen=True):
     digest: bytes
     cursor: bytes
     pairs: tuple[tuple[bytes, bytes], ...] = ()
-    """What was hashed, if the request has `with_pairs`. The key of a raw record has the form of a cursor. Nodes before
-    version 0.7 send none."""
+    """The pairs that were hashed, if the request has `with_pairs`.
+
+    The key of a raw record has the form of a cursor. Nodes before version 0.7 send none.
+    """
 
 
 class ChaosRequest(Struct, array_like=True, frozen=True):
@@ -280,8 +284,8 @@ class ExtendTsoWindow(Struct, array_like=True, frozen=True, omit_defaults=True, 
     With `unused_from`, the leader releases its window instead: it has stopped, and no timestamp from `unused_from` on
     was issued. The next leader may begin there. Older nodes ignore the field and begin at `until`, which is also safe.
 
-    `origin` becomes that of TsoReply if it is above all earlier windows. Older nodes ignore the field. No command
-    depends on it.
+    If `origin` is above all earlier windows, it becomes the cluster's origin (see TsoReply). Older nodes ignore the
+    field, and the result of no command depends on it.
     """
 
     until: Ts
@@ -296,9 +300,12 @@ class AllocIds(Struct, array_like=True, frozen=True, tag=2):
 
 
 class PutStore(Struct, array_like=True, frozen=True, tag=3):
-    """Record the addresses of a store. `nonce` is the nonce of the store's data directory, which is recorded if the
-    store has none yet. `start` describes the last start of the store. `disk_reverted` says whether the store's disk
-    was reverted to an earlier state. None: this flag does not change until the next start."""
+    """Record the addresses of a store.
+
+    `nonce` is the nonce of the store's data directory, which is recorded if the store has none yet. `start` describes
+    the last start of the store. `disk_reverted` says whether the store's disk was reverted to an earlier state. If it
+    is None, the recorded flag does not change until the next start.
+    """
 
     store: StoreInfo
     nonce: bytes = b""
@@ -314,8 +321,10 @@ class PutRegion(Struct, array_like=True, frozen=True, tag=4):
 
 
 class AdvanceSafePoint(Struct, array_like=True, frozen=True, tag=5):
-    """Raise the safe point to `target`, or as far as the holds allow. `now_ms`: the oracle's time, at which expired
-    holds end."""
+    """Raise the safe point to `target`, or as far as the holds allow.
+
+    `now_ms` is the oracle's time. Holds that have expired by then are removed.
+    """
 
     target: Ts
     now_ms: int
@@ -355,9 +364,10 @@ ControlCommand = (
 
 
 CONFIRMATION_TERM: Final = Term((1 << 64) - 1)
-"""The term in requests and grants that only tell a worker how far the oracle has come
-(nokv.workers.timestamps.issued_timestamps). `version` is the number of the request, or 0 in a grant for which the
-worker has not asked."""
+"""This term marks requests and grants whose only purpose is to tell a worker which timestamps the oracle has already
+issued (nokv.workers.timestamps.issued_timestamps). In such messages, `version` is the number of the request, or 0 in a
+grant for which the worker has not asked.
+"""
 
 
 class PeerTsoRequest(Struct, array_like=True, frozen=True):
@@ -388,12 +398,15 @@ class PeerTsoGrant(Struct, array_like=True, frozen=True):
 
 class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
     """A region's leader has found a lock below the safe point and asks for the outcome of its transaction.
-    `region_id`: the region of the sender. `current_ts` 0 rolls nothing back, and needs data format 5.
+
+    `region_id` is the region of the sender. With a `current_ts` of 0, the request never rolls the transaction back, and
+    needs data format 5.
 
     With `lease_ms`, the leader asks for a lease of this duration on the key `primary`, and `start_ts` only numbers the
     request. Older nodes ignore the field, and reply without a lease.
 
-    With `read_ts`, a live transaction is to commit above this timestamp if possible. Older nodes ignore this too.
+    With `read_ts`, the sender asks that a live transaction commits above this timestamp, if that is possible. Older
+    nodes ignore this field too.
     """
 
     store_id: StoreId
@@ -406,11 +419,13 @@ class PeerTxnStatusRequest(Struct, array_like=True, frozen=True):
 
 
 class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
-    """The outcome of a transaction. With commit_ts > 0, the transaction is committed. With commit_ts 0, the
-    transaction was rolled back, unless it is `alive`. `primary`: that of the request, because transactions of different
-    users may have the same start_ts.
+    """The outcome of a transaction.
 
-    With `keys`, nobody has asked: the transaction has just committed, and has locks on these keys (kv.Secondaries).
+    With commit_ts > 0, the transaction is committed. With commit_ts 0, the transaction was rolled back, unless it is
+    `alive`. `primary` is copied from the request, because transactions of different users may have the same start_ts.
+
+    A message with `keys` answers no request. It reports that the transaction has just committed and still has locks on
+    these keys (kv.Secondaries).
     """
 
     start_ts: Ts
@@ -423,7 +438,7 @@ class PeerTxnStatusReply(Struct, array_like=True, frozen=True):
     lease_ms: int = 0
     """About how long the lease still lasts."""
     min_commit_ts: Ts = Ts(0)
-    """That of the lock on the primary of a live transaction."""
+    """The min_commit_ts of the lock on the primary, if the transaction is alive."""
 
 
 class StoreHeartbeat(Struct, array_like=True, frozen=True):
@@ -445,7 +460,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     loads: tuple[RegionLoad, ...] = ()
     """Load of the sender's replicas, ordered by region id."""
     full: bool = True
-    """False: `leads` is empty and means "as in the last full heartbeat", and `loads` contains only changes."""
+    """If False, `leads` is empty because the last full heartbeat still applies, and `loads` contains only changes."""
     nonce: bytes = b""
     """The nonce of the sender's data directory (see PeerHello)."""
     wall_ms: int = 0
@@ -481,8 +496,8 @@ class StatusPage(Struct, array_like=True, frozen=True):
     """The response of a node's HTTP server to tools. The status page is available even if the router or the manifest's
     loop hangs.
 
-    `age_ms`: time since the manifest wrote this status. `more`: there are more regions than in `routes`. `pages`: the
-    HTTP addresses of the nodes as (store, "host:port").
+    `age_ms` is the time since the manifest wrote this status. `more` says that there are more regions than in `routes`.
+    `pages` has the HTTP addresses of the nodes as (store, "host:port").
     """
 
     store_id: StoreId
@@ -508,8 +523,10 @@ class Register(Struct, array_like=True, frozen=True):
 
 
 class AssignedRegion(Struct, array_like=True, frozen=True):
-    """A region that a worker must serve. `fresh`: the replica was never confirmed, so the worker may create an empty
-    one."""
+    """A region that a worker must serve.
+
+    `fresh` says that the replica was never confirmed, so the worker may create an empty one.
+    """
 
     region: Region
     fresh: bool
@@ -535,7 +552,7 @@ class Assign(Struct, array_like=True, frozen=True):
     start: StoreStart = StoreStart()
     """The number and token of the store's last start, for PeerHello."""
     data_format: int = FIRST_FORMAT
-    """See Stores."""
+    """The cluster has at least this data format."""
     records: ClusterRecords = field(default_factory=ClusterRecords)
     settings: dict[str, Any] = {}
     """Values that replace those of the node's configuration (nokv.settings.cluster)."""
@@ -551,7 +568,7 @@ class Stores(Struct, array_like=True, frozen=True):
     """Stores whose disks are nearly full, or much slower than others. Other stores should lead the regions of these
     stores."""
     serving: bool = False
-    """Whether a worker of this node serves requests, so that copies of replicas must yield."""
+    """Whether a worker of this node serves requests. If so, the copying of replicas must give way to the requests."""
     data_format: int = FIRST_FORMAT
     """The cluster has at least this data format."""
     records: ClusterRecords = field(default_factory=ClusterRecords)
@@ -564,10 +581,10 @@ class Stores(Struct, array_like=True, frozen=True):
 class Routing(Struct, array_like=True, frozen=True):
     """The router's table of regions and workers. The manifest sends the whole table when it changes.
 
-    `removed_store_keys`: CURVE keys of stores that have left. The router ignores all messages of such a store except
-    heartbeats, and the store is told that it has left. The same applies to a store whose nonce differs from `nonces`,
-    and to a process that uses a copy of a store's data. A process counts as a copy if its token is in `copied_runs`, or
-    if its token differs from the one in `runs` and its start count is not higher.
+    `removed_store_keys` are the CURVE keys of stores that have left. The router ignores all messages of such a store
+    except heartbeats, and the store is told that it has left. The same applies to a store whose nonce differs from
+    `nonces`, and to a process that uses a copy of a store's data. A process counts as a copy if its token is in
+    `copied_runs`, or if its token differs from the one in `runs` and its start count is not higher.
     """
 
     cluster_id: ClusterId
@@ -588,7 +605,7 @@ class Routing(Struct, array_like=True, frozen=True):
     freshness: Freshness = Freshness.CURRENT
     """Whether the users and roles in `records` are current."""
     usage: dict[str, RoleUsage] = {}
-    """By the names of the roles that have limits."""
+    """The usage of each role that has limits, by the name of the role."""
 
 
 class SafePoints(Struct, array_like=True, frozen=True):
@@ -599,7 +616,10 @@ class SafePoints(Struct, array_like=True, frozen=True):
     incarnation: Incarnation = Incarnation(0)
     """The manifest's incarnation. A new manifest has no state, so workers report every replica to it."""
     of_roles: dict[str, Ts] = {}
-    """Role -> the safe point without the holds of other users, if these holds could fill the role's quota."""
+    """Maps a role to the safe point that would apply without the holds of other users.
+
+    A role is listed only if these holds could fill its quota.
+    """
 
 
 class WorkerHeartbeat(Struct, array_like=True, frozen=True):

@@ -40,8 +40,8 @@ class NotLeader(Struct, array_like=True, frozen=True, tag=1):
 class EpochNotMatch(Struct, array_like=True, frozen=True, tag=2):
     """The caller has an outdated view of the region.
 
-    `regions`: the current regions in the range, as far as this node knows them. Empty: the node has no replica of the
-    region.
+    `regions` has the current regions in the range, as far as this node knows them. The tuple is empty if the node has
+    no replica of the region.
     """
 
     region_id: RegionId
@@ -61,7 +61,8 @@ class StaleCommand(Struct, array_like=True, frozen=True, tag=3):
 class ServerIsBusy(Struct, array_like=True, frozen=True, tag=4):
     """A bounded queue is full, or a part of the node is not ready. `reason` names the queue or the part.
 
-    `key`: the only key of the request that has to wait. b"": all keys have to wait, or it is not known which ones.
+    `key` is set if only this key of the request has to wait. It is empty if all keys have to wait, or if the node does
+    not know which keys do.
     """
 
     reason: str
@@ -91,8 +92,10 @@ class ShuttingDown(Struct, array_like=True, frozen=True, tag=7):
 
 
 class ChangeRefused(Struct, array_like=True, frozen=True, tag=9):
-    """A change of the region's replicas is refused, for now or for good. `code`: a
-    region_changes.ChangeRefusalReason."""
+    """A change of the region's replicas is refused, for now or for good.
+
+    `code` is a region_changes.ChangeRefusalReason.
+    """
 
     region_id: RegionId
     code: int
@@ -100,7 +103,7 @@ class ChangeRefused(Struct, array_like=True, frozen=True, tag=9):
 
 
 class StoreRefused(Struct, array_like=True, frozen=True, tag=10):
-    """A store may not join, leave or stay as requested. `code`: a stores.StoreRefusalReason."""
+    """A store may not join, leave or stay as requested. `code` is a stores.StoreRefusalReason."""
 
     store_id: StoreId
     code: int
@@ -147,7 +150,7 @@ class UnknownKind(Struct, array_like=True, frozen=True, tag=19):
 
 
 class LimitExceeded(Struct, array_like=True, frozen=True, tag=20):
-    """A documented limit is exceeded. `what`: name of the limit in nokv.config."""
+    """A documented limit is exceeded. `what` is the name of the limit in nokv.config."""
 
     what: str
     limit: int
@@ -186,9 +189,9 @@ class ServerFault(Struct, array_like=True, frozen=True, tag=24):
 class FormatTooLow(Struct, array_like=True, frozen=True, tag=25):
     """The request needs a data format that the cluster does not have (nokv.proto.formats).
 
-    After the refusal of a worker, the client asks group 0 to raise the format. The refusal of group 0 is final, and
-    names the stores that prevent it: `outdated` ones do not know the format, `silent` ones send no heartbeats, and
-    `holding` ones wait for an operator to raise it.
+    If a worker sends this error, the client asks group 0 to raise the format. If group 0 sends it, the error is final
+    and names the stores that prevent the higher format: `outdated` stores do not know the format, `silent` stores send
+    no heartbeats, and `holding` stores wait for an operator to raise the format.
     """
 
     needed: int
@@ -201,7 +204,7 @@ class FormatTooLow(Struct, array_like=True, frozen=True, tag=25):
 
 
 class KeyIsLocked(Struct, array_like=True, frozen=True, tag=32):
-    """Another transaction has locked the key. `kind`: the kv.MutationOp of the lock."""
+    """Another transaction has locked the key. `kind` is the kv.MutationOp of the lock."""
 
     key: bytes
     primary: bytes
@@ -262,8 +265,8 @@ class CommitTsTooLow(Struct, array_like=True, frozen=True, tag=38):
 class TxnNotFound(Struct, array_like=True, frozen=True, omit_defaults=True, tag=39):
     """A heartbeat found no lock of the transaction, or a status request found no record of it at all.
 
-    `withheld`: the status was not checked, because that can roll the transaction back and the sender may only read the
-    key. Clients of all versions then wait for the lock.
+    `withheld` says that the status was not checked at all. A check can roll the transaction back, and the sender only
+    has the right to read the key. Clients of all versions then wait for the lock.
     """
 
     primary: bytes
@@ -286,8 +289,10 @@ class TypeMismatch(Struct, array_like=True, frozen=True, tag=41):
 
 
 class ReadConflict(Struct, array_like=True, frozen=True, tag=42):
-    """A key that the transaction has read, alone or in a range, has changed since `start_ts`. `conflict_commit_ts` 0:
-    its value has expired."""
+    """A key that the transaction has read, alone or in a range, has changed since `start_ts`.
+
+    `conflict_commit_ts` is 0 if the change is that the value has expired.
+    """
 
     key: bytes
     start_ts: Ts

@@ -29,10 +29,12 @@ SECONDARIES_FORMAT: Final = 5
 HOLD_OWNER_FORMAT: Final = 5
 WIDE_LOOKUP_FORMAT: Final = 5
 LARGE_ENTRIES_FORMAT: Final = 5
-"""The Redis gateway stores long names, large values and distant expiry times."""
+"""From this format on, the Redis gateway stores long names, large values and distant expiry times."""
 LISTED_CLAIM_FORMAT: Final = 6
 LONG_TXN_FORMAT: Final = 6
-"""Transactions renew reservations of any size, and readers pass their locks until they close them."""
+"""From this format on, transactions can renew reservations of any size, and readers can read past the locks of a
+transaction until the transaction closes them (kv.TxnHeartbeatRequest).
+"""
 PLACEHOLDER_FORMAT: Final = 6
 LINE_FORMAT: Final = 7
 SCRUB_FORMAT: Final = 7
@@ -48,18 +50,30 @@ class NodeFormats(Struct, array_like=True, frozen=True):
     """The data formats of a node, in its status and its heartbeats."""
 
     known: int = FIRST_FORMAT
-    """The highest format that all its processes know. 0: a worker has not reported yet. A node that holds its format
-    reports that of its directory, so that a leader of version 0.3 does not raise the format either."""
+    """The highest format that all processes of the node know, or 0 until every worker has reported.
+
+    A node that holds its format (HOLD_SETTING) reports the format of its data directory instead. So even a leader of
+    version 0.3 does not raise the format.
+    """
     directory: int = FIRST_FORMAT
-    """The format in the stamp of its data directory. A version that does not know it refuses to start there."""
+    """The format in the stamp of the node's data directory.
+
+    A version that does not know this format refuses to start.
+    """
     cluster: int = FIRST_FORMAT
     """The format that group 0 has recorded, as far as this node knows."""
     wanted: int = 0
-    """This node leads group 0, and asks all nodes to raise their directories to this format. 0: it does not."""
+    """The format to which this node, as group 0's leader, asks all nodes to raise their data directories.
+
+    Otherwise 0.
+    """
     withheld: int = 0
-    """The higher format that the node knows, if it holds its format (HOLD_SETTING). 0: it holds nothing back."""
+    """The higher format that the node knows, if it holds its format (HOLD_SETTING). Otherwise 0."""
     released: int = 0
-    """This node leads group 0, and an operator has requested this format, so no hold applies up to it."""
+    """The format that an operator has requested, if this node leads group 0.
+
+    HOLD_SETTING does not apply up to this format.
+    """
 
     @property
     def highest(self) -> int:
@@ -68,16 +82,20 @@ class NodeFormats(Struct, array_like=True, frozen=True):
 
 
 def is_being_raised(nodes: Sequence[NodeFormats]) -> bool:
-    """Whether the directories of all nodes have a format that some node does not use yet, as in a new cluster. Group 0
-    records such a format without a request. `nodes`: all nodes of the cluster."""
+    """Whether the directories of all nodes have a format that some node does not use yet, as in a new cluster.
+
+    Group 0 records such a format without a request. `nodes` must include all nodes of the cluster.
+    """
     return bool(nodes) and min(node.cluster for node in nodes) < min(node.directory for node in nodes)
 
 
 class RaiseFormatRequest(Struct, array_like=True, frozen=True):
-    """Raise the format of the cluster to at least `data_format`. If the cluster has it, any node replies.
+    """Raise the format of the cluster to at least `data_format`.
 
-    Otherwise group 0's leader refuses with FormatTooLow, or with ServerIsBusy until the format is recorded.
-    `by_operator`: raise the format even if nodes hold it.
+    If the cluster already has this format, any node replies.
+
+    Otherwise group 0's leader refuses with FormatTooLow, or with ServerIsBusy until the format is recorded. With
+    `by_operator`, the format is raised even if nodes hold it (HOLD_SETTING).
     """
 
     data_format: int
@@ -91,8 +109,10 @@ class RaiseFormatReply(Struct, array_like=True, frozen=True):
 
 
 class RaiseFormat(Struct, array_like=True, frozen=True, tag=18):
-    """A command in group 0's log that records the format of the cluster. `stores`: the stores whose data directories
-    have this format."""
+    """A command in group 0's log that records the format of the cluster.
+
+    `stores` are the stores whose data directories have this format.
+    """
 
     data_format: int
     stores: tuple[StoreId, ...]

@@ -36,11 +36,15 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """Longest frame, in bytes. A write has at most 16 MiB and a Raft append at most 1 MiB. The remaining room is for
 one oversized entry, which must be sent in one frame."""
 LOW_PRIORITY: Final = 1 << 31
-"""The bit of `deadline_ms` by which a read or write yields to other requests. Nodes of version 0.3 take it for a long
-deadline, which they shorten to their own limit."""
+"""This bit of `deadline_ms` gives a read or write a lower priority than other requests.
+
+Nodes of version 0.3 read the bit as part of a long deadline, which they shorten to their own limit.
+"""
 DRAINS: Final = 1 << 30
-"""The bit by which a write may use the reserve of a full quota or disk (nokv.access.draining). Nodes up to version 0.4
-take it for a long deadline."""
+"""This bit of `deadline_ms` lets a write use the reserve of a full quota or disk (nokv.access.draining).
+
+Nodes up to version 0.4 read the bit as part of a long deadline.
+"""
 TRACE_MASK: Final = 0xFFFFFFFF
 """Trace ids have 32 bits. If two calls have the same id, the times of their log lines tell them apart."""
 encode_body: Final = msgspec.msgpack.Encoder().encode
@@ -89,7 +93,7 @@ class Kind(IntEnum):
     KV_ONE_PHASE_PREFETCHED = 33
     """KV_ONE_PHASE for which the leader takes a timestamp (kv.STAMPED_KINDS)."""
     KV_ATOMIC_PREFETCHED = 34
-    """The same for KV_ATOMIC."""
+    """KV_ATOMIC for which the leader takes a timestamp."""
     KV_EXTENDED_ONE_PHASE = 35
     KV_PREWRITE_UPDATES = 36
     KV_REFRESH = 37
@@ -160,7 +164,8 @@ class Kind(IntEnum):
     SNAPSHOT_ACK = 101
     PEER_TXN_STATUS = 102
     """A region leader asks for the outcome of the transaction of an old lock; sent to the region of the transaction's
-    primary key. It asks for a lease on a key in the same way."""
+    primary key. A leader also uses this kind to ask for a lease on a key.
+    """
     PEER_TXN_STATUS_REPLY = 103
     PEER_IDS = 104
     """A region leader, or a manifest for it, requests ids from group 0's leader."""
@@ -196,11 +201,14 @@ class Kind(IntEnum):
     MOVE = 122
     """Moves a replica between workers of the node (moves.py)."""
     UNREAD_REPLIES = 123
-    """A router tells the workers which clients are behind with their replies (memory.py)."""
+    """A router tells the workers which clients have too many unread replies (memory.py)."""
     DAMAGE = 124
     """The report of a worker with damaged files, or the manifest's order to it (repairs.py)."""
     LOCK_MET = 125
-    """A router tells a region's leader that a lock blocks a user who cannot resolve its transaction. It has no body."""
+    """A router tells a region's leader that a lock blocks a user who cannot resolve the lock's transaction.
+
+    The frame has no body.
+    """
     COMPACTION = 126
     """A request for a compaction to a worker, or its report to the manifest (compaction.py)."""
 
@@ -214,8 +222,10 @@ class Plane(IntEnum):
 
 
 class FrameError(ValueError):
-    """The bytes are not a frame of this protocol. `theirs`: the version byte, if the frame has another protocol
-    version."""
+    """The bytes are not a frame of this protocol.
+
+    `theirs` is the version byte, if the frame has another protocol version.
+    """
 
     def __init__(self, reason: str, *, theirs: int | None = None) -> None:
         super().__init__(reason)
@@ -239,7 +249,7 @@ def trace_text(trace: int) -> str:
 
 
 def encode(kind: int, request_id: int, region_id: int, body: bytes = b"", *, deadline_ms: int = 0) -> bytes:
-    """One frame as bytes. `deadline_ms`: the remaining time of a request in milliseconds, 0 if it has none."""
+    """One frame as bytes. `deadline_ms` is the remaining time of a request in milliseconds, 0 if it has none."""
     assert len(body) <= FRAME_BYTES_MAX - HEADER_BYTES
     return HEADER.pack(MAGIC, VERSION, kind, 0, len(body), deadline_ms, request_id, region_id) + body
 

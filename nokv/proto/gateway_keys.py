@@ -4,24 +4,39 @@ must not change. nokv.gateway.data.layout describes the keys."""
 from typing import Final
 
 MARK: Final = b"\0\xffnokv"
-"""Follows the name of a collection. No UTF-8 text contains these bytes, and two occurrences cannot overlap."""
+"""In a key, these bytes follow the name of a collection.
+
+No UTF-8 text contains these bytes, and two occurrences cannot overlap.
+"""
 NAME_BYTES_MAX: Final = 256
-"""The longest name of a collection that its keys contain completely. A longer name has a stem of one byte more."""
+"""The longest collection name that is stored in full in the collection's keys.
+
+A longer name is replaced by a *stem*, which is one byte longer than this limit.
+"""
 STEM: Final = b"\xfflong"
 STEM_DIGEST_BYTES: Final = 28
-"""A stem is the beginning of its name, STEM, and a digest of the rest of the name."""
+"""A stem consists of the beginning of the name, STEM, and a digest of the rest of the name."""
 RECORDS: Final = b"\xff\xffdb."
-"""Prefix of the gateways' own records. It lies among the prefixes of the databases, which database 0 does not list."""
+"""Prefix of the gateways' own records.
+
+It lies among the prefixes of the other databases, so database 0 does not list these records.
+"""
 SWEEPS: Final = RECORDS + b"sweep:"
 MESSAGES: Final = RECORDS + b"message:"
 """Each write under this prefix is delivered to subscribers."""
 GENERATION_BYTES: Final = 8
 COUNTS: Final = b"#"
-"""Begins the subkey of the counts of a node in the rank index of a sorted set. No other type uses this first byte."""
+"""The first byte of the subkey in which a sorted set stores the counts of one node of its rank index.
+
+No other type uses this first byte.
+"""
 NODE_NUMBER_BYTES: Final = 6
-"""The rest of that subkey."""
+"""The length of the node's number, which follows COUNTS in the subkey."""
 GROUPS: Final = b"g"
-"""Begins the subkey of a consumer group of a stream. No other type uses this first byte."""
+"""The first byte of the subkey of a consumer group of a stream. No other type uses this first byte."""
 FENCE: Final = MARK + b"\0"
-"""Follows the name of a collection in a key that never has a value. Sweeps and restores delete this key in their
-commits, so they conflict with each other, but not with commands. Unlike a lock, a delete works on a full disk."""
+"""A collection's name followed by these bytes is a key that never has a value.
+
+Sweeps and restores delete this key in their commits, so they conflict with each other, but not with commands. Unlike a
+lock, a delete works on a full disk.
+"""

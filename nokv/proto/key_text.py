@@ -35,7 +35,10 @@ def escaped(data: bytes) -> str:
 
 
 def _is_harmless(char: str) -> bool:
-    """Whether a terminal gets a character as it is. Japanese needs its space, Persian and emoji need the joiners."""
+    """Whether a character is printed without escaping.
+
+    Unicode spaces are allowed for Japanese, and zero-width joiners and non-joiners are allowed for emoji and Persian.
+    """
     return char.isprintable() or char in "\u200c\u200d" or unicodedata.category(char) == "Zs"
 
 
@@ -59,8 +62,11 @@ class TextError(ValueError):
 
 
 def text_of(data: bytes) -> str | None:
-    """The bytes as plain text. None: they are not UTF-8, contain control characters, or begin with a prefix or a byte
-    order mark, which a reader would remove."""
+    """The bytes as plain text.
+
+    Returns None if the bytes are not UTF-8, contain control characters, or begin with a prefix or a byte order mark,
+    which a reader would remove.
+    """
     try:
         text = data.decode()
     except UnicodeDecodeError:

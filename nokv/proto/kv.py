@@ -44,9 +44,9 @@ class GetRequest(Struct, array_like=True, frozen=True, gc=False):
     """Read one key at `ts`. At LATEST, the read returns the newest committed version and is linearizable. `mode` has
     an effect only at LATEST.
 
-    `max_staleness_ms` above 0, with FOLLOWER at LATEST: the reply may lack writes that were acknowledged at most this
-    long before the request was sent. Nodes of older versions ignore the field, so their reply includes all acknowledged
-    writes.
+    `max_staleness_ms` applies to the mode FOLLOWER at LATEST. If it is above 0, the reply may lack writes that were
+    acknowledged at most this long before the request was sent. Nodes of older versions ignore the field, so their reply
+    includes all acknowledged writes.
     """
 
     epoch: RegionEpoch
@@ -57,14 +57,15 @@ class GetRequest(Struct, array_like=True, frozen=True, gc=False):
 
 
 class GetReply(Struct, array_like=True, frozen=True, gc=False):
-    """`value` None: the key was not found. `commit_ts`: commit timestamp of the version, or 0 if there is none.
+    """The value of a key and the commit timestamp of its version. They are None and 0 if the key was not found.
 
-    `expire_ms`: the physical time of the oracle at which the value expires; 0: never. The value in the reply
-    to a read at LATEST may have expired already. So the reader compares the value's expiry with a timestamp that it
-    requests after the reply.
+    `expire_ms` is the physical time of the oracle at which the value expires, or 0 if it never expires. The value in
+    the reply to a read at LATEST may have expired already. So the reader compares the value's expiry with a timestamp
+    that it requests after the reply.
 
-    `passed_ts`: the start_ts of a transaction that has locked the key as its primary, if a read at LATEST has passed
-    this lock; else 0. The transaction may still commit below timestamps that the oracle has issued before the read.
+    A read at LATEST ignores a lock on the primary key of a transaction. If this read has ignored such a lock,
+    `passed_ts` is the start_ts of that transaction, and otherwise 0. The transaction may still commit below timestamps
+    that the oracle has issued before the read.
     """
 
     value: bytes | None
@@ -85,9 +86,9 @@ class BatchGetRequest(Struct, array_like=True, frozen=True):
 class BatchGetReply(Struct, array_like=True, frozen=True):
     """Values in the order of the request's keys, None if not found.
 
-    `expires`: the expiry of each value (see GetReply). At LATEST it is empty if no value expires. At other timestamps
-    it is empty only in replies of version 0.3 and older. `passed`: the `passed_ts` of each key (see GetReply). Empty if
-    all are 0.
+    `expires` has the expiry of each value (see GetReply). At LATEST it is empty if no value expires. At other
+    timestamps it is empty only in replies of version 0.3 and older. `passed` has the `passed_ts` of each key (see
+    GetReply), or is empty if all are 0.
     """
 
     values: tuple[bytes | None, ...]
@@ -112,9 +113,9 @@ class ScanRequest(Struct, array_like=True, frozen=True, gc=False):
 class ScanReply(Struct, array_like=True, frozen=True):
     """Pairs in scan order. With `keys_only`, all values are None.
 
-    `more`: a limit ended the page before the range did. Even an empty page may have `more`. With `more`, `resume` is
-    the `start` of the next request, or its `end` if `reverse` is set. `expiries`: (index of a pair, its expiry in the
-    oracle's physical milliseconds) for pairs that expire.
+    `more` says that a limit ended the page before the range did. Even an empty page may have `more`. With `more`,
+    `resume` is the `start` of the next request, or its `end` if `reverse` is set. `expiries` has (index of a pair, its
+    expiry in the oracle's physical milliseconds) for pairs that expire.
     """
 
     pairs: tuple[tuple[bytes, bytes | None], ...]
@@ -124,7 +125,7 @@ class ScanReply(Struct, array_like=True, frozen=True):
 
 
 class Follow(Struct, array_like=True, frozen=True, gc=False):
-    """How the values of a page name other keys: a key is `prefix` and the value without its first `skip` bytes."""
+    """Describes how each value of a page names another key. That key is `prefix + value[skip:]`."""
 
     prefix: bytes
     skip: Annotated[int, Meta(ge=0)] = 0
@@ -137,7 +138,9 @@ class Follow(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ValueLease(Struct, array_like=True, frozen=True, gc=False):
-    """A key has `value` at all timestamps from `since` and below `until` (nokv.workers.transactions.value_leases)."""
+    """A promise that a key has `value` at all timestamps with since <= ts < until
+    (nokv.workers.transactions.value_leases).
+    """
 
     value: bytes | None
     since: Ts
@@ -154,18 +157,20 @@ class Page(Struct, array_like=True, frozen=True, gc=False):
 
 
 PAGES_PAIRS_MAX: Final = 256
-"""The sum of the limits of `LookupRequest.pages`. A leader reads so many pairs in a few milliseconds."""
+"""Maximum sum of the limits of `LookupRequest.pages`. A leader reads this many pairs in a few milliseconds."""
 
 
 class LookupRequest(Struct, array_like=True, frozen=True):
     """Read `keys`, up to `limit` pairs of `start <= key < end`, and the keys that these pairs name, from one snapshot.
 
-    `ts` 0: the leader takes a timestamp after the request has arrived, and nobody else gets this timestamp. LATEST: the
-    same, but the leader may answer without a timestamp if the reply is complete, or if `may_continue` is set and it
-    lacks only keys. From data format 5 on, `keys` may lie in any region.
+    If `ts` is 0, the leader takes a timestamp after the request has arrived, and nobody else gets this timestamp.
+    LATEST has the same effect, but also allows the leader to answer without a timestamp. Such a reply must be complete.
+    With `may_continue`, it may lack keys, but no pairs of the range. From data format 5 on, `keys` may lie in any
+    region.
 
-    `stable`: a key of another region that seldom changes. The reply has its value if the leader has a lease on it.
-    `pages`: the further pages of concurrent calls, which need a timestamp. Older nodes ignore both fields.
+    `stable` is a key of another region that seldom changes. The reply has its value if the leader has a lease on the
+    key. `pages` has the ranges of concurrent calls that share this request, and these ranges cannot be read at LATEST.
+    Older nodes ignore both fields.
     """
 
     epoch: RegionEpoch
@@ -182,8 +187,12 @@ class LookupRequest(Struct, array_like=True, frozen=True):
 
 
 class LookupReply(Struct, array_like=True, frozen=True):
-    """`ts`: the timestamp of the snapshot, or LATEST. `values`: the keys that were read; None means no value.
-    `is_complete` False: the other keys lie in another region or did not fit. `expiries`: see GetReply."""
+    """The result of a lookup.
+
+    `ts` is the timestamp of the snapshot, or LATEST. `values` maps each key that was read to its value, or to None if
+    it has no value. `expiries` has the `expire_ms` (see GetReply) of the values that expire. `is_complete` is False if
+    keys are missing, because they lie in another region or did not fit into the reply.
+    """
 
     ts: Ts
     values: dict[bytes, bytes | None]
@@ -191,16 +200,22 @@ class LookupReply(Struct, array_like=True, frozen=True):
     page: ScanReply
     is_complete: bool
     changed_ts: Ts = LATEST
-    """The last commit of `values`. LATEST: unknown, as for a key without a value."""
+    """The newest commit timestamp of `values`. It is LATEST if unknown, for example because a key has no value."""
     issued_ts: Ts = Ts(0)
-    """Unless the reply is a complete page: the oracle had passed this timestamp before the read. After a read at
-    LATEST, writes that reach its regions commit above it."""
+    """A timestamp that the oracle had passed before the read.
+
+    After a read at LATEST, writes to the regions that were read commit above this timestamp. The field is 0 in a
+    complete reply to a request with a range.
+    """
     group: int = 0
-    """One lookup can probably read all regions of a node that reply with the same number. 0: only this region."""
+    """If regions of a node reply with the same number, one lookup can probably read all of them.
+
+    0 means that a lookup can read only this region.
+    """
     leased_until: Ts = Ts(0)
     """The end of the lease that has provided the value of `stable`, or 0."""
     pages: tuple[ScanReply, ...] = ()
-    """A page that meets a lock is empty and has `more`."""
+    """The results for `LookupRequest.pages`. A page that meets a lock is empty and has `more` set."""
 
 
 class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
@@ -211,8 +226,8 @@ class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
     changes, and afterwards every read sees all commits of the range up to `ts`.
 
     `start_ts` continues a page that ended between the changes of one key: for the key `start`, the request reads only
-    changes at or below `start_ts`. 0 means `ts`. `previous`: return the previous values as well. `recorder`: see
-    changes.AwaitChangeReply.
+    changes at or below `start_ts`. 0 means `ts`. With `previous`, the reply also has the previous values. `recorder` is
+    copied from the last changes.AwaitChangeReply.
     """
 
     epoch: RegionEpoch
@@ -227,8 +242,11 @@ class ChangesRequest(Struct, array_like=True, frozen=True, gc=False):
 
 
 class KeyChange(Struct, array_like=True, frozen=True, gc=False):
-    """A committed put, or a delete (`value` None). `expire_ms`: as in GetReply. `previous`: the value that the key had
-    directly before, None if it had none or if the request did not ask for it."""
+    """A committed put, or a delete (`value` None).
+
+    `expire_ms` has the same meaning as in GetReply. `previous` is the value that the key had directly before, None if
+    it had none or if the request did not ask for it.
+    """
 
     key: bytes
     commit_ts: Ts
@@ -240,8 +258,8 @@ class KeyChange(Struct, array_like=True, frozen=True, gc=False):
 class ChangesReply(Struct, array_like=True, frozen=True):
     """Changes in the order of their keys, and the newest change of each key first.
 
-    `more`: a limit ended the page before the range did. Even an empty page may have `more`. With `more`, `resume` and
-    `resume_ts` are `start` and `start_ts` of the next request.
+    `more` says that a limit ended the page before the range did. Even an empty page may have `more`. With `more`,
+    `resume` and `resume_ts` are `start` and `start_ts` of the next request.
     """
 
     changes: tuple[KeyChange, ...]
@@ -251,13 +269,16 @@ class ChangesReply(Struct, array_like=True, frozen=True):
 
 
 Span = tuple[bytes, bytes | None]
-"""Keys that a transaction has read: (key, None), or (start, end) of a range. b"" as end: the end of the key space."""
+"""Keys that a transaction has read: (key, None), or (start, end) of a range.
+
+An empty end means the end of the key space.
+"""
 SPANS_MAX: Final = 1024
-"""Spans in one request, so that no request occupies a node for long."""
+"""Maximum number of spans in one request, so that no request occupies a node for long."""
 
 
 def are_within(spans: Iterable[Span], region_start: bytes, region_end: bytes) -> bool:
-    """Whether all keys of the spans lie in the region. `region_end` b"": the region has no end."""
+    """Whether all keys of the spans lie in the region. An empty `region_end` is unbounded."""
     for start, end in spans:
         if start < region_start:
             return False
@@ -301,21 +322,30 @@ class MutationOp(IntEnum):
     CHECK_NOT_EXISTS = 4
     """The request fails with AlreadyExists if the key has a value. CHECK_NOT_EXISTS writes and locks nothing."""
     UPDATE = 5
-    """Atomic operations on the newest value (updates.py). Not in OnePhaseRequest and PrewriteRequest."""
+    """Atomic operations on the newest value (updates.py).
+
+    OnePhaseRequest and PrewriteRequest do not allow this mutation.
+    """
 
 
 class Until(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """An expiry (see GetReply) in place of a time to live. If that time has passed, the value expires 1 ms after its
-    commit, because watchers must see a put before its expiry. It needs data format 5."""
+    """An expiry (see GetReply) in place of a time to live.
+
+    If that time has passed, the value expires 1 ms after its commit, because watchers must see a put before its expiry.
+    This type needs data format 5.
+    """
 
     expire_ms: int
 
 
 class Mutation(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A change of one key. `ttl_ms` of a PUT or INSERT: time to live of the value after its commit. 0: the value does
-    not expire. An UPDATE keeps the expiry.
+    """A change of one key.
 
-    Older nodes refuse further fields even if they have their default, so a field gets a further type instead.
+    For a PUT or INSERT, `ttl_ms` is the time to live of the value after its commit, or 0 if the value does not expire.
+    An UPDATE keeps the expiry.
+
+    Older nodes refuse unknown fields, even with a default value. So a new feature adds a type to an existing field,
+    like `Until`, instead of adding a field.
     """
 
     op: MutationOp
@@ -327,13 +357,13 @@ class Mutation(Struct, array_like=True, frozen=True, forbid_unknown_fields=True,
 class OnePhaseRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Commit mutations of one region in one log entry. The region's leader assigns the commit timestamp.
 
-    `blind`: the caller has read nothing, so a version newer than `start_ts` is no conflict. The write is committed
-    above this version if the leader can prove that the commit timestamp is below every future start_ts. If the leader
-    cannot prove this, the reply is WriteConflict. Repeating the request with the same start_ts returns the first
-    outcome.
+    `blind` says that the caller has read nothing, so a version newer than `start_ts` is no conflict. The write is
+    committed above this version if the leader can prove that the commit timestamp is below every future start_ts. If
+    the leader cannot prove this, the reply is WriteConflict. Repeating the request with the same start_ts returns the
+    first outcome.
 
-    `min_commit_ts`: lower bound of the commit timestamp. Keys in other regions, prewritten with `assign_min_commit_ts`,
-    will be committed at the same timestamp.
+    `min_commit_ts` is a lower bound of the commit timestamp. Keys in other regions, prewritten with
+    `assign_min_commit_ts`, will be committed at the same timestamp.
     """
 
     epoch: RegionEpoch
@@ -351,14 +381,20 @@ class ExtendedOnePhaseRequest(OnePhaseRequest, frozen=True):
 
 
 class WithExpiry(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The value of a condition that also checks the expiry (0: never). It needs data format 5."""
+    """The expected value of a condition that also checks the expiry.
+
+    `expire_ms` is 0 for a value that never expires. This type needs data format 5.
+    """
 
     value: bytes
     expire_ms: int
 
 
 class Condition(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """At the commit, `key` has `value` (None: no value). With `end`: no key from `key` up to `end` has a value."""
+    """Requires that `key` has `value` at the commit, or no value if `value` is None.
+
+    If `end` is set, the condition requires that no key from `key` up to `end` has a value.
+    """
 
     key: bytes
     value: bytes | WithExpiry | None = None
@@ -380,15 +416,22 @@ class Condition(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
 
 
 Secondaries = tuple[tuple[StoreId, RegionId, tuple[bytes, ...]], ...]
-"""The locks of a transaction in other regions: the store that leads a region, the region, and its locked keys. If the
-request commits the transaction, its leader has these locks committed. This needs data format 5."""
+"""The locks of a transaction in other regions: the store that leads a region, the region, and its locked keys.
+
+If the request commits the transaction, the leader that handles the request tells these regions to commit the locks.
+This needs data format 5.
+"""
 SECONDARIES_MAX: Final = 64
-"""Keys in `Secondaries`. A read that meets their locks commits them in memory, which takes about a millisecond."""
+"""Maximum number of keys in `Secondaries`.
+
+A read that meets their locks commits them in memory, which takes about a millisecond.
+"""
 
 
 class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
-    """The general one-phase commit, of which the two requests above are special cases. It may be blind if it has no
-    `reads`.
+    """The general one-phase commit, of which OnePhaseRequest and ExtendedOnePhaseRequest are special cases.
+
+    It may be blind if it has no `reads`.
 
     The reply is ReadConflict if a condition does not hold, or if the commit timestamp would not be below
     `commit_before` (0: no limit).
@@ -402,7 +445,10 @@ class ConditionalWriteRequest(ExtendedOnePhaseRequest, frozen=True):
 REFRESH_VISITED_MAX: Final = 2048
 """Records that a one-phase commit may read to refresh its reads. Replicas of all versions must agree on this number."""
 REFRESH_LIMIT: Final = "refresh_visited_max"
-"""`what` in the LimitExceeded for reads that are too many for one log entry. RefreshRequests can check them."""
+"""`LimitExceeded.what` has this value if a commit has too many reads to check in one log entry.
+
+The client can check the reads with RefreshRequests instead.
+"""
 
 
 class OnePhaseReply(Struct, array_like=True, frozen=True, gc=False):
@@ -412,10 +458,12 @@ class OnePhaseReply(Struct, array_like=True, frozen=True, gc=False):
 
 
 class PrewriteRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """The first phase of a commit: check and lock the keys. `min_commit_ts` 0: there is no lower limit. `txn_size`:
-    the number of keys that the transaction commits, as a hint for clients that resolve the locks.
+    """The first phase of a commit: check and lock the keys.
 
-    `assign_min_commit_ts`: the region's leader raises min_commit_ts above every read timestamp of the region and
+    `min_commit_ts` is a lower bound of the commit timestamp, or 0 for no bound. `txn_size` is the number of keys that
+    the transaction commits, as a hint for clients that resolve the locks.
+
+    With `assign_min_commit_ts`, the region's leader raises min_commit_ts above every read timestamp of the region and
     returns it. So the client needs no commit timestamp from the oracle.
     """
 
@@ -436,7 +484,7 @@ class PrewriteReply(Struct, array_like=True, frozen=True):
     """If `errors` is empty, every key is locked. With errors, nothing was changed, and there is one error for each
     refused key.
 
-    `min_commit_ts`: the min_commit_ts of the locks, if the request had `assign_min_commit_ts`.
+    `min_commit_ts` is the min_commit_ts of the locks, if the request had `assign_min_commit_ts`.
     """
 
     errors: tuple[PrewriteError, ...] = ()
@@ -448,7 +496,11 @@ class PrewriteUpdatesRequest(PrewriteRequest, frozen=True):
 
 
 class PrewriteUpdatesReply(PrewriteReply, frozen=True):
-    """`first_expiry`: (expiry, key) of the updated value that expires first. The commit must be before that time."""
+    """The reply to a prewrite of updates.
+
+    `first_expiry` has the expiry and the key of the updated value that expires first. The transaction must commit
+    before that time.
+    """
 
     first_expiry: tuple[int, bytes] | None = None
 
@@ -467,8 +519,11 @@ DecidingRequest = ConditionalWriteRequest | CommitRequest
 
 
 def encode_request(request: Struct) -> bytes:
-    """The body of a request. Empty `secondaries` are left out, because nodes of data format 4 refuse the field.
-    So are the unused last fields of a `Claim`, for nodes of formats 5 and 6."""
+    """The body of a request.
+
+    Empty `secondaries` are left out, because nodes of data format 4 refuse the field. The unused last fields of a
+    `Claim` are left out too, because nodes of formats 5 and 6 refuse them.
+    """
     if type(request) is SequenceRequest and request.claim is not None and request.claim.line is None:
         unused = 1 if request.claim.listed_ts else 2
         request = msgspec.structs.replace(request, claim=msgspec.structs.astuple(request.claim)[:-unused])
@@ -477,7 +532,7 @@ def encode_request(request: Struct) -> bytes:
 
 
 class CommitReply(Struct, array_like=True, frozen=True, gc=False):
-    """The keys are committed. `commit_ts`: the timestamp of the first commit request that succeeded."""
+    """The keys are committed. `commit_ts` is the timestamp of the first commit request that succeeded."""
 
     commit_ts: Ts
 
@@ -495,8 +550,10 @@ class BatchRollbackReply(Struct, array_like=True, frozen=True, gc=False):
 
 
 class TxnOutcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The outcome of a transaction, and one or more keys of the region that may still have its locks. commit_ts 0: the
-    transaction was rolled back."""
+    """The outcome of a transaction, and one or more keys of the region that may still have its locks.
+
+    `commit_ts` is 0 if the transaction was rolled back.
+    """
 
     start_ts: Ts
     commit_ts: Ts
@@ -519,8 +576,11 @@ class ResolveLockRequest(Struct, array_like=True, frozen=True, forbid_unknown_fi
 
 
 class ResolveLockReply(Struct, array_like=True, frozen=True, gc=False):
-    """`resolved`: number of locks that this request committed or rolled back. `more`: the limit of one request was
-    reached. If `more` is set, the request must be repeated with `resume` as `start`."""
+    """`resolved` is the number of locks that this request committed or rolled back.
+
+    `more` says that the limit of one request was reached. If `more` is set, the request must be repeated with `resume`
+    as `start`.
+    """
 
     resolved: int
     more: bool = False
@@ -548,9 +608,11 @@ class CheckTxnStatusRequest(Struct, array_like=True, frozen=True, forbid_unknown
 
 
 class CheckTxnStatusReply(Struct, array_like=True, frozen=True, gc=False):
-    """The status of a transaction. commit_ts > 0: the transaction is committed. lock_ttl_ms > 0: the transaction is
-    alive, and min_commit_ts is that of its lock. If commit_ts and lock_ttl_ms are 0, the transaction was rolled
-    back."""
+    """The status of a transaction.
+
+    If commit_ts > 0, the transaction is committed. If lock_ttl_ms > 0, the transaction is alive, and min_commit_ts
+    comes from its lock. If commit_ts and lock_ttl_ms are 0, the transaction was rolled back.
+    """
 
     action: TxnAction
     commit_ts: Ts
@@ -563,9 +625,9 @@ class TxnHeartbeatRequest(
 ):
     """Raise the primary lock's TTL to at least `advise_ttl_ms`.
 
-    The last fields need data format 6. `locked_keys` shows the progress of the commit
-    (nokv.workers.transactions.user_locks). `closes`: readers cannot raise the lock's min_commit_ts any more, which
-    would outdate the commit timestamp.
+    `locked_keys` and `closes` need data format 6. `locked_keys` shows the progress of the commit
+    (nokv.workers.transactions.user_locks). After a heartbeat with `closes`, readers can no longer raise the lock's
+    min_commit_ts. So they cannot invalidate the commit timestamp that the client is about to take.
     """
 
     epoch: RegionEpoch
@@ -599,9 +661,10 @@ class AtomicOp(IntEnum):
 class AtomicRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """Read, modify and write one key in one log entry.
 
-    `operand`: the integer, the bytes to append, or the new value (None: delete). `expect`: for COMPARE_AND_SET, the
-    value that the key must have (None: the key must have no value). `ttl_ms`: lifetime of the new value after its
-    commit, for COMPARE_AND_SET and TOUCH. All other operations keep the expiry of the value.
+    `operand` is the integer, the bytes to append, or the new value. A new value of None deletes the key. For
+    COMPARE_AND_SET, `expect` is the value that the key must have, or None if it must have no value. For COMPARE_AND_SET
+    and TOUCH, `ttl_ms` is the lifetime of the new value after its commit. All other operations keep the expiry of the
+    value.
 
     Repeating the request with the same start_ts returns the first reply. WriteConflict means that the request had no
     effect, and will never have one with this start_ts.
@@ -617,9 +680,10 @@ class AtomicRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
 
 class AtomicReply(Struct, array_like=True, frozen=True, gc=False):
-    """`current`: the key's value after the operation; None for TOUCH, which does not change it.
+    """`current` is the key's value after the operation. It is None for TOUCH, which does not change the value.
 
-    `swapped` False: a COMPARE_AND_SET failed, or TOUCH found no value. If `swapped` is False, there is no commit_ts.
+    `swapped` is False if a COMPARE_AND_SET failed, or TOUCH found no value. If `swapped` is False, there is no
+    commit_ts.
     """
 
     swapped: bool
@@ -638,8 +702,11 @@ class DeleteRangeRequest(Struct, array_like=True, frozen=True, forbid_unknown_fi
 
 
 class DeleteRangeReply(Struct, array_like=True, frozen=True, gc=False):
-    """Number of deleted keys. `more`: a limit was reached, and the next request must begin at `resume`. `commit_ts` 0:
-    nothing was deleted."""
+    """Number of deleted keys.
+
+    `more` says that a limit was reached, and the next request must begin at `resume`. `commit_ts` is 0 if nothing was
+    deleted.
+    """
 
     deleted: int
     more: bool
@@ -649,11 +716,11 @@ class DeleteRangeReply(Struct, array_like=True, frozen=True, gc=False):
 
 NAME_DIGITS: Final = 16
 LISTED_ITEMS_MAX: Final = 4096
-"""Names that one claim offers. The leader passes a name in about 10 µs."""
+"""Maximum number of names that a client offers in one claim. The leader checks a name in about 10 µs."""
 CLAIMED_ITEMS_MAX: Final = 256
-"""Items of one claim. A replica marks them in about 10 ms."""
+"""Maximum number of items that one claim takes. A replica marks this many items in about 10 ms."""
 MARKS_MAX: Final = 4
-"""Marks of one item, and prefixes of each kind that a claim checks."""
+"""Maximum number of marks for one item. The same limit applies to `Claim.unless` and to `Claim.unless_prefixed`."""
 
 
 def name_at(ts: Ts) -> bytes:
@@ -674,8 +741,9 @@ class Mark(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=
 class Line(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """The clients that wait for the items of a sequence. Each has a *ticket*: a key with `prefix` and an empty value.
 
-    `leaves`: the name of a ticket that is deleted if the claim gets an item. `joins`: if the sequence has neither a
-    free item nor a lock, the claim adds a ticket for `ttl_ms`, whose name is `name_at` the commit + these bytes.
+    `leaves` is the name of a ticket that is deleted if the claim gets an item. With `joins`, the claim adds a ticket if
+    the sequence has neither a free item nor a lock. The new ticket has the name `name_at(commit_ts) + joins`, and
+    expires after `ttl_ms`.
     """
 
     prefix: bytes
@@ -695,14 +763,16 @@ class Line(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=
 class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Write `marks` for each of the first `limit` items that are due and free.
 
-    An item is free unless a key with a value is one of `unless` + its name, or begins with one of `unless_prefixed` +
-    its name. A mark that deletes the item makes the claim a pop.
+    An item is free if two conditions hold. For each prefix in `unless`, the key `prefix + name` has no value. For each
+    prefix in `unless_prefixed`, no key that begins with `prefix + name` has a value. A mark that deletes the item makes
+    the claim a pop.
 
-    `listed_ts` above 0, which needs data format 6: the items may lie in another region. The client has listed them at
-    this timestamp, and offers them in the request's `names`. An item is then free only if the keys of its marks have
-    not been written since, so each removal of an item must write one of them. The reply has no values.
+    If `listed_ts` is above 0, the items may lie in another region. Such a claim needs data format 6. The client has
+    listed them at this timestamp, and offers them in the request's `names`. An item is then free only if the keys of
+    its marks have not been written since, so each removal of an item must write one of these keys. The reply has no
+    values.
 
-    `line` needs data format 7, and the whole sequence in one region.
+    A claim with a `line` needs data format 7, and the whole sequence must lie in one region.
     """
 
     limit: Annotated[int, Meta(ge=1, le=CLAIMED_ITEMS_MAX)]
@@ -726,12 +796,14 @@ class Claim(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
 
 
 class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Append to a sequence, or claim its first items. The *items* of a sequence are the keys with `prefix`. The rest of
-    such a key is the item's *name*, which begins with `name_at` the time from which the item is due.
+    """Append to a sequence, or claim its first items.
 
-    `appended`: (suffix, value) of new items that are due at the commit. `receipt`: a key that gets a commit without a
-    value, by which the region recognises a repeated request. `names`: the items that the leader has found to claim,
-    or those that the client offers, in ascending order.
+    The *items* of a sequence are the keys with `prefix`. The rest of such a key is the item's *name*. A name begins
+    with `name_at(ts)`, where `ts` is the time from which the item is due.
+
+    `appended` has the (suffix, value) of new items that are due at the commit. `receipt` is a key that gets a commit
+    without a value, by which the region recognises a repeated request. `names` lists the items that the leader has
+    found to claim, or those that the client offers, in ascending order.
     """
 
     epoch: RegionEpoch
@@ -757,7 +829,7 @@ class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 class ClaimedItem(Struct, array_like=True, frozen=True, gc=False):
-    """An item with its value. `updated`: the new values of its marks that are updates."""
+    """An item with its value. `updated` has the new values of its marks that are updates."""
 
     name: bytes
     value: bytes
@@ -765,7 +837,11 @@ class ClaimedItem(Struct, array_like=True, frozen=True, gc=False):
 
 
 class SequenceReply(Struct, array_like=True, frozen=True):
-    """`claimed` None: an earlier attempt of the request was applied, and only the marks show which items it has."""
+    """The result of an append or a claim.
+
+    `claimed` is None if an earlier attempt of the request was applied. Only the marks then show which items that
+    attempt has claimed.
+    """
 
     commit_ts: Ts
     claimed: tuple[ClaimedItem, ...] | None
@@ -787,7 +863,7 @@ class GcRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
 
 
 class GcReply(Struct, array_like=True, frozen=True, gc=False):
-    """Number of removed commit and rollback records. `resume` b"": the region is finished."""
+    """Number of removed commit and rollback records. `resume` is empty if the region is finished."""
 
     removed: int
     resume: bytes
@@ -871,7 +947,10 @@ PLAIN_KINDS: Final[dict[int, int]] = {
     Kind.KV_ATOMIC_PREFETCHED: Kind.KV_ATOMIC,
     Kind.KV_LEASED_WRITE: Kind.KV_CONDITIONAL_WRITE,
 }
-"""Kind of a stamped write -> the kind that has the same request and reply, and that is stored in the log."""
+"""Maps the kind of a stamped write (see STAMPED_KINDS) to the kind that is stored in the log.
+
+Both kinds have the same request and reply.
+"""
 STAMPED_KINDS: Final = frozenset({*PLAIN_KINDS, Kind.KV_CONDITIONAL_WRITE, Kind.KV_SEQUENCE})
 """Writes that commit above a timestamp which the leader requests after they have arrived. The start_ts of such a write
 may be *prefetched*: if the write is blind, its start_ts only identifies it."""
@@ -882,7 +961,7 @@ COMMIT_KINDS: Final = (
     Kind.KV_ATOMIC,
     Kind.KV_SEQUENCE,
 )
-"""The kinds in the log that are a whole transaction, or decide one without a lock."""
+"""The kinds of log commands that commit a whole transaction, or that decide a transaction without a primary lock."""
 ORACLE_IS_SILENT: Final = "the region's leader gets no timestamp from the oracle"
 """The reason in ServerIsBusy for a request whose client should ask the oracle itself."""
 NO_LEASE: Final = "the region's leader has no lease that shows the expected value"

@@ -22,7 +22,7 @@ _LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 
 class Labels(Struct, array_like=True, frozen=True):
-    """The labels of one node. "": the label is not given."""
+    """The labels of one node. A label that is not given is empty."""
 
     zone: str = ""
     rack: str = ""
@@ -47,7 +47,7 @@ NO_LABELS: Final = Labels()
 class Layout(Struct, array_like=True, frozen=True):
     """What a node knows about the places of all stores, including stores that are down.
 
-    `group_zero`: the members of the control plane. `leader_zone`: the node's `schedule.leader_zone`.
+    `group_zero` has the members of the control plane. `leader_zone` is the node's `schedule.leader_zone`.
     """
 
     group_zero: Region
@@ -65,8 +65,10 @@ def label_fault(value: str) -> str:
 
 
 def label_doubts(labels: Mapping[StoreId, Labels]) -> list[str]:
-    """A warning for each group of failure domains whose names differ only in case or punctuation. If they are one
-    place, its loss can take a majority of a region's replicas."""
+    """A warning for each group of failure domains whose names differ only in case or punctuation.
+
+    If such names mean the same place, the loss of that place can destroy a majority of a region's replicas.
+    """
     spellings: dict[tuple[str, ...], dict[str, StoreId]] = {}
     for store_id, one in sorted(labels.items()):
         for depth, name in enumerate(one.path):

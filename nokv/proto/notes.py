@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 NOTES_BYTES_MAX: Final = 16 << 20
-"""Memory for all notes. Beyond it, the oldest are dropped."""
+"""Memory limit for all notes. Above the limit, the oldest notes are dropped."""
 OVERHEAD_BYTES: Final = 600
 
 
@@ -36,7 +36,7 @@ class NoteStore:
         self._size_bytes = 0
 
     def answer(self, request: NoteRequest, now_ms: int) -> NoteReply:
-        """Read or write."""
+        """Store the note of the request, or return the notes of the other authors if the request has no value."""
         subject, author = key = request.subject, request.author
         if request.value is None:
             found = self._subjects.get(subject, {}).items()

@@ -17,7 +17,7 @@ _A24: Final = 121665
 NOT_PUBLIC: Final = (
     "the key is a secret key or is mistyped: give the public key, which is in the line `public` of the key file"
 )
-"""The message for such a key. It omits the key."""
+"""The error message for a secret or mistyped key. The message omits the key."""
 
 
 def decode_key(text: str) -> bytes:

@@ -131,7 +131,10 @@ class SnapshotMetadata(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Snapshot(Struct, array_like=True, frozen=True, gc=False):
-    """The state after all entries up to `metadata.index`. `data` belongs to the owner. Index 0: no snapshot."""
+    """The state after all entries up to `metadata.index`.
+
+    `data` belongs to the owner. An index of 0 means that there is no snapshot.
+    """
 
     data: bytes = b""
     metadata: SnapshotMetadata = SnapshotMetadata()
@@ -249,8 +252,10 @@ SNAPSHOT_WINDOW_MAX: Final = 32
 
 
 class SnapshotHead(Struct, array_like=True, frozen=True):
-    """Description of a snapshot, sent with chunk 0. `message`: the encoded Raft message to which the
-    snapshot belongs."""
+    """Description of a snapshot, sent with chunk 0.
+
+    `message` is the encoded Raft message to which the snapshot belongs.
+    """
 
     message: bytes
     region: Region
@@ -259,7 +264,10 @@ class SnapshotHead(Struct, array_like=True, frozen=True):
 
 
 class SnapshotChunk(Struct, array_like=True, frozen=True):
-    """One chunk. `checksum`: CRC32C over all chunks up to this one. `last`: this is the last chunk of the snapshot."""
+    """One chunk.
+
+    `checksum` is the CRC32C over all chunks up to this one. `last` says that this is the last chunk of the snapshot.
+    """
 
     to_peer: PeerId
     sender: PeerId
@@ -272,8 +280,11 @@ class SnapshotChunk(Struct, array_like=True, frozen=True):
 
 
 class SnapshotAck(Struct, array_like=True, frozen=True):
-    """The receiver has all chunks below `wanted`. `refused`: the reason why the receiver does not accept the snapshot,
-    or "" if it does. `window`: how many chunks from `wanted` on the sender may send."""
+    """The receiver has all chunks below `wanted`.
+
+    `refused` is the reason why the receiver does not accept the snapshot, or "" if it does. `window` says how many
+    chunks from `wanted` on the sender may send.
+    """
 
     to_peer: PeerId
     sender: PeerId

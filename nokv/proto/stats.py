@@ -18,9 +18,9 @@ SERVING: Final = frozenset({"up", "disk_full"})
 
 
 RECLAIMABLE_BYTES_NOTED: Final = 128 << 20
-"""Status and doctor mention disk space that a compaction would return from this size on."""
+"""`status` and `doctor` mention a compaction if it would return at least this much disk space."""
 COLD_WAIT_PERCENT: Final = 20
-"""Top and doctor mention a worker's `disk_wait_percent` from this value on."""
+"""`top` and `doctor` mention a worker's `disk_wait_percent` from this value on."""
 
 
 class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
@@ -97,8 +97,10 @@ class WorkerStats(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Histogram(Struct, array_like=True, frozen=True, gc=False):
-    """Durations: `sum_us` is exact, `counts` are per bucket (nokv.status.buckets), up to the last bucket that is not
-    zero."""
+    """A histogram of durations.
+
+    `sum_us` is their exact sum. `counts` has one count for each bucket (nokv.status.buckets), without trailing zeros.
+    """
 
     sum_us: int = 0
     counts: tuple[int, ...] = ()
@@ -150,8 +152,8 @@ def total_router_stats(stats: Iterable[RouterStats]) -> RouterStats:
 class UserLoad(Struct, array_like=True, gc=False):
     """The requests of one user. A router counts in this object, and a summary has the counts per second.
 
-    `reads`, `writes`: each key of a request counts, and a range counts once. `throttled`: requests that had to wait for
-    a limit. `refused`: requests without the right, or beyond a limit of bytes.
+    In `reads` and `writes`, each key of a request counts, and a range counts once. `throttled` counts the requests that
+    had to wait for a limit. `refused` counts the requests that lacked a right or exceeded a storage quota.
     """
 
     user: str
@@ -179,7 +181,7 @@ def total_user_loads(loads: Iterable[UserLoad]) -> tuple[UserLoad, ...]:
 class WorkerStatus(Struct, array_like=True, frozen=True):
     """The status of a worker, according to its manifest.
 
-    `age_ms`: time since the worker's last heartbeat. state: up, starting, down, disk_full, poisoned.
+    `age_ms` is the time since the worker's last heartbeat. `state` is up, starting, down, disk_full or poisoned.
     """
 
     worker_id: WorkerId
@@ -194,11 +196,11 @@ class WorkerStatus(Struct, array_like=True, frozen=True):
 class OracleStats(Struct, array_like=True, frozen=True, gc=False):
     """The timestamp oracle of this node's replica of group 0, since its process started.
 
-    `steps_back`, `jumps`, `refused_readings`: implausible readings of the wall clock; if they rise, check the node's
-    time service. `foreign_windows`: leaderships that ended because another leader committed a window. `waits`: requests
-    that had to wait for a window. `ahead_ms`: how far the oracle is ahead of the corrected wall clock. `wall_off_ms`:
-    how far the node's wall clock is ahead of the median of all voters, negative if it is behind. Followers measure
-    `wall_off_ms` too.
+    `steps_back`, `jumps` and `refused_readings` count implausible readings of the wall clock; if they rise, check the
+    node's time service. `foreign_windows` counts the leaderships that ended because another leader committed a window.
+    `waits` counts the requests that had to wait for a window. `ahead_ms` says how far the oracle is ahead of the
+    corrected wall clock. `wall_off_ms` says how far the node's wall clock is ahead of the median of all voters,
+    negative if it is behind. Followers measure `wall_off_ms` too.
     """
 
     leading: bool = False
@@ -231,7 +233,7 @@ ORACLE_CLOCK: Final = "oracle-clock"
 
 
 HOLDS_SHOWN_MAX: Final = 32
-"""The oldest holds, which a status names."""
+"""Maximum number of holds that a status lists. The status lists the oldest holds."""
 
 
 class Hold(Struct, array_like=True, frozen=True, gc=False):
@@ -247,10 +249,10 @@ class Hold(Struct, array_like=True, frozen=True, gc=False):
 class GcStats(Struct, array_like=True, frozen=True, gc=False):
     """The state of garbage collection, according to this node's replica of group 0.
 
-    No read uses a timestamp below `safe_point`. Old versions below `collect_ts` may be removed. `holders`: clients that
-    hold the safe point; `held_ts`: the lowest of their timestamps. `behind`: regions that still have locks below the
-    safe point, as far as group 0's leader knows. `lifetime_ms`: the node's `gc.lifetime_ms`; 0 if the node does not
-    advance the safe point, or has an older version.
+    No read uses a timestamp below `safe_point`. Old versions below `collect_ts` may be removed. `holders` counts the
+    clients that hold the safe point; `held_ts` is the lowest of their timestamps. `behind` counts the regions that
+    still have locks below the safe point, as far as group 0's leader knows. `lifetime_ms` is the node's
+    `gc.lifetime_ms`; 0 if the node does not advance the safe point, or has an older version.
     """
 
     safe_point: Ts = Ts(0)
@@ -260,21 +262,24 @@ class GcStats(Struct, array_like=True, frozen=True, gc=False):
     behind: int = 0
     lifetime_ms: int = 0
     holds: tuple[Hold, ...] = ()
-    """The oldest first."""
+    """The holds on the safe point, the oldest first."""
 
 
 AWAITS_FOUNDERS: Final = "awaits-founders"
 """The kind of the problem that a new store reports while it waits for the other founders of its cluster."""
 RECOVER_REMEDY: Final = "stop the other nodes, and run nokv-node recover --data-dir DIR"
-"""What helps if the nodes of a majority are lost for good. Removing a node needs a majority."""
+"""The remedy if a majority of the nodes is lost for good.
+
+The lost nodes cannot simply be removed, because removing a node needs a majority.
+"""
 
 
 class Problem(Struct, array_like=True, frozen=True):
     """A problem that an operator can fix. Nodes report problems, and `nokv.status.health` combines the reports.
 
-    `kind`: a stable name for programs, such as "unreachable". `cause`: a clause that describes the problem and names
-    the stores and addresses. `remedy`: the action that solves the problem, with the command if there is one.
-    `store_id`: the affected store; 0: the whole cluster. `others`: further stores that are involved.
+    `kind` is a stable name for programs, such as "unreachable". `cause` is a clause that describes the problem and
+    names the stores and addresses. `remedy` is the action that solves the problem, with the command if there is one.
+    `store_id` is the affected store, or 0 for the whole cluster. `others` are further stores that are involved.
     """
 
     kind: str
@@ -285,7 +290,11 @@ class Problem(Struct, array_like=True, frozen=True):
 
 
 class NodeStatus(Struct, array_like=True, frozen=True):
-    """A node's own status. `control_role`: role of its replica of group 0. `control_leader`: a store, 0 = unknown."""
+    """A node's own status.
+
+    `control_role` is the role of the node's replica of group 0. `control_leader` is the store that leads group 0, or 0
+    if unknown.
+    """
 
     cluster_id: ClusterId
     store_id: StoreId
@@ -326,8 +335,9 @@ them."""
 
 
 def has_control_leader(named: Mapping[int, int]) -> bool:
-    """Whether the control plane has a leader. `named`: the `control_leader` of each store that was asked, 0 if the
-    store does not respond.
+    """Whether the control plane has a leader.
+
+    `named` has the `control_leader` of each store that was asked, 0 if the store does not respond.
 
     A store without a vote may still name a leader that was replaced. So if store A names store B, and B was asked too,
     B must also name a leader. B need not name itself, because the leader may have changed between the two responses.
@@ -339,9 +349,11 @@ def has_control_leader(named: Mapping[int, int]) -> bool:
 
 
 class RegionTraffic(Struct, array_like=True, frozen=True, gc=False):
-    """The requests that a region's leader has served. A status file has counts since the start of the process, and a
-    summary has counts per second. `bytes`: size of values and frames in both directions. `conflicts`: write conflicts,
-    and locks of other transactions."""
+    """The requests that a region's leader has served.
+
+    A status file has counts since the start of the process, and a summary has counts per second. `bytes` is the size of
+    values and frames in both directions. `conflicts` counts write conflicts, and locks of other transactions.
+    """
 
     region_id: RegionId
     worker_id: WorkerId
@@ -358,7 +370,7 @@ class Skew(IntEnum):
     HOT_KEY = 1
     """One key gets most requests."""
     MOVING_KEYS = 2
-    """The requests move on to ever new keys, so one part would soon get them all."""
+    """The requests move on to ever new keys, so after a split one region would soon get all requests."""
 
 
 class HotKey(Struct, array_like=True, frozen=True):
@@ -370,7 +382,7 @@ class HotKey(Struct, array_like=True, frozen=True):
     reads_per_s: float = 0.0
     writes_per_s: float = 0.0
     old_bytes: int = 0
-    """Above 0: the entry has no rates, and reports the space that old versions of the key take."""
+    """If above 0, the space that old versions of the key take. Such an entry has no rates."""
     is_partition: bool = False
     """Whether the rates are those of the partition of a table that begins at the key."""
 
@@ -381,8 +393,11 @@ class HotKey(Struct, array_like=True, frozen=True):
 
 
 class WorkerSummary(Struct, array_like=True, frozen=True, gc=False):
-    """Statistics of one worker for the last second. `state`: as in WorkerStatus, or "stalled" for a worker that runs
-    but sends no heartbeats. `loop`, `cpu`: utilization from 0 to 1."""
+    """Statistics of one worker for the last second.
+
+    `state` is as in WorkerStatus, or "stalled" for a worker that runs but sends no heartbeats. `loop` and `cpu` are the
+    utilization of the event loop and of the CPU, from 0 to 1.
+    """
 
     worker_id: WorkerId
     state: str
@@ -410,8 +425,10 @@ class WorkerSummary(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ChildStatus(Struct, array_like=True, frozen=True, gc=False):
-    """The status of a process of a node, according to its supervisor. state: running, waiting (for a restart) or
-    ended."""
+    """The status of a process of a node, according to its supervisor.
+
+    `state` is running, waiting (for a restart) or ended.
+    """
 
     name: str
     state: str
@@ -424,7 +441,7 @@ class ChildStatus(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Event(Struct, array_like=True, frozen=True, gc=False):
-    """An entry of the event log. `number` rises within one node. level: info, warning or error."""
+    """An entry of the event log. `number` rises within one node. `level` is info, warning or error."""
 
     number: int
     wall_ms: int
@@ -435,7 +452,7 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
 
 
 class GatewaySummary(Struct, array_like=True, frozen=True, gc=False):
-    """The Redis gateway of a node in the last second. state: up, starting, down or stalled."""
+    """The Redis gateway of a node in the last second. `state` is up, starting, down or stalled."""
 
     address: str
     state: str

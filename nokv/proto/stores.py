@@ -36,7 +36,7 @@ def ipv6_host(host: str) -> str:
 class StoreInfo(Struct, array_like=True, frozen=True):
     """The addresses at which other nodes reach a node.
 
-    Addresses are "host:port". `server_key`: its CURVE public key (Z85), "" without CURVE.
+    Addresses are "host:port". `server_key` is its CURVE public key (Z85), "" without CURVE.
     """
 
     id: StoreId
@@ -49,9 +49,9 @@ class StoreInfo(Struct, array_like=True, frozen=True):
 class StoreStart(Struct, array_like=True, frozen=True):
     """One start of a node: how often the node was started with this data directory, and a random token.
 
-    `count` 0: unknown, as older versions do not report it. `layout`: how often the workers' logs were created anew for
-    another number of workers. `previous`: token of the preceding start, if its processes have certainly ended. b"" if
-    processes of the preceding start may still run.
+    `count` is 0 if unknown, because older versions do not report it. `layout` counts how often the workers' logs were
+    created anew for another number of workers. `previous` is the token of the preceding start if the processes of that
+    start have certainly ended, and empty if they may still run.
     """
 
     count: int = 0
@@ -135,10 +135,11 @@ LOST_NONCE_PREFIX: Final = b"lost "
 class StoreRecord(Struct, array_like=True, frozen=True):
     """The record that group 0 has about a store, in addition to its addresses.
 
-    `nonce`: random bytes that identify the store's data directory and are saved in it. If the store reports a different
-    nonce, its old data is lost. `last`: addresses and key of the store before it left. The last addresses and the key
-    identify a store that returns, so that it can be told that it has left. `start`: the last start of the store that
-    group 0's leader knows. Older versions do not store `start`, so no decision of group 0 may depend on it.
+    `nonce` consists of random bytes that identify the store's data directory and are saved in it. If the store reports
+    a different nonce, its old data is lost. `last` has the addresses and key of the store before it left. The last
+    addresses and the key identify a store that returns, so that it can be told that it has left. `start` is the last
+    start of the store that group 0's leader knows. Older versions do not store `start`, so no decision of group 0 may
+    depend on it.
     """
 
     state: StoreState = StoreState.UP
@@ -155,8 +156,11 @@ class StoreRecord(Struct, array_like=True, frozen=True):
 
 
 class RegisterStore(Struct, array_like=True, frozen=True, tag=16):
-    """Add a store to the cluster. With id 0, the store gets a new id. A command with a known nonce is a repetition by
-    the same store. `known_format`: see JoinRequest."""
+    """Add a store to the cluster.
+
+    With id 0, the store gets a new id. A command with a known nonce is a repetition by the same store. `known_format`
+    is the highest data format that the store's program knows.
+    """
 
     store: StoreInfo
     nonce: bytes
@@ -164,7 +168,10 @@ class RegisterStore(Struct, array_like=True, frozen=True, tag=16):
 
 
 class ChangeStore(Struct, array_like=True, frozen=True, tag=17):
-    """Apply an event to a store. `forced`: apply it even if not all replicas of the store fit on other stores."""
+    """Apply an event to a store.
+
+    With `forced`, the event is applied even if not all replicas of the store fit on other stores.
+    """
 
     store_id: StoreId
     event: StoreEvent
@@ -175,10 +182,10 @@ class ChangeStore(Struct, array_like=True, frozen=True, tag=17):
 
 
 class JoinRequest(Struct, array_like=True, frozen=True):
-    """A node without data asks group 0's leader to become a store. `cluster_id` 0: any cluster.
+    """A node without data asks group 0's leader to become a store. A `cluster_id` of 0 accepts any cluster.
 
-    `nonce`: 16 random bytes that the node saves before it sends the request, so that a repeated request is recognised.
-    `known_format`: the highest data format that its program knows.
+    `nonce` has 16 random bytes that the node saves before it sends the request, so that a repeated request is
+    recognised. `known_format` is the highest data format that its program knows.
     """
 
     store: StoreInfo
@@ -188,8 +195,11 @@ class JoinRequest(Struct, array_like=True, frozen=True):
 
 
 class JoinReply(Struct, array_like=True, frozen=True):
-    """The node is now the store with this id. `stores`: all stores. `group_zero`: the replicas of the control plane.
-    `data_format`: the format of the cluster."""
+    """The node is now the store with this id.
+
+    `stores` lists all stores. `group_zero` has the replicas of the control plane. `data_format` is the format of the
+    cluster.
+    """
 
     store_id: StoreId
     stores: tuple[StoreInfo, ...]
@@ -198,16 +208,21 @@ class JoinReply(Struct, array_like=True, frozen=True):
 
 
 class StoresRequest(Struct, array_like=True, frozen=True):
-    """Ask group 0's leader for all stores. `include_removed`: include stores that have left. `any_store`: any store
-    may answer."""
+    """Ask group 0's leader for all stores.
+
+    With `include_removed`, the reply includes stores that have left. With `any_store`, any store may answer.
+    """
 
     include_removed: bool = False
     any_store: bool = False
 
 
 class ReadmitRequest(Struct, array_like=True, frozen=True):
-    """A store whose disk was reverted asks group 0's leader whether it may return. `nonce` proves that the store has
-    the data directory. `token`: the token of the store's last start. `known_format`: see JoinRequest."""
+    """A store whose disk was reverted asks group 0's leader whether it may return.
+
+    `nonce` proves that the store has the data directory. `token` identifies the store's last start. `known_format` is
+    as in JoinRequest.
+    """
 
     store_id: StoreId
     nonce: bytes
@@ -216,7 +231,11 @@ class ReadmitRequest(Struct, array_like=True, frozen=True):
 
 
 class ReadmitReply(Struct, array_like=True, frozen=True):
-    """`waiting_for`: the reason why the store must wait. "": the store may start, with a start count above `count`."""
+    """Tells a store whether it may return.
+
+    `waiting_for` is the reason why the store must wait. If there is no reason, the store may start, with a start count
+    above `count`.
+    """
 
     count: int
     waiting_for: str = ""
@@ -225,9 +244,9 @@ class ReadmitReply(Struct, array_like=True, frozen=True):
 class StoreView(Struct, array_like=True, frozen=True):
     """The state of a store, according to group 0's leader. `info` of a store that has left has no addresses.
 
-    `heard_ms`: time since its last heartbeat, -1 if this leader has received none. `member`: its role in group 0:
-    voter, learner or none. `used_bytes`: size of its workers' data files; `free_bytes`: free space of its disk. -1 =
-    unknown. `waits`: what a leaving store waits for, or "" if it waits for nothing.
+    `heard_ms` is the time since its last heartbeat, -1 if this leader has received none. `member` is its role in group
+    0: voter, learner or none. `used_bytes` is the size of its workers' data files; `free_bytes` is the free space of
+    its disk. Both sizes are -1 if unknown. `waits` says what a leaving store waits for, or "" if it waits for nothing.
     """
 
     info: StoreInfo
@@ -254,8 +273,8 @@ class StoresReply(Struct, array_like=True, frozen=True):
 class DecommissionRequest(Struct, array_like=True, frozen=True):
     """Decommission a store, or cancel its decommission (`cancel`). A request without effect is no error.
 
-    `forced`: decommission the store even if its replicas do not all fit on other stores, or if a region could lose its
-    majority.
+    With `forced`, the store is decommissioned even if its replicas do not all fit on other stores, or if a region could
+    lose its majority.
     """
 
     store_id: StoreId
@@ -275,8 +294,8 @@ class DecommissionReply(Struct, array_like=True, frozen=True):
 class FoundingReport(Struct, array_like=True, frozen=True):
     """Whether the sender of a heartbeat has founded or joined its cluster (nokv.manifest.stores.founders).
 
-    `nonces`: the data directories that the sender knows. None: left out, because all stores are founded and send
-    heartbeats.
+    `nonces` identifies the data directories that the sender knows. It is None when it is no longer needed, because all
+    stores are founded and send heartbeats.
     """
 
     is_founded: bool

@@ -1,5 +1,8 @@
-"""Finds the end of a column in a key of a table without decoding it. Clients use this to tell local index entries from
-records, and nodes to split regions between partitions. `nokv.tables.values` has the encoding."""
+"""Finds the end of a column in a key of a table without decoding it.
+
+Clients use this to tell local index entries from records, and nodes use it to split regions between partitions.
+`nokv.tables.values` has the encoding.
+"""
 
 import re
 from typing import Final

@@ -17,7 +17,7 @@ from nokv.proto.errors import LimitExceeded, OutOfBounds, TypeMismatch
 from nokv.proto.kv import INTEGER_MAX, INTEGER_MIN, integer_of
 
 STEPS_MAX: Final = 256
-"""Steps of one update. Every replica evaluates them in one pass, at about 1 µs each."""
+"""Maximum number of steps in one update. Every replica evaluates them in one pass, at about 1 µs each."""
 APPEND_BYTES_MAX: Final = 1 << 20
 """Longest value that an append may produce. It is equal on all replicas."""
 
@@ -25,7 +25,7 @@ _Integer = Annotated[int, Meta(ge=INTEGER_MIN, le=INTEGER_MAX)]
 
 
 class Add(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False, tag=0):
-    """Add `n`. No value counts as 0. The sum must lie within the bounds that are given."""
+    """Add `n`. A missing value counts as 0. The sum must lie within the bounds that are given."""
 
     n: _Integer
     low: _Integer | None = None
@@ -45,7 +45,7 @@ class Max(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=F
 
 
 class Append(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False, tag=3):
-    """Append bytes. No value counts as b""."""
+    """Append bytes. A missing value counts as b""."""
 
     suffix: bytes
 
@@ -81,7 +81,10 @@ def has_bounds(step: Step) -> bool:
 def apply_steps(
     key: bytes, value: bytes | None, steps: Sequence[Step], bytes_max: int = APPEND_BYTES_MAX
 ) -> bytes | StepRefusal:
-    """The value of `key` after all steps, or the refusal of the first step that fails. `value` None: no value."""
+    """The value of `key` after all steps, or the refusal of the first step that fails.
+
+    `value` is None if the key has no value.
+    """
     for step in steps:
         if isinstance(step, Assign):
             value = step.value

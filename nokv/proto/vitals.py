@@ -1,7 +1,7 @@
 """Judges the speed and the space of a disk, and the silence of a process or node. Workers, schedulers, `status`, `top`,
 `doctor` and `/readyz` take their levels and limits from here, so that they agree.
 
-A reaction that costs more waits for a higher level or a longer silence.
+The more a reaction costs, the higher the level or the longer the silence that triggers it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,11 +22,17 @@ class Speed(IntEnum):
     MODEST = 1
     """The probe of `doctor` advises a faster disk."""
     SLOW = 2
-    """`top` names the disk as a cause: a client that waits for its writes gets at most 50 commits a second."""
+    """`top` names the disk as a cause of slowness.
+
+    A client that waits for each write gets at most 50 commits a second.
+    """
     LAGGING = 3
-    """A write waits for up to two syncs, so clients repeat it. Leaderships leave, and elections get more time."""
+    """A write waits for up to two syncs, which takes so long that clients repeat the write.
+
+    Leaderships move to other stores, and elections get more time.
+    """
     HUNG = 4
-    """Clients give up by default. `status` and `/readyz` report the disk."""
+    """Clients with the default timeout give up. `status` and `/readyz` report the disk."""
 
 
 SYNC_US: Final = {Speed.MODEST: 10_000, Speed.SLOW: 20_000, Speed.LAGGING: 1_000_000, Speed.HUNG: 5_000_000}
@@ -49,7 +55,7 @@ def speed_of(sync_us: float) -> Speed:
 
 
 def why_hung(metrics: Mapping[str, Mapping[str, object]]) -> str:
-    """Why the disk of a node is HUNG, or "". `metrics`: those of each process, by its name."""
+    """Why the disk of a node is HUNG, or "". `metrics` maps the name of each process to its metrics."""
     for field, limit_us, text in SIGNS_OF_HANGING:
         for name, values in metrics.items():
             us = values.get(field)
@@ -66,9 +72,9 @@ class Space(IntEnum):
 
     ENOUGH = 0
     FULL = 1
-    """Less than `storage.free_bytes_min`: the store accepts no new data from clients, and no new replicas."""
+    """Less than `storage.free_bytes_min` is free. The store accepts no new data from clients, and no new replicas."""
     EXHAUSTED = 2
-    """Only the reserve: the store takes no new data as a follower either (nokv.workers.base.disk_reserve)."""
+    """Only the reserve is free. The store takes no new data as a follower either (nokv.workers.base.disk_reserve)."""
 
 
 class StoreSpace(Struct, array_like=True, frozen=True):
@@ -80,7 +86,10 @@ class StoreSpace(Struct, array_like=True, frozen=True):
 
 
 RESERVE_BYTES_MAX: Final = 128 << 20
-"""Enough for the log and the small checkpoints of a deletion, however high `storage.free_bytes_min` is."""
+"""Maximum size of the disk reserve, however high `storage.free_bytes_min` is.
+
+This much is enough for the log and the small checkpoints that deleting data needs.
+"""
 
 
 def is_exhausted(free_bytes: int, free_bytes_min: int, own_bytes: int, *, was_exhausted: bool) -> bool:
@@ -103,11 +112,14 @@ def space_of(workers: Sequence[WorkerStats]) -> StoreSpace:
 STATUS_STALE_MS: Final = 2_000
 """A running process counts as stalled on its own node when its status file is this old."""
 SILENT_MS: Final = 2_500
-"""Two heartbeats are lost and the third is late. `top` and the events show that, and a run counts as ended."""
+"""After this time, two heartbeats are lost and the third is late.
+
+`top` and the event log show the silence, and the node's current run counts as ended.
+"""
 STALLED_MS: Final = 3_000
-"""`doctor` reports a worker."""
+"""`doctor` reports a worker that has been silent for this long."""
 ABSENT_MS: Final = 4_000
-"""The control plane does not count on the vote of a store."""
+"""The control plane no longer counts on the vote of a store that has been silent for this long."""
 FRESH_MS: Final = 10_000
 """A region or store without a report for longer than this is not changed, because its present state is unknown."""
 UNHEARD_MS: Final = 15_000

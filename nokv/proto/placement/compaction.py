@@ -13,7 +13,10 @@ from msgspec import Struct
 from nokv.proto.ids import WorkerId
 
 COMMANDS_MAX: Final = 16
-"""Number of commands that a process remembers. An older command that is still repeated begins again."""
+"""Number of commands that a process remembers.
+
+If a client repeats a command that was forgotten, the command begins again.
+"""
 
 
 class CompactRequest(Struct, array_like=True, frozen=True):
@@ -27,7 +30,7 @@ class CompactionStage(IntEnum):
     """How far a worker has got. The values of this enum must not change."""
 
     WAITING = 0
-    """For another worker of the node, or for disk space."""
+    """The worker waits for another worker of the node, or for disk space."""
     COPYING = 1
     FREEING = 2
     """The new file is in use. The old file and old log segments are being freed."""
@@ -44,7 +47,7 @@ class CompactionReport(Struct, array_like=True, frozen=True):
     before_bytes: int = 0
     """0 until the worker has measured its files."""
     after_bytes: int = 0
-    """The current size, and finally the result."""
+    """The current size. In the last report, this is the size after the compaction."""
     percent: int = 0
     """Share of the records that are copied."""
     reason: str = ""
@@ -57,7 +60,7 @@ class CompactionReport(Struct, array_like=True, frozen=True):
 
 
 class CompactReply(Struct, array_like=True, frozen=True):
-    """`workers`: the number of workers of the node."""
+    """The reports that have arrived since the last reply. `workers` is the number of workers of the node."""
 
     workers: int
     reports: tuple[CompactionReport, ...]

@@ -20,8 +20,8 @@ from nokv.proto.region import Region
 class MoveWorkerRequest(Struct, array_like=True, frozen=True):
     """Move the store's replica of a region to this worker. A repeated request returns the progress.
 
-    `start` False: the request only returns the progress. `for_merge`: a merge needs the replica in this worker, so it
-    is moved although the region is frozen. Only workers set `for_merge`.
+    If `start` is False, the request only returns the progress. `for_merge` says that a merge needs the replica in this
+    worker, so it is moved although the region is frozen. Only workers set `for_merge`.
     """
 
     region_id: RegionId
@@ -31,8 +31,11 @@ class MoveWorkerRequest(Struct, array_like=True, frozen=True):
 
 
 class MoveWorkerReply(Struct, array_like=True, frozen=True):
-    """`done`: the worker serves the replica. While the move is not done, `state` says what it waits for, or `failed`
-    contains the reason why the last attempt failed."""
+    """`done` says that the worker serves the replica.
+
+    While the move is not done, `state` says what it waits for, or `failed` contains the reason why the last attempt
+    failed.
+    """
 
     done: bool
     worker_id: WorkerId
@@ -47,7 +50,7 @@ class StartMove(Struct, array_like=True, frozen=True, tag=1):
     """Tells the worker that has the replica to copy it to `target`, and to stop serving it when the copy is nearly
     complete.
 
-    `for_merge`: a merge needs the replica in the target worker, so it is moved although the region is frozen.
+    `for_merge` says that a merge needs the replica in the target worker, so it is moved although the region is frozen.
     """
 
     id: int
@@ -57,8 +60,11 @@ class StartMove(Struct, array_like=True, frozen=True, tag=1):
 
 
 class MoveDecision(Struct, array_like=True, frozen=True, tag=2):
-    """Tells both workers whether the replica was moved. `moved`: the catalog durably assigns the replica to the
-    target. Without `moved`, the source keeps the replica."""
+    """Tells both workers whether the replica was moved.
+
+    `moved` says that the catalog durably assigns the replica to the target. Without `moved`, the source keeps the
+    replica.
+    """
 
     id: int
     region_id: RegionId
@@ -82,10 +88,11 @@ class MoveStage(IntEnum):
 
 
 class MoveProgress(Struct, array_like=True, frozen=True, tag=3):
-    """Progress of a move, sent at every change and repeated while a worker waits. `is_target`: the sender is the target
-    worker.
+    """Progress of a move, sent at every change and repeated while a worker waits.
 
-    `temporary`: a FAILED move may succeed later, because the region was only busy with another change.
+    `is_target` says that the sender is the target worker.
+
+    `temporary` says that a FAILED move may succeed later, because the region was only busy with another change.
     """
 
     id: int
@@ -126,7 +133,7 @@ class CopyChunk(Struct, array_like=True, frozen=True, tag=4):
     """One chunk of a copy: records as in snapshot chunks, or log entries. The target may apply the entries up to
     `committed`.
 
-    `complete`: all records of the replica were sent, with this chunk or with earlier ones.
+    `complete` says that all records of the replica were sent, with this chunk or with earlier ones.
     """
 
     id: int
@@ -141,8 +148,11 @@ class CopyChunk(Struct, array_like=True, frozen=True, tag=4):
 
 
 class CopyAck(Struct, array_like=True, frozen=True, tag=5):
-    """The chunks below `number` were received. `durable`: a checkpoint contains all records. `refused`: the reason why
-    the target accepts no chunks. `temporary`: the target may accept them soon."""
+    """The chunks below `number` were received.
+
+    `durable` says that a checkpoint contains all records. `refused` is the reason why the target accepts no chunks.
+    `temporary` says that the target may accept them soon.
+    """
 
     id: int
     region_id: RegionId

@@ -14,9 +14,9 @@ class RepairNeeds(Struct, array_like=True, frozen=True):
 
     damaged_workers: tuple[WorkerId, ...] = ()
     damaged: dict[RegionId, PeerId] = {}
-    """The replicas of these workers. They count for no intact majority."""
+    """The replicas of the damaged workers. They do not count towards a majority of intact replicas."""
     given_up: dict[RegionId, PeerId] = {}
-    """The replicas that their regions should remove."""
+    """The replicas that the store has given up. Their regions should remove them."""
     wanted: tuple[RegionId, ...] = ()
     """The regions in which the store should get its vote back, with a new replica."""
 
@@ -25,7 +25,10 @@ NO_NEEDS: Final = RepairNeeds()
 
 
 class DamageReport(Struct, array_like=True, frozen=True):
-    """A worker has not opened its damaged files, and asks for an order. `is_usable`: it could try to serve them."""
+    """A worker has not opened its damaged files, and asks for an order.
+
+    `is_usable` says that the worker could try to serve requests from these files.
+    """
 
     worker_id: WorkerId
     incarnation: Incarnation
@@ -38,13 +41,13 @@ class Action(IntEnum):
     """What a worker does with its damaged files."""
 
     WAIT = 0
-    """Keep them closed."""
+    """Keep the files closed."""
     SERVE = 1
-    """Serve what they can prove, until a repair is possible."""
+    """Serve the data that the files can prove to be correct, until a repair is possible."""
     SERVE_OR_END = 2
     """Like SERVE, but no repair is to be expected. If the files are unusable, the start of the node fails."""
     REPLACE = 3
-    """Put them aside, because no region relies on them."""
+    """Put the files aside, because no region relies on them."""
     CLOSE = 4
     """Close intact files whose space is needed, and ask for the next order."""
 

@@ -21,7 +21,7 @@ UNKNOWN_BYTES: Final = -1
 class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     """The load of one replica, which its worker measures and averages over a few seconds.
 
-    `cost_us_per_s`: CPU time of the worker for this replica. Only leaders fill the fields after `leads`.
+    `cost_us_per_s` is the CPU time of the worker for this replica. Only leaders fill the fields after `leads`.
     """
 
     region_id: RegionId
@@ -35,25 +35,34 @@ class RegionLoad(Struct, array_like=True, frozen=True, gc=False):
     keys: int = 0
     """Keys with at least one version. A deleted key counts until garbage collection removes it."""
     middle_key: bytes = b""
-    """About half of the bytes are below this key; b"": no such key was found."""
+    """About half of the bytes are below this key. The key is empty if no such key was found."""
     load_key: bytes = b""
-    """About half of the requests are for keys below this one; b"": there are too few requests, or nearly all are for
-    one key."""
+    """About half of the requests are for keys below this key.
+
+    The key is empty if there are too few requests, or nearly all are for one key.
+    """
     role_bytes: tuple[tuple[str, int], ...] = ()
     """(role, the part of `size_bytes` under its prefixes) for the roles with a limit of bytes."""
     served_per_s: tuple[float, ...] = ()
-    """Keys read, ranges read, and keys committed. Unlike requests, a split does not change them. (): unknown."""
+    """The rates of keys read, ranges read, and keys committed; empty if unknown.
+
+    A split can change the number of requests, but does not change these rates.
+    """
     multi_key_percent: int = 0
     """The share of the calls that need several keys, which a split could separate."""
     multi_partition_percent: int = 100
-    """The same for a split between two partitions of a table."""
+    """The share of the calls that need several partitions of a table, which a split between partitions could separate.
+    """
     hot_partition: bytes = b""
-    """The first key of a partition that gets most of the requests, but not all; b"": there is none."""
+    """The first key of a partition that gets most of the requests, but not all. Empty if there is none."""
     live: tuple[int, int] | None = None
     """An estimate of `size_bytes` and `keys` without old versions and deleted keys. None unless a partition, a queue
     or a whole table fills the region."""
     copied_bytes: int = 0
-    """What the running snapshots and moves of this replica have sent so far. Followers fill this field too."""
+    """The bytes that the running snapshots and moves of this replica have sent so far.
+
+    Followers fill this field too.
+    """
 
 
 class OperationKind(IntEnum):
@@ -117,8 +126,11 @@ class SchedulerStatus(Struct, array_like=True, frozen=True):
 
 
 class QueueStatus(Struct, array_like=True, frozen=True):
-    """Counts since this leader was elected. `dropped`: plans that were dropped because the queue was full. `doubled`:
-    plans that were dropped because the region already had such an operation."""
+    """Counts since this leader was elected.
+
+    `dropped` counts the plans that were dropped because the queue was full. `doubled` counts the plans that were
+    dropped because the region already had such an operation.
+    """
 
     queued: int = 0
     running: int = 0
@@ -141,7 +153,7 @@ class MissingReplicas(Struct, array_like=True, frozen=True):
     """The first few of these regions."""
     reason: str
     remedy: str = ""
-    """What an administrator must do; "": the cluster adds the replicas by itself."""
+    """What an administrator must do. Empty if the cluster adds the replicas by itself."""
 
     def describe(self) -> str:
         """The regions and the reason as a text, such as "regions 4, 7 and 20 more: the scheduler repair is off"."""
@@ -166,8 +178,10 @@ class OperationsReply(Struct, array_like=True, frozen=True):
 
 
 class SchedulersRequest(Struct, array_like=True, frozen=True):
-    """Ask group 0's leader for its schedulers. `name`: a scheduler to switch on or off. The switch lasts until group 0
-    gets a new leader."""
+    """Ask group 0's leader for its schedulers.
+
+    `name` names a scheduler to switch on or off. The switch lasts until group 0 gets a new leader.
+    """
 
     name: str = ""
     on: bool = False
@@ -188,7 +202,7 @@ LOAD_HOLD_MS: Final = 60_000
 
 
 def stored_bytes(keys: int, key_bytes: int, value_bytes: int) -> int:
-    """About how much pairs add to the size of a region.
+    """Estimate how many bytes these key-value pairs add to the size of a region.
 
     The key of a record has a marker after every 8 bytes, padding and a timestamp. A value of more than 255 bytes needs
     a second record (nokv.mvcc.records).
@@ -205,9 +219,12 @@ class PrepareLoadRequest(Struct, array_like=True, frozen=True):
 
 
 class PrepareLoadReply(Struct, array_like=True, frozen=True):
-    """How much a load should write into one region; 0: the cluster does not split regions. `pending`: number of the
-    requested regions that do not exist yet, or may still move. `structure_regions`: the amounts of this size that a
-    partition, a queue or a whole table may have in one region."""
+    """The size of regions for a bulk load, and the progress of their preparation.
+
+    `region_bytes` and `region_keys` say how much a load should write into one region. They are 0 if the cluster does
+    not split regions. `pending` counts the requested regions that do not exist yet, or may still move. A region that
+    holds a partition, a queue or a whole table may have `structure_regions` times this size.
+    """
 
     region_bytes: int = 0
     region_keys: int = 0

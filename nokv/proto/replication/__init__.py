@@ -1,1 +1,1 @@
-"""What only nodes exchange or store: log entries, changes of regions, heartbeats, and the links between processes."""
+"""Formats that only nodes use: log entries, changes of regions, heartbeats, and the links between processes."""

@@ -13,8 +13,11 @@ from msgspec import Struct
 
 RECORDS_FORMAT: Final = 3
 RECORDS_BYTES_MAX: Final = 1 << 20
-"""Names and values of all records together. Every process of a node gets them once a second. Replicas check this limit
-when they apply a change, so it can be changed only together with the data format."""
+"""Maximum size of the names and values of all records together.
+
+Every process of a node gets all records once a second. Replicas check this limit when they apply a change, so it can be
+changed only together with the data format.
+"""
 
 
 class ClusterRecords(Struct, array_like=True, frozen=True):
@@ -28,7 +31,7 @@ class ClusterRecords(Struct, array_like=True, frozen=True):
         return {name[len(prefix) :]: value for name, value in self.values.items() if name.startswith(prefix)}
 
     def changed(self, changes: Mapping[str, bytes | None]) -> "ClusterRecords":
-        """The next revision. None deletes a record."""
+        """Return the next revision, with `changes` applied. A value of None deletes a record."""
         values = {name: value for name, value in sorted({**self.values, **changes}.items()) if value is not None}
         return ClusterRecords(self.revision + 1, values)
 
@@ -39,10 +42,10 @@ class ClusterRecords(Struct, array_like=True, frozen=True):
 
 
 class ChangeRecords(Struct, array_like=True, frozen=True, tag=19):
-    """A command in group 0's log that writes records, or deletes them with None, all or none.
+    """A command in group 0's log that changes several records atomically. A value of None deletes a record.
 
-    `revision`: that of the records against which the change was checked. If they have changed since, the command is
-    refused with ServerIsBusy, so that the client repeats its request and the leader checks it again.
+    `revision` is the revision of the records against which the change was checked. If the records have changed since,
+    the command is refused with ServerIsBusy, so that the client repeats its request and the leader checks it again.
     """
 
     revision: int

@@ -32,14 +32,17 @@ class GroupMessageKind(IntEnum):
     """Type of a group's message. The values of this enum are sent to other nodes, so they must not change."""
 
     HEARTBEAT = 1
-    """Raft's heartbeat: the sender is the leader of this term. `commit`: last index up to which the receiver's log is
-    known to be committed. `context`: a pending read."""
+    """Raft's heartbeat: the sender is the leader of this term.
+
+    `commit` is the last index up to which the receiver's log is known to be committed. `context` identifies a pending
+    read.
+    """
     HEARTBEAT_RESP = 2
     """Raft's reply to a heartbeat, with the context of the read."""
     SLEEP_REQUEST = 3
-    """The leader asks a follower to hibernate. `commit`: as in HEARTBEAT."""
+    """The leader asks a follower to hibernate. `commit` has the same meaning as in HEARTBEAT."""
     SLEEP_READY = 4
-    """The follower hibernates, and accepts the receiver as leader. `commit`: that of the request."""
+    """The follower hibernates, and accepts the receiver as leader. `commit` is copied from the request."""
     # 5 is reserved
     WAKE = 6
     """A replica that is awake or has just started tells another one to wake up. WAKE messages are counted

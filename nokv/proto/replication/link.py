@@ -88,7 +88,10 @@ def caller_tag(key: str, *, is_node: bool) -> bytes:
 
 
 def parse_caller_tag(tag: bytes) -> tuple[str, bool]:
-    """The arguments of `caller_tag`. Other bytes have no key: a router of an older version sends only the identity."""
+    """Decode the result of `caller_tag` into (key, is_node).
+
+    Bytes in any other form give an empty key, because a router of an older version sends only the client's identity.
+    """
     if len(tag) != CALLER_TAG_BYTES or tag[:1] not in (b"N", b"K"):
         return "", False
     return tag[1:].decode("latin-1"), tag[:1] == b"N"

@@ -1,5 +1,7 @@
-"""What clients, routers and workers share to keep large requests and replies within `node.buffer_bytes`.
-docs/architecture/memory.md describes the whole."""
+"""Definitions with which clients, routers and workers keep large requests and replies within `node.buffer_bytes`.
+
+docs/architecture/memory.md describes the mechanism.
+"""
 
 from typing import Final
 
@@ -11,12 +13,18 @@ from nokv.proto.kv import COMMIT_KINDS, PLAIN_KINDS
 LARGE_BYTES: Final = 16 << 10
 """Size from which a request or reply needs space in a budget. Smaller ones are limited in number."""
 VALUE_KINDS: Final = frozenset({*COMMIT_KINDS, *PLAIN_KINDS, Kind.KV_PREWRITE, Kind.KV_PREWRITE_UPDATES})
-"""The requests that contain values. No budget delays the others, which end transactions or keep them alive."""
+"""The requests that contain values.
+
+Other writes never wait for a memory budget, because they end transactions or keep them alive.
+"""
 NO_MEMORY: Final = "the large writes in progress fill the node's buffer (node.buffer_bytes)"
 
 
 class UnreadReplies(Struct, array_like=True, frozen=True):
-    """The state of a router's replies. The router sends each change, and repeats any state but the default."""
+    """The state of a router's replies.
+
+    The router sends this message after each change, and repeats it as long as a client is behind or the budget is full.
+    """
 
     router: int
     behind: frozenset[bytes] = frozenset()

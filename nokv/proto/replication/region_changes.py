@@ -45,7 +45,10 @@ class SplitRequest(Struct, array_like=True, frozen=True):
     epoch: RegionEpoch
     keys: tuple[bytes, ...]
     automatic: bool = False
-    """The request is a scheduler's: new borders are automatic, and an existing border stays as it is."""
+    """Whether a scheduler sends the request.
+
+    If so, new borders are automatic, and an existing border stays as it is.
+    """
     automatic_start: bool = False
     """`Region.automatic_start` as the caller knows it. The leader's replica may have lost this field."""
 
@@ -59,7 +62,8 @@ class SplitReply(Struct, array_like=True, frozen=True):
 class Split(Struct, array_like=True, frozen=True, tag=1):
     """Split the region at `keys`. The new regions and their replicas get the ids from `first_id` on.
 
-    `automatic`: the new borders are automatic. `fix_start`: the border at which the region begins becomes fixed.
+    `automatic` says that the new borders are automatic. `fix_start` says that the border at which the region begins
+    becomes fixed.
     """
 
     keys: tuple[bytes, ...]
@@ -120,7 +124,7 @@ class MergeReply(Struct, array_like=True, frozen=True):
 class PrepareMerge(Struct, array_like=True, frozen=True, tag=2):
     """An entry in the source's log: freeze the region, which will be merged into `target`.
 
-    `min_index`: every replica of the source has durably stored all log entries before this index.
+    Every replica of the source has durably stored all log entries before `min_index`.
     """
 
     target: Region
@@ -131,9 +135,9 @@ class CommitMerge(Struct, array_like=True, frozen=True, tag=3):
     """An entry in the target's log: take over the keys of the source. `source` describes the source region as it was
     frozen.
 
-    `entries`: committed entries of the source from `min_index` to its PrepareMerge or later. `log_term`: the term of
-    the entry before them. With these entries, a lagging replica can catch up, even if no other store serves the source
-    any more.
+    `entries` are the committed entries of the source from `min_index` to its PrepareMerge or later. `log_term` is the
+    term of the entry before them. With these entries, a lagging replica can catch up, even if no other store serves the
+    source any more.
     """
 
     source: Region
@@ -169,7 +173,7 @@ class MergeCheckRequest(Struct, array_like=True, frozen=True, tag=1):
     """The source's leader on `store_id` asks another store whether the worker that serves the source also serves
     `target`.
 
-    The region id of the frame is that of the source. `round`: number of the check, repeated in the reply.
+    The region id of the frame is that of the source. `round` is the number of the check, repeated in the reply.
     """
 
     store_id: StoreId
@@ -178,8 +182,11 @@ class MergeCheckRequest(Struct, array_like=True, frozen=True, tag=1):
 
 
 class MergeCheckReply(Struct, array_like=True, frozen=True, tag=2):
-    """The reason why `store_id` cannot merge the regions, or "" if it can. `different_workers`: two workers of the
-    store serve the regions. `temporary`: the check may succeed later."""
+    """The reason why `store_id` cannot merge the regions, or "" if it can.
+
+    `different_workers` says that two workers of the store serve the regions. `temporary` says that the check may
+    succeed later.
+    """
 
     store_id: StoreId
     round: int

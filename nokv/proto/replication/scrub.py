@@ -23,7 +23,7 @@ class Difference(Struct, array_like=True, frozen=True):
     region_id: RegionId
     index: LogIndex
     groups: tuple[tuple[StoreId, ...], ...] = ()
-    """The stores whose data are equal to each other."""
+    """The stores, grouped so that the stores of each group have equal data."""
     in_log: bool = False
     """This replica has committed another entry at `index` than its leader has. There are no `groups`."""
 
@@ -32,7 +32,7 @@ class ScrubStatus(Struct, array_like=True, frozen=True):
     """The scrub of one worker."""
 
     age_ms: int = 0
-    """Age of the oldest check. Without `is_checked`, the time since the worker can be scrubbed."""
+    """Age of the oldest check. If `is_checked` is False, the time since a scrub of this worker became possible."""
     is_checked: bool = False
     running: tuple[int, ...] = ()
     finished: tuple[int, ...] = ()
@@ -61,8 +61,11 @@ class PageRequest(Struct, array_like=True, frozen=True, tag=2):
 
 
 class PageReply(Struct, array_like=True, frozen=True, tag=3):
-    """`digest` b"": the replica does not have the requested state. `pause_ms`: the time that its worker needs for
-    clients before the next page."""
+    """The hash of one page of a replica.
+
+    `digest` is empty if the replica does not have the requested state. `pause_ms` is the time that the replica's worker
+    needs for its clients before the next page.
+    """
 
     store_id: StoreId
     request: PageRequest
@@ -72,7 +75,7 @@ class PageReply(Struct, array_like=True, frozen=True, tag=3):
 
 
 class ComparisonResult(Struct, array_like=True, frozen=True, tag=4):
-    """The stores that have hashed every page, grouped by their data. `index`: that of the last page."""
+    """The stores that have hashed every page, grouped by their data. `index` is the log index of the last page."""
 
     store_id: StoreId
     comparison: int

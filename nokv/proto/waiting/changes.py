@@ -12,10 +12,13 @@ from nokv.proto.region import RegionEpoch, prefix_end
 
 
 class Turn(Struct, array_like=True, frozen=True, gc=False):
-    """Wait until `line` + `ticket` is the first ticket of a kv.Line, and a due item has no key `claims` + its name.
+    """Wait until the client is first in a kv.Line and an item is due and free.
 
-    `until_ms`: the oracle's time at which the client stops waiting. `checks`: the request also ends if the line may be
-    stuck when it arrives, because an item is locked, or is free while other tickets come first.
+    The client's ticket is the key `line + ticket`. An item is free if the key `claims + name` has no value.
+
+    `until_ms` is the oracle's time at which the client stops waiting. With `checks`, the leader also replies at once if
+    the line may be stuck. That is the case if an item is locked, or if an item is free although other clients wait
+    ahead in the line.
     """
 
     line: bytes
@@ -46,15 +49,15 @@ class AwaitChangeRequest(Struct, array_like=True, frozen=True, gc=False):
 
 
 class AwaitChangeReply(Struct, array_like=True, frozen=True, gc=False):
-    """`changed` False: there was certainly no change in the range. True: there may be one.
+    """If `changed` is False, the range has certainly not changed. If it is True, the range may have changed.
 
-    `recorder`: the id of the leader's record of recent changes. Every timestamp that the oracle
-    issues after this reply is above all changes that the record lacks. So a client sends the id with its next
-    ChangesRequest, and later requests need not search the whole range for changes. 0: there is no record.
+    `recorder` is the id of the leader's record of recent changes. Every timestamp that the oracle issues after this
+    reply is above all changes that the record lacks. So a client sends the id with its next ChangesRequest, and later
+    requests need not search the whole range for changes. The id is 0 if there is no record.
 
-    For a turn, `free_item` is the checksum of the name of an item that a claim will probably get. `changed` alone means
-    that the client must read the line and the items. `due_ms` above 0: an item may become free without a write at this
-    time, which is before `until_ms`.
+    For a turn, `free_item` is the checksum of the name of an item that a claim will probably get. `changed` without a
+    `free_item` means that the client must read the line and the items. If `due_ms` is above 0, an item may become free
+    at that time without any write. That time is before `until_ms`.
     """
 
     changed: bool

@@ -14,11 +14,11 @@ from nokv.proto.ids import Ts
 from nokv.proto.region import KEY_BYTES_MAX, RegionEpoch
 
 RESERVED_KEYS_MAX: Final = 10_000
-"""Keys of one request. A larger reservation has several parts."""
+"""Maximum number of keys in one request. A larger reservation has several parts."""
 RESERVED_RANGES_MAX: Final = 32
-"""Ranges of one reservation. The leader compares every write with them."""
+"""Maximum number of ranges in one reservation. The leader compares every write with them."""
 CONTENDED_KEYS_MAX: Final = 64
-"""Contended keys that one reply names."""
+"""Maximum number of contended keys that one reply names."""
 WAIT_MS_MAX: Final = 2000
 """Longest wait of one request. The client then asks again, which shows that it is alive."""
 HOLD_MS_MAX: Final = 3000
@@ -33,18 +33,20 @@ _WaitMs = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
 class ReserveRequest(Struct, array_like=True, frozen=True):
     """Wait until the keys have no lock and no reservation with a lower `priority`, for at most `wait_ms`.
 
-    `priority`: the first timestamp of the call. With `part`, it identifies the reservation, so a request replaces the
-    previous one. A request without keys releases all parts. From data format 6 on, such a request with
-    `outlasts_writes` renews them instead, and is `granted` if a part exists.
+    `priority` is the first timestamp of the client's call. `priority` and `part` together identify the reservation, so
+    a request replaces an earlier request with the same two values. A request without keys releases all parts. From data
+    format 6 on, a request with `outlasts_writes` and without keys renews all parts instead, and is `granted` if a part
+    exists.
 
     The reservation lasts until a write with the trace id of this request is answered, and for at most `hold_ms` after
     the reply. With `hold_ms` 0, the caller only waits for the older reservations. With `outlasts_writes`, no write ends
-    it, because the commit may need many requests.
+    the reservation, because the commit may need many requests.
 
-    `strict`: also refuse the writes of callers that do not queue, because a granted attempt of this call has failed.
+    With `strict`, the leader also refuses the writes of callers that do not queue. A client sets `strict` after an
+    attempt has failed although its reservation was granted.
 
-    `ranges`: (start, end) of keys that the call only reads. While the reservation is granted, younger calls do not
-    write these keys, but may read them too. Nodes of older versions ignore the field.
+    `ranges` has the (start, end) of keys that the call only reads. While the reservation is granted, younger calls do
+    not write these keys, but may read them too. Nodes of older versions ignore the field.
     """
 
     epoch: RegionEpoch
@@ -59,8 +61,11 @@ class ReserveRequest(Struct, array_like=True, frozen=True):
 
 
 class ReserveReply(Struct, array_like=True, frozen=True):
-    """`contended`: keys that had another reservation when the request arrived. `lock`: the only remaining obstacle
-    is this lock, which has lasted so long that the caller should resolve it."""
+    """The result of a ReserveRequest.
+
+    `contended` has the keys that had another reservation when the request arrived. `lock` is set if this lock is the
+    only remaining obstacle, and has lasted so long that the caller should resolve it.
+    """
 
     granted: bool
     contended: tuple[bytes, ...] = ()
@@ -77,13 +82,13 @@ class AwaitUnlockRequest(Struct, array_like=True, frozen=True, gc=False):
 
 
 class AwaitUnlockReply(Struct, array_like=True, frozen=True, gc=False):
-    """`unlocked` False: the time has passed, or the leadership has ended."""
+    """`unlocked` is False if `wait_ms` has passed or the replica has lost its leadership."""
 
     unlocked: bool
 
 
 def reserved_key(detail: ErrorDetail) -> bytes:
-    """The reserved key for which a write was refused. b"": the refusal has another reason."""
+    """The reserved key for which a write was refused, or b"" if the refusal has another reason."""
     return detail.key if isinstance(detail, ServerIsBusy) and detail.reason == RESERVED else b""
 
 

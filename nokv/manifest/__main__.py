@@ -108,8 +108,8 @@ def run(config: NodeConfig) -> bool:
         workers=config.node.workers,
         random_cluster_id=ClusterId(entropy.getrandbits(62) | 1),
         nonce=joined.nonce if joined is not None and joined.complete else entropy.randbytes(NONCE_BYTES),
-        # With --join, the store is never founded. Either it is joining, or it has lost its data, including the
-        # JoinRecord.
+        # With --join, the store is never founded. If it has a JoinRecord, it is joining. Otherwise it has lost its
+        # data, including the JoinRecord.
         is_new=not opened.directory.stamp.cluster_id and (joined is not None or not config.node.join),
     )
     for note in started.notes:
@@ -170,7 +170,7 @@ def run(config: NodeConfig) -> bool:
 
 
 def read_founding(config: NodeConfig) -> Founding:
-    """Read the topology file. Without one, the cluster has this store alone.
+    """Read the topology file. Without a topology file, the cluster consists of this store alone.
 
     Raises:
         TopologyError: the file cannot be read or is not valid.

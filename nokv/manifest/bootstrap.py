@@ -49,8 +49,8 @@ from nokv.workers.state.stored_state import stored_region
 class Founding(Struct, frozen=True):
     """The topology and the settings with which a store starts.
 
-    `cluster_id`: 0 without a topology file; then a new cluster gets a random id. `leaders`: the store that should lead
-    each region first. `next_id`: first free id; it is raised above all ids in use.
+    `cluster_id` is 0 without a topology file, and a new cluster then gets a random id. `leaders` names the store that
+    should lead each region first. `next_id` is the first free id; it is raised above all ids in use.
     """
 
     cluster_id: ClusterId
@@ -84,8 +84,8 @@ class NotAMemberError(Exception):
 class Started(Struct, frozen=True):
     """An opened store.
 
-    `stores`: all stores with the addresses to use. `group_zero`: the region of group 0 for a new replica. `joins`: the
-    store has joined and was not founded. `notes`: lines for the log.
+    `stores` lists all stores with the addresses to use. `group_zero` describes group 0, in case this store must create
+    its replica. `joins` is True if the store has joined an existing cluster. `notes` are warnings for the log.
     """
 
     identity: StoreIdentity
@@ -112,7 +112,7 @@ def start(
     """Open the store in `engine`, and found it if it is new.
 
     Args:
-        nonce: identifies the data directory. Used if it has none yet.
+        nonce: a random value that identifies the data directory. It is used only if the directory has no nonce yet.
         is_new: False if the store had data before. Then an empty engine means that the data is lost.
 
     Raises:
@@ -286,7 +286,7 @@ def open_group_zero(
 ) -> ReplicaHost:
     """Start this store's replica of group 0, and return its host. A new replica becomes durable first.
 
-    `joins`: the store has joined, so a new replica is empty and waits for a snapshot.
+    `joins` is True if the store has joined an existing cluster. A new replica is then empty and waits for a snapshot.
     """
     log = RaftLog(wal, machine.region.id)
     stored = stored_region(engine, machine.region.id)

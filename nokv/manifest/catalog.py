@@ -34,9 +34,11 @@ _META: Final = ColumnFamily.META
 class CatalogEntry(Struct, array_like=True, frozen=True):
     """A replica on this store.
 
-    `confirmed`: the worker has reported the replica as durable. If it is missing later, data was lost. `first_leader`:
-    the store that should lead the region first, 0 for none. `by_split`: the worker has created the replica itself, by a
-    split for example, and only the worker's own data and logs can create the replica again.
+    - `confirmed` is True once the worker has reported the replica as durable. If the replica is missing later, data was
+      lost.
+    - `first_leader` is the store that should lead the region first, or 0 if there is no preference.
+    - `by_split` is True if the worker has created the replica itself, by a split for example. Only the worker's own
+      data and logs can create such a replica again.
     """
 
     region: Region
@@ -145,8 +147,7 @@ class Catalog:
 
         Raises:
             CatalogError: the region has no replica on this store, or another worker has the replica, or there is a
-            tombstone with
-                this epoch or a newer one.
+                tombstone with the same or a newer epoch.
         """
         assert worker_id >= 0
         if region.peer_on(self._store_id) is None:

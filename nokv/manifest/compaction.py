@@ -1,5 +1,8 @@
-"""Passes an operator's requests for compactions to the workers of this node, and their reports back. Routers find
-workers only by their regions, and a worker without regions may have the largest file."""
+"""Passes an operator's requests for compactions to the workers of this node, and passes their reports back.
+
+Routers cannot deliver these requests, because they find workers only by their regions. A worker without regions may
+have the largest file.
+"""
 
 from typing import Final
 
@@ -11,14 +14,15 @@ from nokv.workers.base.effects import Effects
 
 
 class CompactionRelay:
-    """The reports that wait for the next request of their command."""
+    """Keeps the workers' reports until the operator's command fetches them with its next request."""
 
     def __init__(self, workers: int) -> None:
         self._workers: Final = workers
         self._reports: Final[dict[int, dict[WorkerId, CompactionReport]]] = {}
 
     def request(self, request: CompactRequest, effects: Effects) -> CompactReply:
-        """Send the request to all workers, and return what they have reported since the last one."""
+        """Send the request to all workers, and return what they have reported since the previous request with this
+        id."""
         frame = encode(Kind.COMPACTION, 0, 0, encode_body(request))
         effects.local.extend((worker_address(worker), frame) for worker in range(self._workers))
         reports = self._reports.pop(request.id, {})

@@ -257,11 +257,13 @@ class ManifestCore:
         """Worker heartbeats that arrived during a checkpoint, when the catalog could not be written."""
         self._followed_index = -1
         self._has_control_work = False
-        """Whether this pass has had a tick, or a frame that is no request for timestamps, or schedulers have paused."""
+        """Whether this pass of the loop has more to do than to issue timestamps. This is the case after a tick, after
+        any frame other than a request for timestamps, and while the schedulers have paused in their own pass."""
         self._reconcile_due = False
         self._has_news = False
-        """Whether a region of this node has changed its range or its worker, or has got its first leader, or the
-        founding has advanced, or a role has become busy, since the last store heartbeat."""
+        """Whether the next store heartbeat should be sent early, because something has changed since the last
+        heartbeat. Examples: a region of this node has a new range, a new worker or its first leader; the founding of
+        the cluster has advanced; a role has become busy."""
         self._heartbeat_ms = self._next_heartbeat_ms = self._next_state_ms = self._next_gone_ms = 0
 
     # ---- interface of the loop -------------------------------------------------------------------------------------
@@ -275,8 +277,11 @@ class ManifestCore:
 
     @property
     def checkpoint_blocks_engine(self) -> bool:
-        """See Core. Checkpoints are small, and the catalog relies on them, so they usually block. On a slow disk, they
-        block only if something waits for them: the oracle's windows would expire before they can be applied."""
+        """See Core. Checkpoints are small, and the catalog relies on them, so they usually block the engine.
+
+        On a slow disk, a checkpoint blocks the engine only if something waits for the checkpoint. If every checkpoint
+        blocked there, the oracle's windows would expire before they can be applied.
+        """
         is_awaited = self.wants_checkpoint or self._catalog.has_unsaved or bool(self.host.new_replicas)
         return is_awaited or not self.host.meter.slow_syncs_us
 
@@ -290,7 +295,8 @@ class ManifestCore:
         own = self.processes
         to = StoreId(store_id % ALIAS_STEP)
         hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to, own.nonce, own.start, reconnects=True)
-        if self._store_lifecycle.is_lost(to):  # it knows this store's nonce from before the recovery
+        # The lost store knows only the nonce that this store had before the recovery, so send no nonce.
+        if self._store_lifecycle.is_lost(to):
             hello = control.PeerHello(VERSION, self.cluster_id, self.store_id, to)
         return encode(Kind.HELLO, 0, 0, encode_body(hello))
 
@@ -491,7 +497,7 @@ class ManifestCore:
         return self._take_effects(), logged
 
     def _follow_state(self, now_ms: int) -> None:
-        """Pass on what applied entries or a snapshot have changed."""
+        """Tell the other processes and the followers about changes that applied entries or a snapshot have made."""
         self._followed_index = self._replica.applied
         if self._settings.follow_cluster():
             self._use_settings()
@@ -507,7 +513,7 @@ class ManifestCore:
             replica.sender.flush(replica.region, replica.term, self.host.effects)
 
     def _take_effects(self) -> Effects:
-        """Return the messages so far, with the replies to region leaders."""
+        """Return the effects that were collected so far, including the replies to region leaders."""
         if self.host.effects.replies:
             self._grants.send(self.host.effects)
         return self.host.take_effects()
@@ -658,7 +664,7 @@ class ManifestCore:
             return
         if not self._admit(address, frame):
             return
-        # The read queue would add a visit of the replica to the pass.
+        # Try to answer at once. With the read queue, this pass of the loop would also have to process the replica.
         granted = None if self._replica.reads else self._replica.read_at_once(request, now_ms, self._clock_ms)
         if granted is None:
             deadline_ms = now_ms + min(frame.deadline_ms, self._config.limits.read_timeout_ms)
@@ -701,8 +707,11 @@ class ManifestCore:
         now_ms: int,
         data_format: int = RECORDS_FORMAT,
     ) -> None:
-        """Answer a request that changes cluster records. `changes`: the result of checking the request against the
-        current records. The data format is raised first if necessary; the client repeats its request meanwhile."""
+        """Answer a request that changes cluster records.
+
+        `changes` is the result of checking the request against the current records: the new values, or a refusal. If
+        necessary, the data format is raised first, and the client repeats its request meanwhile.
+        """
         state = self.machine.state
         replica = self._replica
         if not replica.leads:
@@ -733,8 +742,9 @@ class ManifestCore:
     def _propose_all(self, commands: Sequence[control.ControlCommand], waiter: Waiter | None = None) -> None:
         """Propose commands for which no client waits. If the log accepts no more proposals, a command is deferred.
 
-        A lost command is proposed again, because the condition that caused it still holds. `waiter`: a region leader
-        that needs the result. Its own retries are not enough, because the log may be full at each tick.
+        A lost command is proposed again, because the condition that caused it still holds. `waiter` is a region leader
+        that needs the result. The retries of that leader cannot replace the deferral, because the log may be full at
+        each tick.
         """
         replica = self._replica
         address = waiter.address if waiter else b""
@@ -750,7 +760,7 @@ class ManifestCore:
     # ---- other stores ----------------------------------------------------------------------------------------------
 
     def _peer_frame(self, frame: Frame, key: bytes, now_ms: int) -> None:
-        """Handle a frame of another store. `key`: the public key of the sender, b"" without CURVE."""
+        """Handle a frame of another store. `key` is the public key of the sender, or b"" without CURVE."""
         if self.founders.is_waiting and frame.kind not in (Kind.STORE_HEARTBEAT, Kind.STORE_REMOVED):
             return
         if frame.kind in (Kind.PEER_TSO, Kind.PEER_IDS):

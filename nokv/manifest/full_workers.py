@@ -1,10 +1,12 @@
-"""Chooses the worker that gives its replicas up, when a full disk keeps them from following their leaders. Such
-replicas get no deletes either, so nothing else would return their space. repairs.py does the rest.
+"""Chooses a worker that gives up its replicas when a full disk keeps them from following their leaders.
+
+Such replicas receive no deletes either, so nothing else would free their space. repairs.py removes the replicas of the
+chosen worker and asks for new replicas.
 
 - A whole worker is chosen, because a data file on a full disk shrinks only when most of it is free.
-- One worker is chosen at a time, because its space may be enough for the others.
-- The node first waits about as long as a new copy would take. Meanwhile the space may return, or the replicas may move
-  to other stores. This only saves work: no guarantee depends on it.
+- One worker is chosen at a time, because the space that it frees may be enough for the other workers.
+- The node first waits about as long as it would take to copy the replicas again. Meanwhile space may become free, or
+  the replicas may move to other stores. The wait only saves work: no guarantee depends on it.
 - Nothing is given up unless new copies of all the node's replicas would fit, with their present sizes on the leaders.
   Until then the old replicas are worth more: they vote, and they catch up as soon as other files are removed.
 """
@@ -17,7 +19,8 @@ from nokv.proto.ids import WorkerId
 from nokv.proto.stats import WorkerStats
 
 WAIT_MS_MIN: Final = 5_000
-"""In this time, the stores that share the file system have reported that they are full too."""
+"""Shortest wait before a worker is chosen. Stores on the same file system need this time to report that they are full
+too."""
 COPY_BYTES_PER_MS: Final = 20_000
 """Assumed rate at which a busy cluster copies replicas."""
 
@@ -27,7 +30,7 @@ class FullWorkers:
 
     def __init__(self, config: NodeConfig) -> None:
         self._empty_bytes: Final = max(config.storage.preallocate_bytes, StorageSection().preallocate_bytes)
-        """The size of a data file after its replacement, which uses the default settings."""
+        """The size of an empty data file that replaces the old file. The replacement uses the default settings."""
         self._stats: Final[dict[WorkerId, WorkerStats]] = {}
         self._since_ms: int | None = None
         self.chosen: WorkerId | None = None
@@ -51,12 +54,16 @@ class FullWorkers:
         return stats is not None and (stats.disk_exhausted or stats.snapshot_lacks_space)
 
     def has_large_files(self, worker_id: WorkerId) -> bool:
-        """Whether new files would be clearly smaller."""
+        """Whether replacing the worker's files with empty files would free a significant amount of space."""
         return self._gain_bytes(worker_id) > self._empty_bytes
 
     def choose(self, can_free: Callable[[WorkerId], bool], copies_bytes: float, wait_ms_max: int, now_ms: int) -> None:
-        """Update `chosen`. `can_free`: whether a worker has replicas or files that it may give up.
-        `copies_bytes`: the space that new copies of all replicas of the node would need."""
+        """Update `chosen`.
+
+        Args:
+            can_free: returns whether a worker has replicas or files that it may give up.
+            copies_bytes: the space that new copies of all replicas of the node would need.
+        """
         if self.chosen is not None:
             stats = self._stats.get(self.chosen)
             if stats is not None and stats.state == "disk_full" and can_free(self.chosen):
@@ -79,6 +86,6 @@ class FullWorkers:
         return max(stats.file_bytes - self._empty_bytes, 0) + stats.wal_bytes
 
     def _room_bytes(self, worker_id: WorkerId) -> int:
-        """The space for new replicas if all workers had new files."""
+        """The space that would be available for new replicas if all workers replaced their files with empty files."""
         stats = self._stats[worker_id]
         return stats.free_bytes + sum(map(self._gain_bytes, self._stats)) - stats.free_bytes_resume

@@ -160,7 +160,7 @@ def read_identity(reader: Reader) -> StoreIdentity | None:
 
 
 def write_identity(engine: Engine, identity: StoreIdentity) -> None:
-    """Write the identity to the open transaction. REQUIRES: there is none yet."""
+    """Write the identity to the open transaction. REQUIRES: the store has no identity yet."""
     assert identity.format == IDENTITY_FORMAT
     assert identity.cluster_id > 0 and identity.store_id > 0 and identity.workers > 0
     assert engine.get(ColumnFamily.META, STORE_IDENTITY_KEY) is None, "an identity is decided once"
@@ -179,8 +179,7 @@ def write_workers(engine: Engine, identity: StoreIdentity, workers: int) -> None
 
 
 def write_nonce(engine: Engine, identity: StoreIdentity, nonce: bytes) -> StoreIdentity:
-    """Add a nonce in the open transaction. REQUIRES: the identity has none, because an older version wrote the
-    identity."""
+    """Add a nonce in the open transaction. REQUIRES: the identity has no nonce, because an older version wrote it."""
     assert nonce and not identity.nonce
     named = replace(identity, nonce=nonce)
     _put(engine, named)

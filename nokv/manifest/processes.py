@@ -164,7 +164,7 @@ class Processes:
             self.push_routing(effects)
 
     def set_usage(self, usage: dict[str, RoleUsage], effects: Effects) -> None:
-        """Tell the routers what the roles with limits use."""
+        """Tell the routers the stored bytes and the rates of the roles that have limits."""
         if usage != self._usage:
             self._usage = usage
             self.push_routing(effects)

@@ -1,24 +1,25 @@
 """Decides what a worker with damaged files does, and asks the scheduler `repair` to replace the worker's replicas.
 
-The rule is that of a store that was rolled back: a replica may forget its votes and entries only after its region has
-removed it. Here the rule applies to one worker, so the rest of the node continues.
+The rule is the same as for a store that was rolled back: a replica may forget its votes and entries only after its
+region has removed it. Here the rule applies to one worker, so the rest of the node continues.
 
 1. The worker keeps its files closed. If each of its regions has an intact majority, the store gives the replicas up.
-   Otherwise the worker serves what it can prove, with its whole log, until these majorities exist.
+   Until these majorities exist, the worker instead keeps its whole log and serves the data that it can prove intact.
 2. The regions commit the removals, and their leaders report them to the directory.
 3. When the directory shows that no region can rely on the worker, its replicas become tombstones in the catalog.
 4. When the tombstones are durable, the worker may replace its files.
-5. The store asks for its votes back, and gets learners with new peer ids.
+5. The store asks to become a voter of these regions again, and gets learners with new peer ids.
 
 - Only step 3 protects data. It rests on committed descriptions, and not on heartbeats or times.
 - The catalog may lack a region that the worker has just split off. So step 3 waits until each replica of the store is
   known to be on another worker.
-- Only the worker stores the damage, so a new manifest process begins at step 1. If it has missed step 3, the scheduler
-  `add-replicas` takes the place of step 5.
+- Only the worker keeps a durable record of the damage, so a restarted manifest process begins at step 1. If step 3
+  happened before the restart, the scheduler `add-replicas` takes the place of step 5.
 
-A worker on a full disk (full_workers.py) takes the same steps, but runs until step 3, and gives up only the replicas
-whose intact majority has space. It deletes them as usual. That needs some space, so its files are deleted as a whole
-if no replica is left and the disk is still full.
+A worker on a full disk (full_workers.py) takes the same steps, but keeps running until step 3. It gives up a replica
+only if the region has an intact majority on stores with enough space. The worker deletes these replicas as usual.
+Deleting needs some space itself, so the worker's files are deleted as a whole if no replica is left and the disk is
+still full.
 """
 
 import math
@@ -50,7 +51,7 @@ from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
 
 DECIDE_MS: Final = 500
-"""Time between two decisions. Each looks at all regions."""
+"""Time between two decisions. Each decision examines all regions."""
 RESTORE: Final = "restore the newest backup into a new data directory: nokv-node restore"
 KEEP_DATA: Final = (
     "delete no data directory, and start the nodes that are down; if a majority is damaged, stop all nodes and run "
@@ -85,7 +86,7 @@ class Repairs:
         heartbeats: Heartbeats,
         now_ms: int,
     ) -> None:
-        """`replica`: that of group 0."""
+        """`replica` is this store's replica of group 0."""
         self.settings = config.schedule
         """Can be replaced while the node runs."""
         self._store_id: Final = StoreId(config.node.store_id)
@@ -105,7 +106,7 @@ class Repairs:
         self._lacked_space = False
         """Whether the last replicas were given up for space, and not for damage."""
         self._former: dict[RegionId, Region] = {}
-        """The regions in which the store has given up a vote, as they were before."""
+        """The regions in which this store has given up a voter, with their descriptions from before the removal."""
         self._next_ms = 0
         self.needs = NO_NEEDS
         self.problems: list[Problem] = []
@@ -273,8 +274,8 @@ class Repairs:
         return self._own_peers(regions)
 
     def _copies_bytes(self) -> float:
-        """The space for new copies of all replicas of this store, of which one is under way. Infinite while a leader
-        has not measured its region."""
+        """The space that new copies of all replicas of this store would need. The largest replica counts twice, to
+        allow for the copy that is in progress. The result is infinite while a leader has not measured its region."""
         sizes = {region.id: UNKNOWN_BYTES for region in self._state.directory if region.peer_on(self._store_id)}
         reports = filter(None, (self._heartbeats.store(info.id) for info in self._state.stores()))
         for seen in sorted(reports, key=lambda one: one.seen_ms):
@@ -294,7 +295,8 @@ class Repairs:
         return self._full.has_large_files(worker_id) and self.is_dispensable(worker_id)
 
     def _spare_regions(self, worker_id: WorkerId, now_ms: int) -> list[Region]:
-        """The regions of a worker with equal replicas, and an intact majority on other stores that have space."""
+        """The regions that can do without their replica on this worker: their replicas do not differ, and they have an
+        intact majority on other stores with enough space."""
         reports = filter(None, (self._heartbeats.store(info.id) for info in self._state.stores()))
         nodes = {seen.heartbeat.store.id: seen.heartbeat.node for seen in reports}
         differing = {one.region_id for node in nodes.values() for one in node.differences}
@@ -342,7 +344,8 @@ class Repairs:
         return peer is not None and peer.id in conf_state_of(region).voters
 
     def _update_wanted(self) -> tuple[RegionId, ...]:
-        """Return the regions that have fewer voters than their keys had before, and forget the others."""
+        """Return the regions that still have fewer voters than their key range had before this store gave up its
+        replica. Forget the ranges that have their voters back."""
         directory = self._state.directory
         if directory.fault() is not None:
             return self.needs.wanted
@@ -357,7 +360,7 @@ class Repairs:
 
 
 def is_explained_by_damage(difference: Difference, damaged: StoreId) -> bool:
-    """Whether only the data of the damaged store differ. Otherwise its replica may be the only right one."""
+    """Whether only the data of the damaged store differ. Otherwise that store may have the only correct replica."""
     return not difference.in_log and sum(group != (damaged,) for group in difference.groups) <= 1
 
 
@@ -370,5 +373,5 @@ def _has_other_range(region: Region, listed: Region | None) -> bool:
 
 
 def _succeeds(region: Region, old: Region) -> bool:
-    """Whether a description is newer than another one with some of the same keys."""
+    """Whether `region` is a newer description than `old`, which overlaps it."""
     return region.epoch > old.epoch if region.id == old.id else region.epoch.version > old.epoch.version

@@ -17,7 +17,8 @@ from nokv.proto.control import RouterReport
 from nokv.proto.ids import RegionId, Ts
 
 RATE_AGE_MS_MAX: Final = 3000
-"""After this time without a report, the rate of a router or store is left to the others."""
+"""After this time without a report, the rate of a router or store no longer counts, so other routers can use its
+share."""
 
 
 class UsageBoard:
@@ -56,7 +57,8 @@ class UsageBoard:
         return False
 
     def update(self, policy: AccessPolicy, now_ms: int) -> None:
-        """Compute `roles` from the last heartbeats. Of two leaders of a region, the newer heartbeat counts."""
+        """Compute `roles` from the last heartbeats. If two stores claim to lead a region, the newer heartbeat
+        counts."""
         limited = [role for role in policy.roles if role.has_limits]
         if not limited:
             self.roles = {}
@@ -86,7 +88,8 @@ class UsageBoard:
 
 
 def own_safe_point(state: ControlState, policy: AccessPolicy, role: str) -> Ts | None:
-    """The safe point if only the users of a role had holds. None: it would not be higher."""
+    """The safe point that would result if only the holds of this role's users counted. Returns None unless it is higher
+    than the safe point of the cluster."""
     if state.unheld_safe_point <= state.safe_point.ts:
         return None
     own = tuple(hold_prefix(user.name) for user in policy.users if role in user.roles)

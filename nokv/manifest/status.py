@@ -210,7 +210,7 @@ class NodeStatusBoard:
         return all(self._worker_status(WorkerId(i), now_ms).state == "up" for i in range(len(self._workers)))
 
     def regions(self, now_ms: int) -> tuple[RegionStatus, ...]:
-        """All replicas on this node, by region id. Those of a worker that is down have the role "down"."""
+        """All replicas on this node, by region id. The replicas of a worker that is down have the role "down"."""
         statuses = [worker.regions for worker in self._workers]
         down = [self.is_down(WorkerId(index), now_ms) for index in range(len(self._workers))]
         if not self._changes.unchanged("regions", *statuses, *down):
@@ -255,7 +255,7 @@ class NodeStatusBoard:
         return self._leaders_seen
 
     def node(self, now_ms: int, control: GroupZeroStatus, peers: Iterable[StoreId] = ()) -> NodeStatus:
-        """The status of the node. `peers`: the other stores of the cluster."""
+        """The status of the node. `peers` lists the other stores of the cluster."""
         regions = self.regions(now_ms)
         pids = tuple(report.pid if now_ms - seen_ms < self._down_after_ms else 0 for report, seen_ms in self._routers)
         return NodeStatus(

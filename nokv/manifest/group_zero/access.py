@@ -47,7 +47,8 @@ log = logging.getLogger("nokv.access")
 BEHIND_MS: Final = 2000
 """How long a replica may lack a change that another store has applied, before its node stops serving users."""
 HOLDS_MAX: Final = HOLDERS_MAX // 4
-"""Holds of the safe point by one user, which also gets no more than are free (nokv.access.shares)."""
+"""Maximum number of holds of the safe point by one user. A user is also refused once it has as many holds as remain
+free (nokv.access.shares)."""
 HOLD_AGE_MS_MAX: Final = 24 * 3_600_000
 """Age of the oldest timestamp that a user may hold. A hold stops garbage collection for the keys of all users."""
 
@@ -80,7 +81,7 @@ class AccessDriver:
 
     @property
     def may_be_enabled(self) -> bool:
-        """Whether users and roles apply, or this replica may lack the change that has enabled them."""
+        """Whether access rights are enabled, or may have been enabled by a change that this replica still lacks."""
         return self._callers.policy.enabled or self.freshness is not Freshness.CURRENT
 
     @property
@@ -94,7 +95,7 @@ class AccessDriver:
         return self._last_change.revision
 
     def follow(self) -> None:
-        """Use the records that were applied last, and log their change."""
+        """Rebuild the policy from the newest applied records, and log the last change of the policy."""
         records = self._state.records
         if records.revision == self._callers.policy.revision:
             return
@@ -105,7 +106,8 @@ class AccessDriver:
             log.info("%s (revision %d)", self._last_change.text, self.revision)
 
     def tick(self, now_ms: int) -> None:
-        """Compare the own revision with those of the other stores."""
+        """Update `freshness` by comparing this replica's revision of the policy with the revisions of the other
+        stores."""
         if not self._has_curve:
             return
         seen = (self._heartbeats.store(store.id) for store in self._state.stores())
@@ -116,14 +118,15 @@ class AccessDriver:
                 self.freshness = Freshness.OUTDATED
             return
         self._behind_since_ms = None
-        # The heartbeat of a new leader may lack changes of earlier terms, so this replica must have applied those.
+        # The revision in the heartbeat of a new leader may lack changes of earlier terms. So this replica must also
+        # have applied all entries of those terms.
         if self._replica.serves_reads or (leader is not None and self._replica.applied_term == self._replica.term):
             self.freshness = Freshness.CURRENT
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
     def _key(self, address: bytes) -> tuple[str, bool]:
-        """The key of a client, and whether it is that of a node."""
+        """The public key of a client, and whether the key belongs to a node."""
         tag = address[CLIENT_PREFIX_BYTES : CLIENT_PREFIX_BYTES + CALLER_TAG_BYTES]
         return parse_caller_tag(tag if self._has_curve else b"")
 
@@ -180,7 +183,7 @@ class AccessDriver:
         return changes
 
     def _check_new_keys(self, change: AccessChange) -> None:
-        """A user with the key of a node would have all rights, whatever its roles are."""
+        """Refuse to give a user the key of a node. Such a user would have all rights, whatever its roles are."""
         if isinstance(change, AddUser | ChangeUser):
             keys = change.user.keys if isinstance(change, AddUser) else change.add_keys
             if store := next((one for one in self._state.stores() if one.server_key in keys), None):
@@ -188,7 +191,8 @@ class AccessDriver:
                 raise PolicyError("key", reason)
 
     def _check_enabling(self, address: bytes) -> None:
-        """The sender must keep its rights. This proves that the key of an administrator was entered correctly."""
+        """Refuse to enable access rights unless the sender keeps its own rights. This check proves that the key of an
+        administrator was entered correctly."""
         if not self._has_curve:
             raise PolicyError("change", "the nodes have no CURVE keys, so they cannot recognise users")
         (key, is_node) = self._key(address)
@@ -199,7 +203,8 @@ class AccessDriver:
             raise PolicyError("change", reason)
 
     def _check_disabling(self, address: bytes) -> None:
-        """Somebody must be able to enable the rights again. A node always accepts its own key."""
+        """Refuse to disable access rights if no administrator could connect afterwards to enable them again. A request
+        with the key of a node passes, because a node always accepts its own key."""
         policy = self._callers.policy
         is_allowed = self._is_allowed_client
         if is_allowed is None or self._key(address)[1]:
@@ -212,12 +217,13 @@ class AccessDriver:
             raise PolicyError("change", reason)
 
     def limited_user(self, address: bytes) -> Caller | None:
-        """The user of a client, or None if the limits for users do not apply to it."""
+        """The sender of a request, or None if it is an administrator, to whom the limits for users do not apply."""
         caller = self.caller(address)
         return None if caller.rights.admin else caller
 
     def own_hold(self, address: bytes, request: HoldSafePointRequest) -> HoldSafePointRequest | errors.ErrorDetail:
-        """A request to hold the safe point, with a name that no other user can renew or release."""
+        """Check a request to hold the safe point against the limits for users, and rename the hold so that no other
+        user can renew or release it."""
         caller = self.caller(address)
         if caller.rights.admin:
             return request
@@ -254,7 +260,7 @@ class AccessDriver:
 
 
 def hold_prefix(user: str) -> str:
-    """The beginning of the names of the holds of a user who is no administrator."""
+    """The prefix in the names of a user's holds. Holds of administrators have no prefix."""
     return _digest(user) + "/"
 
 

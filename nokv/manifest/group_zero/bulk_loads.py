@@ -30,10 +30,11 @@ from nokv.proto.region import KEY_BYTES_MAX
 ANNOUNCED_MAX: Final = 4 * LOAD_STARTS_MAX
 """Maximum number of keys of all loads together, which limits the memory and the time of a pass."""
 OF_USER_MAX: Final = 128
-"""Announced keys of one user who is no administrator, together with the nearly empty regions under its prefixes. So a
-user gets further regions only by filling them. Further keys are ignored, and their regions are split by size later."""
+"""Maximum number of announced keys of one user who is not an administrator. The nearly empty regions under the user's
+prefixes count too, so the user gets more regions only by filling the existing ones. Keys above the limit are ignored,
+and their regions are split by size later."""
 OF_USERS_MAX: Final = ANNOUNCED_MAX - LOAD_STARTS_MAX
-"""Keys beyond this number are left to administrators."""
+"""Once this many keys are announced in total, only administrators can announce more."""
 INTERVAL_MS: Final = 100
 """Time between two passes while a region is not ready, unless the cluster has so many regions that passes are slow."""
 
@@ -44,7 +45,7 @@ class BulkLoads:
     def __init__(self) -> None:
         self._until_ms: dict[bytes, int] = {}
         self._users: dict[bytes, str] = {}
-        """Who has announced a key, except for administrators."""
+        """The user who has announced each key. Keys of administrators are not listed."""
         self._pending: set[bytes] = set()
         self._regions: Collection[RegionView] = ()
         """The regions of the last view."""
@@ -87,7 +88,8 @@ class BulkLoads:
         return PrepareLoadReply(filled_bytes(settings), filled_keys(settings), pending, structure_regions)
 
     def _unfilled(self, user: Caller, settings: ScheduleSection) -> int:
-        """The number that OF_USER_MAX limits. Regions that an administrator has split off do not count."""
+        """Count a user's announced keys and nearly empty regions, for OF_USER_MAX. Regions that an administrator has
+        split off do not count."""
         bytes_max = settings.split_bytes * EMPTY_SHARE
         keys_max = settings.split_keys * EMPTY_SHARE
         empty = (one for one in self._regions if one.size_bytes <= bytes_max and one.keys <= keys_max)

@@ -1,5 +1,5 @@
-"""Records how the time of the cluster relates to the clock of this node. A recovery estimates from this record how far
-a lost oracle has advanced since, even if the survivor's clock is behind.
+"""Records how the time of the cluster relates to the clock of this node. If the oracle is lost, a recovery uses this
+record (the *mark*) to estimate how far the oracle had advanced, even if the surviving node's clock is behind.
 
 The record belongs to this store and is not replicated. Older versions ignore it.
 
@@ -29,7 +29,11 @@ class ClockMark:
         self._seen = state.tso_ahead
 
     def tick(self, wall_ms: int, *, has_leader: bool) -> None:
-        """REQUIRES: the engine is writable. Without a leader, a window comes from the replay of the log and is old."""
+        """Write the mark if the oracle has a new window. REQUIRES: the engine is writable.
+
+        A window that is applied while there is no leader gets no mark, because it comes from the replay of the log and
+        is old.
+        """
         if self._state.tso_ahead != self._seen:
             self._seen = self._state.tso_ahead
             if has_leader:
@@ -37,8 +41,8 @@ class ClockMark:
 
 
 def window_age_ms(reader: Reader, window_end: Ts, wall_ms: int) -> int:
-    """The time since the oracle got the window that ends at `window_end`; 0 if the store has no mark. The mark may be
-    that of an earlier window."""
+    """The time since the oracle got the window that ends at `window_end`, or 0 if the store has no mark. The mark may
+    belong to an earlier window."""
     stored = reader.get(ColumnFamily.META, _KEY)
     if stored is None:
         return 0

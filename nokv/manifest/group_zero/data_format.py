@@ -1,4 +1,4 @@
-"""Raises the data format of this node's directory and, while this replica leads group 0, that of the cluster.
+"""Raises the data format of this node's data directory. The leader of group 0 also raises the format of the cluster.
 
 - A request does not wait here. The client repeats it until the format is recorded, so a new leader needs no state.
 - A node also learns the format of the cluster from heartbeats, so it need not wait for its replica of group 0.
@@ -21,7 +21,7 @@ RETRY_MS: Final = 50
 """Time after which a client should repeat its request. Raising the format takes about three ticks."""
 
 RaiseDirectory = Callable[[int], int]
-"""Durably raises the format of the node's data directory to at least the argument. Returns the format that it has."""
+"""Durably raises the format of the node's data directory to at least the argument. Returns the resulting format."""
 
 
 class FormatDriver:
@@ -38,9 +38,13 @@ class FormatDriver:
         *,
         holds: bool = False,
     ) -> None:
-        """`format_of_workers` returns the highest format that all workers know, 0 until each has reported. It can be
-        lower than that of this process, if the process has restarted after a new version was installed.
-        `holds`: only an operator may raise the format."""
+        """Create the driver.
+
+        Args:
+            format_of_workers: returns the highest format that all workers know, or 0 until each worker has reported.
+                This process can know a higher format, if it has restarted after a new version was installed.
+            holds: whether only an operator may raise the format.
+        """
         self._state: Final = state
         self._replica: Final = replica
         self._heartbeats: Final = heartbeats
@@ -103,8 +107,8 @@ class FormatDriver:
     def command(self) -> RaiseFormat | None:
         """The command to propose at once, if this replica leads and all directories have a higher format.
 
-        An older program ends when it meets this command. So the command never follows an entry that is not applied
-        yet, because that entry may register such a node.
+        A node with an older version of NoKV exits when it meets this command. So the command is proposed only when all
+        earlier entries are applied, because an unapplied entry may register such a node.
         """
         if self._directory <= self._cluster or not self._replica.serves_reads or len(self._replica.pipeline):
             return None
@@ -113,8 +117,8 @@ class FormatDriver:
         return RaiseFormat(data_format, stores) if data_format > self._cluster else None
 
     def _can_raise(self, now_ms: int) -> bool:
-        """Whether the wanted format is still missing, and all stores can get it. Otherwise no further node should lose
-        its way back to the old version."""
+        """Whether the cluster still lacks the wanted format, and all stores can get it. Otherwise no further node
+        should raise its format, because that node could not return to the old version."""
         is_missing = self._wanted > self._cluster and self._replica.leads
         return is_missing and not self._obstacles(self._wanted, self._released, now_ms)
 
@@ -133,7 +137,8 @@ class FormatDriver:
         self._follow(self._cluster)  # the directory is lower if it was restored from an older image
 
     def _follow_leader(self, wanted: int, released: int) -> None:
-        """The leader may not know yet that this node holds its format."""
+        """Raise the data directory to the format that the leader wants. A node with `node.hold_data_format` accepts
+        only the format that an operator has released, because the leader may not know about that setting yet."""
         self._follow(released if self._holds else wanted)
 
     def _follow(self, data_format: int) -> None:

@@ -50,8 +50,9 @@ GRANT_TIMEOUT_MS: Final = 2000
 """How long a request waits here. The region leader repeats it every few ticks."""
 ANNOUNCEMENTS: Final = 32
 LISTENERS_MAX: Final = 4
-"""A worker of another node that has asked to confirm a timestamp is told this many further timestamps of clients, so
-that their reads need not wait. Only the last workers that have asked are told, which bounds the oracle's work."""
+"""After a worker of another node has asked to confirm a timestamp, it is told the next ANNOUNCEMENTS timestamps that
+clients get, so that reads at these timestamps need not wait. Only the last LISTENERS_MAX workers that have asked are
+told, which bounds the oracle's work."""
 
 _peer_tso: Final = msgspec.msgpack.Decoder(control.PeerTsoRequest)
 _tso_grant: Final = msgspec.msgpack.Decoder(control.PeerTsoGrant)
@@ -72,7 +73,7 @@ class Grants:
         relays: "Relays",
         clock_ms: Callable[[], int],
     ) -> None:
-        """`touch`: see ReplicaHost.touch. `propose` proposes commands as soon as the log accepts them."""
+        """`touch` is ReplicaHost.touch. `propose` proposes commands as soon as the log accepts them."""
         self._store_id: Final = store_id
         self._replica: Final = replica
         self._touch: Final = touch
@@ -85,8 +86,9 @@ class Grants:
         """The number of announcements that are left for the worker of a region."""
 
     def request(self, frame: Frame, effects: Effects, now_ms: int, local: bytes = TO_OWN_STORE) -> None:
-        """Handle a PEER_TSO or PEER_IDS frame: answer it if this replica leads, else forward it. `local`: the
-        link address for the answer to a worker of this node.
+        """Handle a PEER_TSO or PEER_IDS frame: answer it if this replica leads, else forward it.
+
+        If the request comes from a worker of this node, the answer goes to the link address `local`.
 
         Raises:
             one of DECODE_ERRORS: the body does not fit the kind of the frame.

@@ -31,8 +31,8 @@ RELEASE_TIMEOUT_MS: Final = 500
 """How long a stopping leader waits for the commit of its release. Without a quorum, the commit never comes."""
 
 AHEAD_MS_MAX: Final = 30_000
-"""How far the oracle may be ahead of the voters' clocks, beyond one window, until this is reported as a problem. Each
-crash of a leader adds up to a window, which the oracle makes up for within seconds."""
+"""A problem is reported if the oracle is ahead of the voters' clocks by more than one window plus this time. Each crash
+of a leader puts the oracle up to one window ahead, but the clocks catch up within seconds."""
 
 
 class OracleDriver:
@@ -47,7 +47,7 @@ class OracleDriver:
         heartbeats: Heartbeats,
         touch: Callable[[Replica], None],
     ) -> None:
-        """`touch`: see ReplicaHost.touch."""
+        """`touch` is ReplicaHost.touch."""
         self._store_id: Final = store_id
         self._machine: Final = machine
         self._oracle: Final = machine.oracle
@@ -78,7 +78,7 @@ class OracleDriver:
     def update(self, now_ms: int) -> None:
         """Start or stop the oracle, and propose a window if it needs one.
 
-        If the log accepts no more proposals, windows and other commands take turns (see ManifestCore.before_propose).
+        If the log accepts no more proposals, windows and other commands take turns (see ManifestCore.propose).
         Otherwise one kind could starve the other.
         """
         replica = self._replica
@@ -106,7 +106,7 @@ class OracleDriver:
             self._touch(replica)
 
     def problems(self, window_ms: int) -> list[Problem]:
-        """The problem that the oracle is far ahead of the voters' clocks, if this node runs the oracle."""
+        """Report a problem if this node runs the oracle and the oracle is far ahead of the voters' clocks."""
         ahead_ms = self._oracle.statistics().ahead_ms
         if not self._oracle.leading or ahead_ms <= window_ms + AHEAD_MS_MAX:
             return []
@@ -129,7 +129,7 @@ class OracleDriver:
 
 
 def _span(ms: int) -> str:
-    """A duration in the largest unit of which it has at least two."""
+    """Format a duration in the largest unit that gives a number of at least two."""
     for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
         if ms >= 2 * unit_ms:
             return f"{round(ms / unit_ms)} {unit}"

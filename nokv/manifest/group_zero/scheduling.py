@@ -81,12 +81,12 @@ TERM_SHIFT: Final = 24
 STEP_SHIFT: Final = 8
 """The number of a step has the operation id in its high bits and the step's index in its low bits."""
 WAITING_INTERVAL_MS: Final = 10_000
-"""Time between scheduler passes in an idle cluster while a region waits for a replica or a merge, or the peak of its
-load fades."""
+"""Time between scheduler passes in an idle cluster while a region waits for a replica or a merge, or while the recorded
+peak of a region's load is still decaying."""
 HEALTHY_INTERVAL_MS: Final = 60_000
-"""Like WAITING_INTERVAL_MS, but if no region waits."""
+"""Time between scheduler passes in an idle cluster in which no region waits for anything."""
 LEARNER_LIST_MS_MAX: Final = 60_000
-"""Age of a heartbeat up to which a new leader takes over its list of learners."""
+"""A new leader takes over the list of added learners only from heartbeats that are at most this old."""
 INTERVAL_MS_PER_REGION: Final = 1
 """The interval between scheduler passes is at least this value times the number of regions. A pass takes some tens of
 microseconds per region."""
@@ -148,8 +148,11 @@ class SchedulerDriver:
 
     @property
     def may_hand_over(self) -> bool:
-        """Whether the operator lets the cluster choose its leaders, and a new leader of group 0 would lose no
-        operation, trial or switch."""
+        """Whether the leadership of group 0 may be transferred automatically.
+
+        The settings must let the cluster choose its leaders. And the transfer must lose nothing: no pending operation,
+        no split trial, and no scheduler that an administrator has switched on or off.
+        """
         settings = self._applied_settings
         chooses_leaders = settings.spread_leaders or settings.balance_leaders or settings.leader_zone
         if self._queue is None or self._queue.pending() or self._trials.is_busy or not chooses_leaders:
@@ -157,8 +160,8 @@ class SchedulerDriver:
         return all(on == configured_on(name, settings) for name, on in self._enabled.items())
 
     def in_leader_zone(self, wanted: StoreId | None, now_ms: int) -> StoreId | None:
-        """The store that should lead group 0 instead of this one, if any. `wanted` would be closer to the writes, but
-        `schedule.leader_zone` takes precedence."""
+        """The store that should lead group 0 instead of this store, if any. `wanted` is a store that would be closer to
+        the writes, but `schedule.leader_zone` takes precedence."""
         zone = self._applied_settings.leader_zone
         if not zone or not self.may_hand_over or (wanted is not None and self._labels.of(wanted).zone == zone):
             return wanted
@@ -244,8 +247,8 @@ class SchedulerDriver:
             self._request_step(operation, request, now_ms)
 
     def _pause_ms(self, view: ClusterView, settings: ScheduleSection) -> Work[int]:
-        """For how long passes may be skipped if no region or store changes and no load needs attention. Some plans
-        only wait for time to pass."""
+        """For how long passes may be skipped if no region or store changes and no load needs attention. The pause is
+        limited, because some plans become due merely because time passes."""
         vacated = stores_to_vacate(view, settings)
         if vacated or self._bulk_loads.announced:
             return 0  # a gone store may return any time
@@ -523,8 +526,8 @@ class SchedulerDriver:
         now_ms: int,
         user: Caller | None = None,
     ) -> OperationsReply | SchedulersReply | PrepareLoadReply | errors.ErrorDetail:
-        """Answer a client: list the operations, list and switch the schedulers, or prepare a bulk load. `user`: see
-        BulkLoads.announce."""
+        """Answer a client: list the operations, list and switch the schedulers, or prepare a bulk load. `user` is None
+        for an administrator."""
         queue = self._queue
         if not self._replica.leads:
             return self._replica.not_leader()

@@ -1,6 +1,7 @@
-"""Keeps the settings of this node current: its own ones, combined with those of the cluster (nokv.settings.cluster).
+"""Keeps the effective settings of this node current. They combine the node's own settings with the settings of the
+cluster (nokv.settings.cluster).
 
-Only the manifest combines them. Workers and routers get the resulting values with its regular messages.
+Only the manifest process combines the two. Workers and routers get the resulting values in its regular messages.
 """
 
 import logging
@@ -68,7 +69,7 @@ class SettingsDriver:
     def changes(
         self, request: ChangeSettingsRequest, zones: Sequence[str]
     ) -> dict[str, bytes | None] | InvalidArgument:
-        """The cluster records that a request changes, or its refusal. `zones`: those that have a store."""
+        """The cluster records that a request changes, or its refusal. `zones` lists the zones that have a store."""
         zone = request.changes.get("schedule.leader_zone")
         if zone and zone not in zones:
             known = f"the zones are {', '.join(zones)}" if zones else "start the nodes with --label zone=NAME"

@@ -102,7 +102,8 @@ class ControlMachine:
         self.oracle.stop()
 
     def read(self, request: object) -> msgspec.Struct | None:
-        """Issue timestamps. None: the request waits for a window. The caller has confirmed the leadership."""
+        """Issue timestamps, or return None if the request must wait for a window. The caller has confirmed the
+        leadership."""
         assert isinstance(request, TsoRequest)
         if not self.oracle.leading:
             return None

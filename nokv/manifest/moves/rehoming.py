@@ -9,9 +9,9 @@ replica moves in these steps; each one is durable before the next one begins:
 4. The catalog assigns the replica to the target. This write is the *decision*: it commits the move.
 5. The copy becomes the replica, and the source's data is deleted.
 
-A crash before step 4 leaves an incomplete copy, and a later one leaves the source's data. The next start deletes
-either. The number of workers in the identity changes at the very end. So a start can be interrupted at any time, and
-repeated with any number of workers.
+A crash before step 4 leaves an incomplete copy, and a later crash leaves the source's data. The next start deletes
+these leftovers. The number of workers in the identity changes at the very end. So a start can be interrupted at any
+time, and repeated with any number of workers.
 
 - Memory is limited to one transaction of the engine and one part of a log.
 - Replicas that the catalog does not know yet, because the node stopped right after a split, move as well.
@@ -85,7 +85,11 @@ class Rehoming:
         checkpoint_bytes: int,
         note: Callable[[Progress], None] = lambda _progress: None,
     ) -> None:
-        """`engine` is the manifest's. `part` opens or creates the data of a worker, and is called once per worker.
+        """Read the identity and the catalog.
+
+        Args:
+            engine: the engine of the manifest process.
+            part: opens or creates the data of a worker. It is called once per worker.
 
         Raises:
             CorruptionError, UnknownFormatError: the manifest's records cannot be read.
@@ -276,8 +280,8 @@ class Rehoming:
             target.wal.sync()
 
     def _complete_move(self, source: Part, target: Part, region: Region, *, dropped: bool) -> None:
-        """Activate the copy after the decision has become durable, and delete the source's data. `dropped`: skip the
-        deletion, because the source's whole directory is removed later."""
+        """Activate the copy after the decision has become durable, and delete the source's data. If `dropped` is True,
+        the deletion is skipped, because the source's whole directory is removed later."""
         applied, term = stored_applied(source.engine, region.id)
         activate_copy(target.engine, region.id, MoveRecord(region.start, region.end, region, applied, term))
         if dropped:
@@ -308,7 +312,7 @@ def orphan_logs(part: Part) -> list[RegionId]:
 def dependent_regions(part: Part, undone: Sequence[RegionId] = ()) -> list[RegionId]:
     """Regions of a worker that depend on each other, or on logs without a region.
 
-    `undone`: new regions that the catalog knows, and whose creation a crash has undone.
+    `undone` lists new regions that the catalog knows, but whose creation a crash has undone.
     """
     regions = [region for region in stored_regions(part.engine) if region.state.is_here]
     orphans = orphan_logs(part)

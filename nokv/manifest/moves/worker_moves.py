@@ -106,7 +106,7 @@ class WorkerMoves:
     ) -> MoveWorkerReply | errors.ErrorDetail:
         """Move a region to another worker, or report the progress. A repeated request starts no second move.
 
-        `by_worker`: a worker of this node requests the move to prepare a merge.
+        `by_worker` is True if a worker of this node requests the move to prepare a merge.
         """
         entry = self._catalog.get(request.region_id)
         if entry is None or not entry.exists:
@@ -146,8 +146,8 @@ class WorkerMoves:
         return "pausing after the last attempt" if self._rest_until_ms.get(region_id, 0) > now_ms else "waiting"
 
     def enqueue(self, region_id: RegionId, worker_id: WorkerId) -> errors.ErrorDetail | None:
-        """Add a move to the queue. It replaces an earlier one of the same region. Returns an error if that is not
-        possible.
+        """Add a move to the queue, where it replaces an earlier move of the same region. Returns an error if the queue
+        is full or the node is stopping.
 
         REQUIRES: the region has a replica here, and the worker exists.
         """

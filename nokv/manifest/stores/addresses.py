@@ -62,7 +62,7 @@ class Addresses:
     """The addresses of all other stores. Times are monotonic milliseconds."""
 
     def __init__(self, own: StoreId, listed: Iterable[StoreInfo], members: Iterable[StoreInfo]) -> None:
-        """`listed`: the stores in the settings and the topology file of this start. `members`: those in the
+        """`listed` has the stores in the settings and the topology file of this start. `members` has the stores in the
         registry."""
         self._own: Final = own
         self._listed: Final = {store.id: store for store in listed}
@@ -73,7 +73,7 @@ class Addresses:
         """Record the address that a store announces. Returns False if the announcement comes from an earlier run and
         was delayed.
 
-        `receives_ours`: the store has lately received a heartbeat that was sent to the address in use.
+        `receives_ours` is True if the store has lately received a heartbeat that was sent to the address in use.
         """
         entry = self._entry(store, now_ms)
         if 0 < start.count < entry.start.count:
@@ -142,8 +142,8 @@ class Addresses:
 def authenticated(store: StoreInfo, key: str, members: Iterable[StoreInfo]) -> StoreInfo:
     """The announced addresses if the sender has proved that it is the store, else the registered ones.
 
-    `key`: the public key of the sender, "" without CURVE. A key that belongs to no other store can be the store's new
-    one.
+    `key` is the public key of the sender, or "" without CURVE. A key that belongs to no other store is accepted,
+    because the store may have changed its key.
     """
     known = {member.id: member for member in members}
     registered = known.get(store.id)

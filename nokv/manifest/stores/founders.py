@@ -1,21 +1,23 @@
-"""Founds a cluster only with all stores of its topology, and keeps stores of another history out.
+"""Founds a cluster only when all stores of its topology take part. Also refuses stores with data from another founding
+of the same cluster.
 
 An empty data directory cannot tell whether its cluster is new, or whether its data are lost. If a majority of empty
 directories were enough, they would form a second, empty cluster with the same id while the store with the data is down.
 So a new founder *waits*: its replica of group 0 takes part in nothing, and its workers get no regions. The founders
 agree on their data directories in store heartbeats:
 
-1. When a founder hears all others, it *pins* them: it durably writes their nonces to its registry. From then on it
-   refuses other directories of these stores.
+1. When a founder has heartbeats from all other founders, it *pins* them: it durably writes the nonces that identify
+   their data directories to its registry. From then on it refuses other directories of these stores.
 2. When all others report the same nonces, it durably records that the cluster is founded, and stops waiting.
 
 - No request is served before every founder has pinned all directories. So any one founder that has kept its disk
   prevents a second founding.
-- A waiting founder also stops waiting if one founded store knows its nonce. So it needs no founder that is lost by
-  then.
-- A founded store that does not know the nonce only gives its own consent.
-- A store that knows this store by another nonce belongs to *another history*. If it is a founder, the nonces in the
-  registry keep it out (membership.py). This module does the same for stores that had joined that history.
+- A waiting founder also stops waiting if one store that has completed the founding knows its nonce. So the loss of
+  another founder cannot block it any more.
+- A store that has completed the founding but does not know the nonce counts only as one consent in step 2.
+- A store that knows this store by another nonce belongs to *another history* of the cluster. If that store is a
+  founder, the nonces in the registry exclude it (membership.py). This module excludes the stores that had joined the
+  other history later.
 """
 
 import logging
@@ -37,8 +39,8 @@ LOG_FIRST_MS: Final = 3000
 """Time after which a founder logs that it waits. Nodes that are started together need less."""
 LOG_AGAIN_MS: Final = 60_000
 YOUNG_MS: Final = 30_000
-"""A founder gives way to a store of another history that appears within this time after the founding, because that
-store was running all along. Later the new cluster may have data, so it only refuses the store."""
+"""A founder retires if a store of another history appears within this time after the founding, because that store was
+running all along. Later the new cluster may have data, so the founder only refuses the store."""
 FORGET_MS: Final = 60_000
 """How long a store of another history is reported after its last heartbeat."""
 
@@ -46,7 +48,7 @@ log = logging.getLogger("nokv.manifest")
 
 
 class _Heard(Struct, frozen=True):
-    """The last heartbeat of a store that has no objection to this store's directory."""
+    """The last heartbeat of a store that does not know this store by another nonce."""
 
     nonce: bytes
     is_founded: bool
@@ -67,7 +69,8 @@ class Founders:
         now_ms: int,
         has_founded: bool,
     ) -> None:
-        """`awaited`: the other founders that are needed. `has_founded`: this process has founded the store."""
+        """`awaited` lists the other founders for which this store waits. `has_founded` is True if this process has
+        founded the store."""
         self._own: Final = identity.store_id
         self._nonce: Final = identity.nonce
         self._awaited: Final = awaited
@@ -77,7 +80,7 @@ class Founders:
         # An older version ignores the flag, and may have served the cluster since.
         self.is_waiting = identity.awaits_founders and not state.tso_ahead
         self._pinned = dict(state.nonces())
-        """While the store waits: the nonces that are durable."""
+        """The pinned nonces that are durable. They are used only while the store waits."""
         self._unsaved: FoundingReport | None = None
         """The report that becomes true with the next checkpoint."""
         self._heard: Final[dict[StoreId, _Heard]] = {}
@@ -117,7 +120,8 @@ class Founders:
         return True
 
     def is_foreign(self, heartbeat: StoreHeartbeat, now_ms: int) -> bool:
-        """Whether a heartbeat comes from a store that has joined another history. Raises as `observe`."""
+        """Whether a heartbeat comes from a store that has joined another history. Raises the same error as
+        `observe`."""
         store = heartbeat.store
         report = heartbeat.founding
         if report.nonces is None:
@@ -137,8 +141,8 @@ class Founders:
         return True
 
     def nonces(self) -> tuple[tuple[StoreId, bytes], ...]:
-        """The nonces for the routers: those of the registry, and one that matches no directory for each store of
-        another history."""
+        """The nonces that the routers accept. They come from the registry. Each store of another history gets a dummy
+        nonce that matches no directory, so that the routers refuse the store."""
         registered = self._state.nonces()
         if not self._foreign:
             return registered
@@ -152,7 +156,10 @@ class Founders:
         return self._unsaved is not None
 
     def advance(self, now_ms: int) -> None:
-        """Write the next step, if the others allow one. REQUIRES: the store waits, and the engine can be written."""
+        """Write the next step of the founding, if the heartbeats of the other founders allow it.
+
+        REQUIRES: the store waits, and the engine can be written.
+        """
         if self._unsaved is not None:
             return
         heard = self._recent(now_ms)
@@ -198,7 +205,8 @@ class Founders:
         }
 
     def _missing(self, now_ms: int) -> list[StoreId]:
-        """The awaited founders that are silent, or else those that have not pinned the same directories."""
+        """The awaited founders that are silent. If no founder is silent, the founders that have not pinned the same
+        directories as this store."""
         heard = self._recent(now_ms)
         ours = {id_: self._pinned.get(id_) for id_ in (self._own, *self._awaited)}
 

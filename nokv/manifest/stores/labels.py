@@ -1,4 +1,4 @@
-"""Knows the labels of all stores, also of those that are down.
+"""Keeps track of the labels of all stores, including the stores that are down.
 
 A node announces its labels in each heartbeat, so a change needs only a restart of this node. The leader of group 0 also
 writes them to a cluster record, for nodes that start while another one is down.

@@ -59,11 +59,13 @@ KEY_NOT_LISTED: Final = (
     "the key of this node is not in peers.allow; run on every node of the cluster, with its --curve-dir as DIR: "
     "nokv-node keygen allow DIR '{key}' --plane peer"
 )
-"""The key of a member gives permanent access to the peer plane, so a client must not be able to add it."""
+"""The key of a member gives permanent access to the peer plane. So an operator must list the key; a request to join is
+not enough."""
 STEP_MS: Final = 500
 """Time between two changes of group 0's members. Within this time the previous change is applied or lost."""
 HANDOVER_MS: Final = 10_000
-"""Time between two attempts of a leader that must lose its vote for a wider spread. Each pauses the timestamps."""
+"""Time between two attempts to transfer the leadership, if the leader must lose its vote so that the voters are spread
+better over failure domains. Each attempt pauses the timestamps."""
 
 
 class StoreLifecycle:
@@ -80,7 +82,7 @@ class StoreLifecycle:
         now_ms: int,
         may_join: Callable[[str], bool] | None = None,
     ) -> None:
-        """`may_join`: whether a node with this public key may become a store; None without CURVE."""
+        """`may_join` returns whether a node with a given public key may become a store. It is None without CURVE."""
         self.settings = config.schedule
         """Can be replaced while the node runs."""
         self._voters_max: Final = config.manifest.voters_max
@@ -313,7 +315,8 @@ class StoreLifecycle:
     def _successor_of_surplus(
         self, members: GroupZeroMembers, degraded: Container[StoreId], now_ms: int
     ) -> StoreId | None:
-        """The next leader if this store is the last one that must lose its vote for a wider spread."""
+        """The next leader, if this store is the last voter that must be demoted to spread the voters better over
+        failure domains."""
         if not members.labels or now_ms < self._next_handover_ms:
             return None
         wanted = spread_voters(members, voters_max=self._voters_max, gone_ms=int(self.settings.store_gone_s * 1000))
@@ -322,7 +325,7 @@ class StoreLifecycle:
         return next((store_id for store_id in wanted if store_id not in degraded), None) if is_surplus else None
 
     def others_leaving(self) -> list[StoreId]:
-        """The other voters of group 0 that do not keep a leadership, because they are about to lose their votes."""
+        """The other voters of group 0 that are about to lose their votes, and so would not keep the leadership."""
         voters = (peer.store_id for peer in self._replica.region.peers if peer.role is PeerRole.VOTER)
         return [id_ for id_ in voters if id_ != self._own and self._state_as_voter(id_) is not StoreState.UP]
 
@@ -370,8 +373,8 @@ class StoreLifecycle:
         return self._state_of(store_id) is StoreState.TOMBSTONE
 
     def _state_of(self, store_id: StoreId) -> StoreState:
-        """The state of a store. An unregistered one counts as UP, like this store before its first snapshot of group
-        0."""
+        """The state of a store. An unregistered store counts as UP. For example, this store is not registered until it
+        gets its first snapshot of group 0."""
         record = self._state.store_record(store_id)
         return StoreState.UP if record is None else record.state
 

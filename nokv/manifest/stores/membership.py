@@ -136,8 +136,8 @@ class StoreMembership:
         return False
 
     def stop_refused_runs(self, effects: Effects, now_ms: int, *, leads: bool) -> bool:
-        """Tell refused runs to end. Returns whether a new connection is needed for that. `leads`: this node leads group
-        0."""
+        """Tell refused runs to end. Returns whether a new connection is needed for that. `leads` is True if this node
+        leads group 0."""
         opened = False
         for number, run in enumerate(self._runs.refused(now_ms), 1):
             if not (leads or run.is_outdated):

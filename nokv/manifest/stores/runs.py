@@ -6,8 +6,8 @@ Or an older copy replaces the disk, and the store has lost votes and writes that
 Every run of a node has a number, which is counted on its disk, and a random token (nokv.storage.datadir). If a
 heartbeat comes from a run other than the accepted run of its store, that run is
 
-- *outdated*, if its number is not higher than that in the registry, or if one of its logs is shorter than before. Its
-  disk was restored from an older image, or is a copy.
+- *outdated*, if its number is not higher than the number in the registry, or if one of its logs is shorter than before.
+  Its disk was restored from an older image, or is a copy.
 - a *copy*, if the accepted run receives messages that were sent after the other run had appeared. So both runs are
   alive.
 - the *next run*, if the accepted one is silent or is known to have ended. The node has restarted.
@@ -52,9 +52,9 @@ class RunStatus(Enum):
 class RefusedRun(Struct, frozen=True):
     """A run that must end.
 
-    `is_outdated`: every store with the registry can see that the run is outdated, so any store may tell it to end.
-    Otherwise only the leader of group 0 does, because others may have seen the two runs in another order. `is_copy`:
-    the accepted run is alive too.
+    If `is_outdated` is True, every store with the registry can see that the run is outdated, so any store may tell it
+    to end. Otherwise only the leader of group 0 does so, because other stores may have seen the two runs in another
+    order. `is_copy` is True if the accepted run is alive too.
     """
 
     at: StoreLocation
@@ -108,7 +108,7 @@ class Runs:
     """The runs of all other stores. Times are monotonic milliseconds."""
 
     def __init__(self, registered: Mapping[StoreId, StoreStart], now_ms: int) -> None:
-        """`registered`: the runs in the registry, which may still be alive."""
+        """`registered` has the runs in the registry, which may still be alive."""
         self._stores: Final = {id_: _StoreRuns(start, now_ms) for id_, start in registered.items() if start.count}
         self._registered = dict(registered)
         self._first_asked_ms: Final[dict[bytes, int]] = {}
@@ -184,7 +184,7 @@ class Runs:
     def is_copy(self, store_id: StoreId, token: bytes, now_ms: int) -> bool | None:
         """Whether a run that was told to end, and asks to return, is a copy: the accepted run of its store is alive.
 
-        None: this is not known yet. The accepted run may have sent its last heartbeat a moment ago.
+        Returns None if this is not known yet, because the accepted run may have ended just after its latest heartbeat.
         """
         known = self._stores.get(store_id)
         if known is None or known.start.token == token or now_ms - known.heartbeat_ms >= GONE_MS:

@@ -132,12 +132,13 @@ have answered.
 
 Prefetched writes: one message for a write that has read nothing
 ----------------------------------------------------------------
-The start timestamp of such a write has two tasks. It identifies the write, for which it must be unique and above the
-safe point. And it lifts the commit above all acknowledged commits, for which it must be issued after the call began. A
-*prefetched* write separates the tasks. Its start timestamp S comes from a block that the client has fetched in advance
-(nokv.client.batching.write_ids). The region's leader requests a timestamp T after the write has arrived, and chooses
-the commit timestamp as for a write that began at T (nokv.workers.timestamps.write_timestamps). The log entry has its
-usual form.
+The start timestamp of such a write has two tasks. First, it identifies the write, so it must be unique and above the
+safe point. Second, it puts the commit above all acknowledged commits, so it must be issued after the call began.
+
+A *prefetched* write uses a separate timestamp for each task. Its start timestamp S comes from a block that the client
+has fetched in advance (nokv.client.batching.write_ids). The region's leader requests a timestamp T after the write has
+arrived, and chooses the commit timestamp as for a write that began at T (nokv.workers.timestamps.write_timestamps). The
+log entry has its usual form.
 
 - Order. A write that was acknowledged before this call began has committed below every timestamp issued since, and so
   below T. This holds in all regions, so no snapshot shows the later write without the earlier one.
@@ -145,13 +146,13 @@ usual form.
   does not depend on the age of S, on the leader, or on splits and merges. CheckTxnStatus settles S as usual.
 - Reads and watches. The commit timestamp is chosen when the entry is proposed, above all reads until then. So a read
   need not wait for a write that waits for T.
-- A key that is written often. Each write has its own T, and with it 15 commit timestamps.
+- Frequent writes of one key. Each write has its own T, and so has 15 possible commit timestamps.
 - Expiry counts from the commit timestamp. The write takes no lock, so no lifetime is computed from S.
-- S below the safe point, or not below T: the write is refused. Unless an earlier attempt may have been applied, the
-  client starts again with a new timestamp.
-- The leader is of an older version, or gets no T: the client asks the oracle itself. If an earlier attempt may have
-  been applied, the client keeps S, and first reads the key at the new timestamp. All later commits of the key are
-  above this read.
+- If S is below the safe point, or not below T, the write is refused. Unless an earlier attempt may have been applied,
+  the client starts again with a new timestamp.
+- If the leader runs an older version or gets no T, the client asks the oracle itself. If an earlier attempt may have
+  been applied, the client keeps S, and first reads the key at the new timestamp. All later commits of the key are above
+  this read.
 
 Design decisions
 ----------------

@@ -1,8 +1,8 @@
 """Remembers which learners the schedulers have added, so that a lost operation leaves no learner behind.
 
-A learner of a scheduler looks like one of an administrator, which must stay. Operations are lost when group 0 gets
-another leader. So each store lists the learners of its own schedulers in its heartbeats, and a new leader takes over
-these lists.
+Operations are lost when group 0 gets another leader. The new leader cannot tell from the directory whether a scheduler
+or an administrator has added a learner, and an administrator's learner must stay. So each store lists the learners of
+its own schedulers in its heartbeats, and a new leader takes over these lists.
 
 - A learner is forgotten when it has become a voter or was removed.
 - The lists are not stored. If all stores restart during a replacement, its learner stays until it is removed by hand.
@@ -23,7 +23,7 @@ class AddedLearners:
 
     def __init__(self) -> None:
         self._due_ms: dict[tuple[RegionId, StoreId], int] = {}
-        """For each learner, the time until which the directory may lack it. 0: the directory has listed it."""
+        """For each learner, the time by which it must appear in the directory, or 0 once it has appeared."""
 
     def add(self, learners: Iterable[tuple[RegionId, StoreId]], now_ms: int) -> None:
         """Remember learners that were requested."""

@@ -29,7 +29,7 @@ from nokv.region.structures import Structure
 INFINITE_MS: Final = 1 << 62
 """Age of an event that has never happened."""
 ROOM_BYTES: Final = 1 << 30
-"""Free space that is ample for growth. It must remain after a copy whose size is unknown."""
+"""Free space that is ample for growth. This much must remain after a store has copied a region of unknown size."""
 UNLIMITED_BYTES: Final = 1 << 62
 NO_LOAD: Final[Mapping[RegionId, RegionLoad]] = {}
 
@@ -46,9 +46,10 @@ class Worker(NamedTuple):
 
 
 class StoreView(Struct, frozen=True, dict=True):
-    """A store. `age_ms`: time since its last heartbeat. `leaving`: all of its replicas must be moved away.
+    """A store as the schedulers see it.
 
-    `free_bytes`: -1 if unknown. `loads`: the measured loads of the store's replicas, as far as they are reported.
+    `age_ms` is the time since its last heartbeat. `leaving` is True if all of its replicas must be moved away.
+    `free_bytes` is -1 if unknown. `loads` has the measured loads of the store's replicas, as far as they are reported.
     """
 
     id: StoreId
@@ -85,10 +86,10 @@ class StoreView(Struct, frozen=True, dict=True):
     byte_weight: float = 1.0
     """How much more a byte counts here than on the largest disks (see disk_shares)."""
     allowed_bytes: int = UNLIMITED_BYTES
-    """Further data that a store may get whose disk was full repeatedly (see disk_shares)."""
+    """How much more data the store may get. There is a limit only if its disk was full repeatedly (see disk_shares)."""
 
     def weigh(self, size_bytes: int) -> int:
-        """An amount of data on this store, for comparisons with other stores."""
+        """Scale an amount of data by `byte_weight`, so that stores with unequal disks can be compared."""
         return round(size_bytes * self.byte_weight)
 
     @cached_property
@@ -104,8 +105,8 @@ class StoreView(Struct, frozen=True, dict=True):
 class RegionView(Struct, frozen=True, gc=False):
     """A region with its probable leader (0: unknown) and the load that the leader has reported.
 
-    `age_ms`: time since the last report of a leader. `epoch_age_ms`: time since the epoch was first seen. `busy`: an
-    operation on the region is pending.
+    `age_ms` is the time since the last report of a leader. `epoch_age_ms` is the time since the epoch was first seen.
+    `busy` is True while an operation on the region is pending.
     """
 
     description: Region
@@ -115,19 +116,22 @@ class RegionView(Struct, frozen=True, gc=False):
     busy: bool = False
     load: RegionLoad | None = None
     members_age_ms: int = INFINITE_MS
-    """Time since the replicas were first seen as they are."""
+    """Time since the region's present set of replicas was first seen."""
     peak_us_per_s: float = 0.0
     """The highest recent CPU time of the leader (see load_history); 0 if it is negligible."""
     abandoned: tuple[StoreId, ...] = ()
-    """The stores with a learner that a scheduler has added. Unless the region is busy, the operation was lost."""
+    """The stores with a learner that a scheduler has added. If the region is not busy, the operation that added the
+    learner was lost."""
     announced: bool = False
     """Whether a bulk load or a restore is going to fill the region."""
     expected_bytes: int = UNKNOWN_BYTES
-    """The size that an announced region will have, once it is in its place."""
+    """The size that an announced region will have after the load. It is set only when the region needs no more
+    moves."""
     follower_peak_us_per_s: float = 0.0
     """Like `peak_us_per_s`, for the busiest follower."""
     differs: bool = False
-    """Whether its replicas differ. Any of them may be the only right one, so each stays where it is."""
+    """Whether the region's replicas have different data. Any replica may be the only correct one, so no replica is
+    moved."""
 
     @property
     def id(self) -> RegionId:
@@ -150,8 +154,8 @@ class RegionView(Struct, frozen=True, gc=False):
 
     @property
     def pending_stores(self) -> tuple[StoreId, ...]:
-        """The stores on which pending operations create replicas. In `OperationQueue.expected_view`, the replicas of
-        these replicas have no id yet."""
+        """The stores on which pending operations create replicas. In `OperationQueue.expected_view`, these replicas
+        have no peer id yet."""
         return tuple(peer.store_id for peer in self.description.peers if not peer.id)
 
     @property
@@ -202,7 +206,7 @@ class ClusterView(Struct, frozen=True, dict=True):
         return counts
 
     def replica_bytes(self) -> Work[dict[StoreId, int]]:
-        """The sum of `replica_weight` of all replicas on each store, as the store weighs it."""
+        """The sum of `replica_weight` of all replicas on each store, scaled by the store's `byte_weight`."""
         sums = dict.fromkeys(self.stores, 0)
         for region in self.regions.values():
             yield
@@ -217,7 +221,7 @@ class ClusterView(Struct, frozen=True, dict=True):
         return list(self.regions.values())
 
     def between(self, start: bytes, end: bytes) -> list[RegionView]:
-        """The regions with keys of a range. `end` b"": the range has no end."""
+        """The regions that overlap a range. An empty `end` means that the range has no upper bound."""
         ordered = self._ordered
         start_of = attrgetter("description.start")
         first = bisect_right(ordered, start, key=start_of)
@@ -230,8 +234,8 @@ class ClusterView(Struct, frozen=True, dict=True):
         return [one.store_id for one in peers if self.stores[one.store_id].repairs.given_up.get(region.id) == one.id]
 
     def is_too_small(self, store_id: StoreId) -> bool:
-        """Whether the disk of a store is full although another store has space, which it cannot have on the same file
-        system."""
+        """Whether the disk of a store is full although another store has space. Then the two stores cannot be on the
+        same file system, so moving replicas helps."""
         store = self.stores.get(store_id)
         if store is None or not store.disk_full:
             return False
@@ -299,13 +303,14 @@ def after_copy(store: StoreView, region: RegionView) -> StoreView:
 
 
 def kept_bytes_of(workers: Iterable[WorkerStats]) -> int:
-    """See StoreView. Workers of older versions do not report at which free space they accept writes again."""
+    """Compute `StoreView.kept_bytes`. Workers of older versions do not report how much free space they need to accept
+    writes again, so ROOM_BYTES is assumed."""
     marks = (max(one.free_bytes_min, min(one.free_bytes_resume or ROOM_BYTES, ROOM_BYTES)) for one in workers)
     return max(marks, default=ROOM_BYTES)
 
 
 def capacity_of(workers: Sequence[WorkerStats]) -> int:
-    """See StoreView. It stays the same while replicas come and go."""
+    """Compute `StoreView.capacity_bytes`. The capacity does not change when replicas are added or removed."""
     if not workers or any(one.free_bytes < 0 or not one.file_bytes for one in workers):
         return 0
     usable_bytes = min(one.free_bytes - one.free_bytes_min for one in workers)

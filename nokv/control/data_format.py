@@ -1,5 +1,7 @@
-"""The rules for raising the data format of the cluster (nokv.proto.formats). A replica whose program does not know a
-log entry would silently differ from the others, so the format is raised only when such a program can never run again.
+"""The rules for raising the data format of the cluster (nokv.proto.formats).
+
+A replica whose version of NoKV does not understand a log entry would silently differ from the other replicas. So the
+format is raised only when such an older program can never run again.
 
 1. Each store reports in its heartbeats which format it knows, and which format its data directory has.
 2. A client requests a format. If all stores know it and send heartbeats, the leader of group 0 asks them to raise their
@@ -10,11 +12,11 @@ log entry would silently differ from the others, so the format is raised only wh
 
 - The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
   repeated request can continue after any step.
-- A store that holds its format prevents step 2, unless an operator has made the request. The hold is a setting of
-  the node, because a record in group 0 would itself need a higher format.
-- Every store that has not left counts, also one without replicas: it may get some.
-- An older program cannot come back with another directory: group 0 refuses its join, and its readmission with an older
-  image of a disk.
+- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. This is a
+  setting of the node, because a record in group 0 would itself need a higher format.
+- Every store that has not left counts. This includes a store without replicas, because it may get replicas later.
+- An older program cannot come back with another directory. Group 0 refuses to let it join, and refuses to readmit it
+  with an older image of a disk.
 """
 
 from collections.abc import Iterable
@@ -36,13 +38,13 @@ class Obstacles(Struct, frozen=True):
     """The stores that cannot raise their directories to a format now, by reason."""
 
     outdated: tuple[StoreId, ...]
-    """Their programs do not know the format."""
+    """Stores whose version does not know the format."""
     silent: tuple[StoreId, ...]
-    """They send no heartbeats."""
+    """Stores that send no heartbeats."""
     starting: tuple[StoreId, ...]
-    """They have not reported yet which format they know."""
+    """Stores that have not reported yet which format they know."""
     holding: tuple[StoreId, ...]
-    """They wait for an operator to raise the format."""
+    """Stores that wait for an operator to raise the format."""
 
     def __bool__(self) -> bool:
         return bool(self.outdated or self.silent or self.starting or self.holding)
@@ -57,7 +59,8 @@ def obstacles_to(
     since_ms: int,
     now_ms: int,
 ) -> Obstacles:
-    """The stores that keep the cluster below a format. `since_ms`: when this process began to receive heartbeats."""
+    """The stores that keep the cluster below a format. `since_ms` is the time at which this process began to receive
+    heartbeats."""
     outdated, silent, starting, holding = (list[StoreId]() for _ in range(4))
     for store_id in stores:
         seen = heartbeats.store(store_id)

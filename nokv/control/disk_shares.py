@@ -1,9 +1,10 @@
-"""Tells the schedulers how much data each store should hold: a share by the size of its disk, and less than the amount
-that has filled the disk again and again.
+"""Tells the schedulers how much data each store should hold. A store's share depends on the size of its disk. A store
+whose disk was full repeatedly is also limited to less data than it held at that time.
 
 The free space does not show how much the logs and old versions of a replica will take. So a store that is too small
-could lose a replica and get it back without end. From the second loss on, a limit prevents that for a time that
-doubles. Data that have shrunk fit within the limit, and a larger disk ends it.
+could lose a replica and get it back without end. To prevent that, the store gets a temporary limit from the second such
+loss on. The duration of the limit doubles with each further loss. Replicas that have shrunk enough to fit within the
+limit can still return, and the limit ends if the disk is enlarged.
 """
 
 from collections.abc import Mapping
@@ -16,14 +17,17 @@ from nokv.control.work import Work, select
 from nokv.proto.ids import RegionId, StoreId
 
 SIMILAR_SHARE: Final = 0.8
-"""A disk counts as equal to a larger one from this share of its capacity on, so that other files move no replicas."""
+"""A disk counts as equal to a larger disk if it has at least this share of the larger capacity. So unrelated files on a
+disk do not cause replicas to move."""
 SAME_FREE_SHARE: Final = 0.95
-"""Stores on one file system measure its free space at different moments, but agree up to this share."""
+"""Two stores count as having the same free space if the lower value is at least this share of the higher value. Even
+stores on one file system differ a little, because they measure at different moments."""
 LIMIT_SHARE: Final = 0.75
-"""The share of the data that have filled its disk, which a store may hold while it has a limit."""
+"""While a store has a limit, it may hold this share of the data that it held when its disk was full."""
 LIMIT_MS: Final = 60_000
 LIMIT_MS_MAX: Final = 86_400_000
-"""Duration of the first limit and of the longest one. The losses are forgotten after twice the longest."""
+"""Durations of the first limit and of the longest limit. A store's history is forgotten when its disk has not been full
+for twice the longest duration."""
 
 
 def with_byte_weights(stores: Mapping[StoreId, StoreView]) -> dict[StoreId, StoreView]:
@@ -39,11 +43,11 @@ def with_byte_weights(stores: Mapping[StoreId, StoreView]) -> dict[StoreId, Stor
 
 
 class _Overflow:
-    """The last time in which the disk of a store was full."""
+    """The most recent period in which the disk of a store was full."""
 
     def __init__(self) -> None:
         self.region_ids: set[RegionId] = set()
-        """The replicas of the store in that time. Empty once it is over."""
+        """The regions that had a replica on the store when the period began. Empty once the period is over."""
         self.held_bytes = 0
         self.capacity_bytes = 0
         self.seen_ms = 0

@@ -7,7 +7,8 @@ Group 0's leader passes each view of the cluster through `LoadHistory.annotate`,
   last cooldown, or will be changed by a pending operation. Their measurements are out of date.
 - `ClusterView.is_at_rest`: whether the last such change is long ago.
 - `RegionView.peak_us_per_s`: the highest recent load. A pause in the load merges nothing.
-- `RegionView.follower_peak_us_per_s`: the same for followers. A pause between two writes does not make them cool.
+- `RegionView.follower_peak_us_per_s`: the same for followers. A pause between two writes does not make a follower count
+  as *cool*, that is, as having negligible load (schedulers/worker_loads.py).
 
 Changes are found by comparing views, so changes by administrators and by failures count too.
 """
@@ -32,8 +33,8 @@ PEAK_HALVINGS: Final = 4
 merge."""
 
 Role = tuple[RegionId, int, bool]
-"""A replica as far as it determines the load of its worker: its region, the version of the range, and whether it
-leads."""
+"""The properties of a replica that determine the load of its worker: its region, the version of the range, and whether
+it leads."""
 
 
 class LoadHistory:
@@ -57,7 +58,7 @@ class LoadHistory:
     def annotate(
         self, view: ClusterView, pending: Set[RegionId], settings: ScheduleSection, now_ms: int
     ) -> Work[ClusterView]:
-        """Record a view, and return it with its history. `pending`: the regions that have an operation."""
+        """Record a view, and return it with its history. `pending` has the regions with a pending operation."""
         before = self._peaks
         view = yield from self._update_peaks(view, settings, now_ms)
         lasting = yield from select(before, lambda id_: id_ in self._peaks or id_ not in view.regions)
@@ -96,8 +97,11 @@ class LoadHistory:
     def _update_roles(
         self, view: ClusterView, lasting: Set[RegionId], pending: Set[RegionId], now_ms: int
     ) -> Work[None]:
-        """Find the workers whose replicas have changed. `lasting`: the regions that were not cool in the last view, and
-        have not become cool since. A region that only warms up or cools down changes no worker."""
+        """Find the workers whose replicas have changed.
+
+        `lasting` has the regions that were not cool in the last view, and have not become cool since. A region whose
+        load has merely risen or fallen does not count as a change of its worker.
+        """
         roles: dict[Worker, set[Role]] = {}
         for region_id in self._peaks:
             yield

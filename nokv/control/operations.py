@@ -94,7 +94,8 @@ class Operation:
         self.ended_ms = 0
         self.retry_ms = 0
         self.copied_bytes = 0
-        """The most that a copy of the current step has reached. A copy that only begins again makes no progress."""
+        """The highest number of bytes that a copy has reached in the current step. So a copy that merely restarts does
+        not count as progress."""
         self.progress_ms = 0
         """Time at which `copied_bytes` last grew, or at which the operation began."""
         self.reported_ms = 0

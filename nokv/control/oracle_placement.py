@@ -31,13 +31,14 @@ class OraclePlacement:
         self._stays_until_ms = 0
 
     def note_request(self, store_id: StoreId, now_ms: int) -> None:
-        """Count a request of a region leader on this store."""
+        """Count a request of a region leader that runs on the store `store_id`."""
         if not self._requests:
             self._period_ends_ms = now_ms + PERIOD_MS
         self._requests[store_id] += 1
 
     def tick(self, leader: StoreId, now_ms: int) -> StoreId | None:
-        """The store that should lead group 0 instead of this one, if any. `leader` leads now; 0: unknown."""
+        """The store that should lead group 0 instead of this store, if any. `leader` is the current leader, or 0 if it
+        is unknown."""
         if leader and leader != self._leader:
             if self._leader:
                 self._stays_until_ms = now_ms + COOLDOWN_MS

@@ -106,8 +106,8 @@ def hold_refusal(name: str) -> InvalidArgument | None:
 RETRY_MS: Final = 1000
 """Time after which a command that was not applied is proposed again."""
 LOWERED_MS: Final = 10_000
-"""Pause of the safe point after the lifetime was lowered, at most one interval. Meanwhile clients learn the new value
-and hold their open snapshots."""
+"""After the lifetime was lowered, the safe point pauses for this long, but at most for one interval. Meanwhile clients
+learn the new lifetime and request holds for their open snapshots."""
 
 
 class SafePointSchedule:

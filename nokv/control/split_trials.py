@@ -1,10 +1,12 @@
 """Checks whether splitting a table, partition, lock or collection by load has helped, and has the splits undone if not.
 
-Calls across a border need more requests, so more workers can serve fewer calls than one. The first split is the most
-expensive, and may pay only after further splits. So a *trial* has all splits of a structure until its regions rest.
+Calls across a border need more requests, so several workers may serve fewer calls than one worker did. The first split
+is the most expensive, and may pay off only after further splits. So all splits of a structure are judged together, as
+one *trial*, when its regions have stopped changing.
 
 - The splits stay if the regions serve more calls than before, or if a call needs hardly more CPU time.
-- Borders between partitions also stay if hardly any call crosses them. Rates then differ only with the kind of load.
+- Borders between partitions also stay if hardly any call crosses them. A change of the rates is then caused by a
+  different kind of load, and not by the split.
 - Otherwise `merge-small` removes their borders, and the structure is not split by load for a pause that grows with each
   failure. The pause ends early if the cluster has more workers, or the structure more load, than in all failed trials.
 """
@@ -24,25 +26,31 @@ from nokv.region.structures import Structure, StructureKind, structures_cut_by
 
 GAIN_MIN: Final = 1.05
 COST_MAX: Final = 1.1
-"""Smaller multiples of a rate, and of a CPU time, may be errors of measurement."""
+"""A rate must rise by the factor GAIN_MIN, and a CPU time by the factor COST_MAX, to count as higher. Smaller changes
+may be errors of measurement."""
 SHARE_MIN: Final = 0.1
 """Kinds of calls with a smaller share have too few samples for a comparison."""
 REST_COOLDOWNS: Final = 3
 TRIAL_COOLDOWNS: Final = 60
 PAUSE_COOLDOWNS: Final = 360
-"""Multiples of `schedule.cooldown_ms`: regions rest for 15 s before they are measured for as long, splitting ends after
-5 min, and the first pause takes 30 min."""
+"""Multiples of `schedule.cooldown_ms`. With the default settings, regions must be unchanged for 15 s and are then
+measured for another 15 s. A trial allows no more splits after 5 min. The pause after the first failed trial takes 30
+min."""
 FAILURES_MAX: Final = 4
-"""Up to this failure, a pause is four times as long as the previous one."""
+"""Up to this number of failed trials, each pause is four times as long as the previous pause."""
 
 
 _Usage = list[float]
-"""The CPU time of the leaders of a range in a second, the part of it for calls that span partitions, and their
-`RegionLoad.served_per_s`."""
+"""Sums over the leaders of a range. The first item is their CPU time per second. The second item is the part of this
+time for calls that span partitions. The remaining items are the rates of `RegionLoad.served_per_s`."""
 
 
 class _Trial(Struct):
-    """The range `start` to `end` has the regions of the structure. `after`: measurements of the present `layout`."""
+    """The splits of one structure, whose regions cover the range from `start` to `end`.
+
+    `before` was measured before the first split. `after` has the measurements with the present `layout` (see
+    `_measure`).
+    """
 
     start: bytes
     end: bytes

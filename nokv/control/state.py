@@ -384,8 +384,6 @@ class ControlState:
         self._put_region(region)
         return True
 
-    # ---- everything at once ---------------------------------------------------------------------------------------
-
     # ---- records ----------------------------------------------------------------------------------------------------
 
     def _put_store(self, store: StoreInfo) -> None:

@@ -59,7 +59,8 @@ class GiveVotes(Struct, frozen=True):
 
 
 class RemovePeer(Struct, frozen=True):
-    """The region has no replica on `store`. With `on_request`, the step ends if the store withdraws its request."""
+    """The region has no replica on `store`. If `on_request` is set, the store has asked for the removal, and the
+    operation is cancelled if the store withdraws its request."""
 
     store: StoreId
     on_request: bool = False
@@ -69,8 +70,8 @@ class MergeInto(Struct, frozen=True):
     """The region is merged into its neighbour `target`, as long as the border between them is automatic or
     `even_if_fixed` is set.
 
-    The request has the epochs of the view in which the border is automatic. A border that becomes fixed raises an
-    epoch, so a request on its way has no effect.
+    The request carries the epochs of the view in which the border is automatic. Making a border fixed raises an epoch,
+    so a request that is already in flight has no effect.
     """
 
     target: RegionId

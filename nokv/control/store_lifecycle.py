@@ -70,8 +70,8 @@ def address_fault(store: StoreInfo) -> str:
 
 
 def ipv6_fault(store: StoreInfo, formats: Mapping[StoreId, int]) -> str:
-    """Why other stores could not connect to a new store, or "". `formats`: the highest data format that each store
-    knows, 0 if it has not reported one."""
+    """Why other stores could not connect to a new store, or "" if they can. `formats` has the highest data format that
+    each store knows, or 0 if the store has not reported its format."""
     older = [store_id for store_id, known in formats.items() if 0 < known < IPV6_FORMAT]
     for address in (store.client_addr, store.peer_addr):
         if older and address.startswith("["):

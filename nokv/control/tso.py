@@ -133,8 +133,8 @@ class Oracle:
         self.leading = False
 
     def release(self) -> ExtendTsoWindow | None:
-        """End the leadership, and return the command that lets the next leader continue without a jump in time. None:
-        there is no window to release.
+        """End the leadership, and return the command that lets the next leader continue without a jump in time. Returns
+        None if there is no window to release.
 
         REQUIRES: `lead` is not called again while the command is in the log and not applied.
         """
@@ -174,7 +174,7 @@ class Oracle:
         return until
 
     def wake(self) -> None:
-        """Reserve windows again as after a request, although none has come."""
+        """Make an idle oracle reserve windows again, as if a request had arrived."""
         self._requested_ms = self.clock_ms
 
     def window_committed(self, until: Ts) -> None:

@@ -17,7 +17,7 @@ priority:
   There is no other reason to reduce the number: a cluster that was founded by two stores keeps both voters.
 
 If stores have labels, and three or more can vote, `spread_voters` names the stores that should vote. Rule 1 then
-promotes these stores, and a last rule demotes the other voters when all of these vote and are alive.
+promotes these stores. When all of them vote and are alive, a last rule demotes the other voters.
 
 The functions are pure. A step changes one vote, so no joint configuration is needed. The peer id of a store is its
 store id. The leader does not demote itself, but transfers the leadership first.
@@ -48,8 +48,8 @@ SPREAD_VOTERS_MIN: Final = 3
 class GroupZeroMembers(Struct, frozen=True):
     """The leader's information about the members of group 0.
 
-    `silent_ms`: time since a store's last heartbeat, or since this process began to listen. `matches`: the last log
-    index that each replica has stored. `last_index`: the last log index of the leader.
+    `silent_ms` has the time since each store's last heartbeat, or since this process began to listen. `matches` has the
+    last log index that each replica has stored. `last_index` is the last log index of the leader.
     """
 
     own: StoreId
@@ -122,8 +122,10 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
 def spread_voters(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> list[StoreId]:
     """The stores that should vote, by their labels. Empty without labels, or if too few stores can vote.
 
-    The number is odd, and the highest that survives as many failures of the widest domain as any other number. With
-    four stores in one zone and one in each of two others, three voters survive the loss of a zone, and five do not.
+    The number of voters is odd. It is chosen to survive as many failures of the widest domain (usually zones) as
+    possible; among equally good numbers, the highest wins. For example, with four stores in one zone and one store in
+    each of two other zones, three voters survive the loss of a zone, and five do not.
+
     Among equally good stores, this leader and the other voters are taken first. A voter that is down but not gone
     counts like the others, so a short loss of a zone changes nothing.
     """
@@ -155,9 +157,10 @@ def successor(members: GroupZeroMembers, degraded: Container[StoreId] = ()) -> S
     """The store that takes the leadership of group 0 from this store, because this store is leaving; None if there is
     none.
 
-    A leader that is LEAVING transfers only to a store that stays, or two leaving stores would transfer it back and
-    forth. The same holds for a `degraded` store, which gives leaderships away because of its disk or network. A leader
-    that is OFFLINE must lose its vote, which needs another leader, so it may transfer to these stores too.
+    A leader that is LEAVING transfers only to a store that stays. Otherwise two leaving stores would transfer the
+    leadership back and forth. For the same reason it avoids a `degraded` store, which gives leaderships away because of
+    its disk or network. A leader that is OFFLINE must lose its vote, which needs another leader. So it may transfer to
+    leaving and degraded stores too.
     """
     own = members.states.get(members.own)
     if own in (StoreState.UP, None):

@@ -1,4 +1,5 @@
-"""Computations over all regions that can be interrupted, because their process also issues the timestamps.
+"""Interruptible computations over all regions. They must be able to pause, because their process also issues the
+timestamps.
 
 Such a computation is a generator that yields for each region, and returns its result. Its caller decides at which yield
 to pause. Other code runs in a pause, so the generator must not iterate over a collection that can change.

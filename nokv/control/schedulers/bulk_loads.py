@@ -3,11 +3,12 @@
 Splitting an empty range and moving an empty replica cost nearly nothing, while written data must be copied. So a client
 that is about to write much announces the keys at which regions should begin (`PrepareLoadRequest`).
 
-- An announced region counts as filled (`filled_bytes`) when stores and workers are compared. The other schedulers count
-  it so only once it is ready. Until then, they could move a region with data instead of the empty one.
-- A replica moves only while its region is nearly empty, and only if its new place has at least half of a filled region
-  less data than its old place would have without it. So the differences shrink with each move, and the moves end.
-- The plans carry the names of the schedulers whose work they anticipate, and are made only if these are on.
+- When this module compares stores and workers, an announced region counts as filled (`filled_bytes`). The other
+  schedulers count the region as filled only once it is *ready*, that is, needs no more splits or moves. Otherwise they
+  could move a region with data instead of the empty region.
+- A replica moves only while its region is nearly empty. Not counting the replica, the target must have less data than
+  the source, by at least half of a filled region. So the differences shrink with each move, and the moves end.
+- The plans carry the names of the schedulers whose work they anticipate, and are made only if these schedulers are on.
 """
 
 from bisect import bisect_right
@@ -37,7 +38,8 @@ from nokv.proto.replication.region_changes import SPLIT_KEYS_MAX
 FILLED_SHARE: Final = 0.75
 """A load fills a region up to this share of the limits for a split, which leaves space for later writes."""
 EMPTY_SHARE: Final = 0.125
-"""A region counts as empty up to this share of `split_bytes`. A loader does not wait long for its region."""
+"""A region counts as empty up to this share of `split_bytes`. It may already have some data, because a loader does not
+wait long for its region."""
 WHY: Final = "a bulk load or restore is about to write there"
 
 
@@ -85,7 +87,7 @@ def prepare_loads(view: ClusterView, settings: ScheduleSection, pending: Collect
 
 
 def _splits(settled: dict[bytes, RegionView], keys: Iterable[bytes]) -> list[OperationPlan]:
-    """Split the regions that have some of the keys inside. `settled`: regions by their start keys, in key order."""
+    """Split the regions that contain some of the keys. `settled` maps start keys to regions, in key order."""
     starts = list(settled)
     inside: dict[bytes, list[bytes]] = {}
     for key in sorted(keys):

@@ -119,8 +119,11 @@ def has_room(store: StoreView, region: RegionView) -> bool:
 
 
 def may_split(region: RegionView, view: ClusterView) -> bool:
-    """Whether a region may be split, or change its workers or its leader. A learner delays these changes only briefly,
-    since it may be permanent, unless it still gets its snapshot."""
+    """Whether a region may be split, or change its workers or its leader.
+
+    A learner may be permanent, so it delays these changes only briefly. The delay is longer while the learner is still
+    receiving its snapshot.
+    """
     if region.differs or not can_change(region, view):
         return False
     if len(region.voters) == len(region.description.peers):
@@ -134,8 +137,10 @@ def may_split(region: RegionView, view: ClusterView) -> bool:
 def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleSection) -> bool:
     """Whether replicas of a region may move to other stores for balance.
 
-    Missing replicas come first. No healthy replica is replaced while another one is silent. And only replicas are not
-    spread over more disks, each of which could lose data, unless the cluster is meant to have no others.
+    - A region that lacks replicas gets them first.
+    - No healthy replica is replaced while the store of another replica is silent.
+    - The single replica of a region moves only if the cluster is configured for no further replicas. Otherwise
+      unreplicated data would be spread over more disks, each of which could lose data.
     """
     if not all(id_ in view.stores and is_fresh(view.stores[id_]) for id_ in region.stores):
         return False
@@ -144,7 +149,8 @@ def may_change_stores(region: RegionView, view: ClusterView, settings: ScheduleS
 
 
 def spread_of(view: ClusterView, settings: ScheduleSection) -> Spread:
-    """The failure domains of the stores. Every scheduler that chooses a store for a replica or a leader asks them."""
+    """The failure domains of the stores. Every scheduler consults them when it chooses a store for a replica or a
+    leader."""
     return Spread({id_: store.labels for id_, store in view.stores.items()}, settings.leader_zone)
 
 
@@ -169,7 +175,8 @@ def voters_wanted(stores: int, replicas: int) -> int:
 
 
 def size_limits(settings: ScheduleSection, *, of_structure: bool) -> tuple[int, int]:
-    """The bytes and the keys above which a region is split. `of_structure`: the split would cut a structure."""
+    """The numbers of bytes and of keys above which a region is split. `of_structure` is True if the split would cut a
+    structure, such as a table or a queue (nokv.region.structures)."""
     most_bytes = max(settings.split_bytes, settings.structure_bytes if of_structure else 0)
     return most_bytes, settings.split_keys * most_bytes // settings.split_bytes
 
@@ -189,7 +196,8 @@ def is_large(load: RegionLoad, settings: ScheduleSection, *, is_on_trial: bool =
 
 
 def evens_bytes(size_bytes: int, source_bytes: int, target_bytes: int) -> bool:
-    """Whether moving `size_bytes` makes two amounts of data clearly more equal, so that they never move back."""
+    """Whether moving `size_bytes` makes two amounts of data clearly more equal. The margin ensures that the data never
+    move back."""
     return source_bytes - target_bytes > size_bytes * 3 // 2 + source_bytes // BYTES_SLACK
 
 

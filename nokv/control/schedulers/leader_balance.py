@@ -86,7 +86,7 @@ def _is_idle(cost_us_per_s: float, settings: ScheduleSection) -> bool:
 def _by_cost(view: ClusterView, costs: dict[StoreId, float], most: int, spread: Spread) -> Work[list[OperationPlan]]:
     """Transfer one leader from the busiest store that can give one. The next plan waits until the new load is measured.
 
-    `most`: maximum number of leaders of a store, 0 for no limit.
+    `most` is the maximum number of leaders of a store, or 0 for no limit.
     """
     full = {store_id for store_id, count in view.leader_counts.items() if 0 < most <= count}
     moving = any(region.busy for region in view.regions.values())
@@ -147,7 +147,8 @@ def _by_count(view: ClusterView, settings: ScheduleSection, scheduler: str) -> W
 def _best_by_count(
     led: dict[StoreId, list[RegionView]], leads: dict[StoreId, int], lowest: int, view: ClusterView, loads: WorkerLoads
 ) -> Work[tuple[RegionView, StoreId] | None]:
-    """The transfer with the largest difference of leader counts, from the store with the most leaders that has one."""
+    """Find the transfer with the largest difference of leader counts. Its source is the store with the most leaders
+    from which any transfer is possible."""
     for source in sorted(leads, key=lambda store_id: (-leads[store_id], store_id)):
         if leads[source] - lowest < 2:
             break

@@ -9,11 +9,12 @@ Every region costs heartbeats, memory and an entry in each table, even if it is 
 - all of their stores have sent a heartbeat lately: each store is asked before the merge begins.
 
 A border whose split has not helped (nokv.control.split_trials) is removed at once and under any load, unless the result
-would be split by size. So is a border inside a queue, as soon as both parts fit into half of that limit.
+would be split by size. A border inside a queue is removed in the same way, as soon as both parts together fit into half
+of the size limit.
 
-The smaller region is merged into the larger one. Before that, its replicas move to the stores and workers of the larger
-one, because a merge happens inside one process. If the smaller region is spread better over failure domains, the larger
-one moves instead.
+The smaller region is merged into the larger region. Before that, its replicas move to the stores and workers of the
+larger region, because a merge happens inside one process. If the smaller region is spread better over failure domains,
+the larger region moves instead.
 """
 
 from collections.abc import Iterator
@@ -46,7 +47,8 @@ from nokv.region.spread import Spread
 from nokv.region.structures import StructureKind, structure_cut_by
 
 MERGE_COST_MAX: Final = 1 / 3
-"""Share of `schedule.worker_busy_min` that the leaders of two regions may have used lately, together."""
+"""Two regions are merged only if the recent CPU time of both leaders together is at most this share of
+`schedule.worker_busy_min`."""
 MERGE_WAIT_MS_MAX: Final = 120_000
 """Longest time for which a coming merge keeps other schedulers from moving a region."""
 
@@ -92,8 +94,8 @@ def unneeded_borders(view: ClusterView, settings: ScheduleSection) -> Work[list[
 
 
 def merging_soon(view: ClusterView, settings: ScheduleSection) -> Work[set[RegionId]]:
-    """The regions that only wait for time to pass, and the small ones whose load has just ended. Moving them would be a
-    waste, and delay their merge."""
+    """The regions that will probably be merged soon: regions that only wait for `merge_after_s` to pass, and small
+    regions whose load has just ended. Moving them would be a waste, and would delay their merge."""
     if not settings.merge_small:
         return set()
     waiting = set[RegionId]()

@@ -35,7 +35,8 @@ LISTED_MAX: Final = 8
 
 
 class _Reason(NamedTuple):
-    """Why a region lacks replicas. `remedy`: what an administrator must do; "" if the cluster needs no help."""
+    """Why a region lacks replicas. `remedy` says what an administrator must do, and is "" if the cluster needs no
+    help."""
 
     text: str
     remedy: str = ""

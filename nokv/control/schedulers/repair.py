@@ -88,14 +88,15 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
 
 
 def impaired_regions(view: ClusterView, bad: Mapping[StoreId, str]) -> Work[list[RegionView]]:
-    """Regions that have a learner or a replica on a store of `bad`, or that a store asks about; usually none."""
+    """Regions that have a learner, or a replica on a store of `bad`, or a replica that a store has given up or wants
+    back. Usually there are none."""
     sound = view.stores.keys() - bad.keys()
     asked = {id_ for store in view.stores.values() for id_ in (*store.repairs.given_up, *store.repairs.wanted)}
     return select(view.regions.values(), lambda region: region.id in asked or not _is_sound(region, sound))
 
 
 def _removal_plan(region: RegionView, store_id: StoreId, stores: Mapping[StoreId, StoreView]) -> OperationPlan | None:
-    """Remove a replica that its store has given up. None if the other replicas are no intact majority."""
+    """Remove a replica that its store has given up. Returns None unless the other intact replicas are a majority."""
     intact = {id_ for id_, store in stores.items() if id_ != store_id and region.id not in store.repairs.damaged}
     if not is_majority(region.description, intact):
         return None

@@ -4,9 +4,10 @@ A region has one log and uses one core. Two regions can use two cores and two st
 cost, and the same writes need more entries in more regions. So a region is split by load only if its worker is
 overloaded, no whole replica can move instead, and another worker has room for a part.
 
-- A region is split only at a key that its leader has measured: in the middle of the data or of the requests, or at an
-  end of the table, partition, queue or lock that lies there (nokv.region.structures). If one key gets most requests, or
-  the requests move on to ever new keys, there is no key for the load (nokv.workers.metrics.key_samples).
+- A region is split only at a key that its leader has measured. This key is in the middle of the data or of the
+  requests, or at an end of the *structure* (table, partition, queue or lock) that lies there (nokv.region.structures).
+- If one key gets most requests, or the requests move on to ever new keys, the leader reports no key for a split by load
+  (nokv.workers.metrics.key_samples).
 - A structure is cut for its size only above `structure_bytes`, and its old versions do not count.
 - A structure is cut for its load only if other workers have room for the CPU time that the cut adds.
   nokv.control.split_trials checks the result. A hot partition first gets a region of its own. A queue stays whole,
@@ -45,16 +46,21 @@ the load of two regions that are merged (merges.MERGE_COST_MAX), so splits and m
 SPLIT_GAIN_MIN: Final = 0.05
 """Smallest share of a worker's load that a split must take away, since the second region has a cost too."""
 OTHER_NODE_FACTOR: Final = 3
-"""If only other nodes have room, the worker must use this many times `schedule.worker_busy_min`. These nodes apply all
-writes as it is, so they relieve a worker less than another worker of its node does."""
+"""If only other nodes have spare CPU time, a region is split only if its worker uses this many times
+`schedule.worker_busy_min`. The other nodes already apply all writes as followers, so they relieve the worker less than
+another worker of its own node does."""
 BUSIER_FACTOR: Final = 1.4
-"""A worker with this many times the calls of another worker is split first. Halves of regions differ by 1 or by 2."""
+"""If a worker serves this many times as many calls of a table as another worker, its regions are split first. The value
+lies between 1 and 2, which are the ratios that result from halving regions."""
 TABLE_CUT: Final = 3.0, 2.2
 OTHER_CUT: Final = 4.5, 3.0
-"""For the first split inside a table or a partition, and inside another structure: the multiple of
-`schedule.worker_busy_min` that the worker must use, and the factor by which calls with several keys get more expensive.
-That of a table is for two workers (ops/bench/scaling/workers.py). The other is an estimate, since one request becomes a
-transaction with conflicts."""
+"""Parameters for the first split inside a table or a partition (TABLE_CUT), and inside another structure (OTHER_CUT).
+
+The first number is the multiple of `schedule.worker_busy_min` that the worker must use. The second number is the factor
+by which the split makes calls with several keys more expensive. For tables, this factor was measured with two workers
+(ops/bench/scaling/workers.py). For other structures it is an estimate, since one request becomes a transaction with
+conflicts.
+"""
 
 
 def split_by_size(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:
@@ -164,7 +170,8 @@ def _cuts(region: RegionView, key: bytes) -> bool:
 
 
 def _load_keys(region: RegionView) -> tuple[bytes, ...]:
-    """The keys at which a region is split for its load: the ends of its hot partition, or else its key for the load."""
+    """The keys at which a region is split for its load: the ends of its hot partition, or else the `load_key` that its
+    leader has reported."""
     if region.load is None:
         return ()
     partition = partition_of(region.load.hot_partition)
@@ -174,8 +181,11 @@ def _load_keys(region: RegionView) -> tuple[bytes, ...]:
 
 
 def _has_busier_part(region: RegionView, view: ClusterView) -> bool:
-    """Whether another overloaded worker serves far more calls of the region's table, and can be relieved. Saturated
-    workers use the same CPU time, because the busier one puts more calls into each log entry."""
+    """Whether another overloaded worker serves far more calls of the region's table, and can be relieved.
+
+    Calls are compared because saturated workers all use the same CPU time: the busier worker just puts more calls into
+    each log entry.
+    """
     cut = structures_cut_by(_load_keys(region)[0])
     if region.load is None or not cut or cut[0].kind is not StructureKind.TABLE:
         return False
@@ -191,7 +201,7 @@ def _has_busier_part(region: RegionView, view: ClusterView) -> bool:
 
 
 def _may_cut(region: RegionView, source: Worker, view: ClusterView, loads: WorkerLoads, busy: float) -> bool:
-    """Whether the structure at the region's key for the load may be cut. True for ordinary keys."""
+    """Whether a split by load may cut the structure that contains the split key. True if the key is in no structure."""
     if region.load is None or not (cut := structures_cut_by(_load_keys(region)[0])):
         return True
     structure = cut[-1]

@@ -7,7 +7,8 @@ One process serves a replica, so a node with one busy worker and three idle ones
   worker of its node, or a replica to another node (`worker_loads`).
 - A short peak moves nothing, and workers whose replicas have changed are measured again first (`load_history`).
 - A replica that causes the whole load of a worker does not move. `splits` divides its region instead.
-- The parts of a split stay on their worker. So cool replicas are spread by bytes, before any load needs them elsewhere.
+- The parts of a split stay on their worker. So replicas with negligible load are spread by their size, before any load
+  arrives that would require moving them.
 """
 
 from collections.abc import Iterator
@@ -32,10 +33,11 @@ from nokv.proto.ids import RegionId
 from nokv.proto.placement.scheduling import OperationKind
 
 GAIN_MIN: Final = 0.02
-"""Smallest gain of a shift, as a share of the source's load. A worker that has no such shift, because it serves very
-many regions, takes any shift that gains all that it sheds."""
+"""Smallest gain of a shift (see `worker_loads`), as a share of the source's load. If a worker serves very many regions,
+each replica may use less than this share. Then any shift is accepted whose gain equals the load that it removes."""
 GAP_BYTES_MIN: Final = 128 * MIB
-"""Workers whose data differ by less than this are equal: if load comes, that much is moved within seconds."""
+"""Workers count as balanced if their data differ by less than this. If load arrives, this much can be moved within
+seconds."""
 
 
 def balance_workers(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationPlan]]:

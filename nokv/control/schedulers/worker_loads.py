@@ -1,7 +1,8 @@
 """The CPU time of all workers of the cluster, and the ways in which load can go from one worker to another.
 
-`balance-workers` and `split-by-load` use the same ways, so a region is split only if a part of it will be moved. The
-schedulers that balance numbers or bytes ask `disturbs`, so that they do not undo the work of these two.
+Such a movement of load is called a *shift*. `balance-workers` and `split-by-load` consider the same shifts, so a region
+is split only if a part of it will be moved. The schedulers that balance counts or bytes call `disturbs`, so that they
+do not undo the work of these two schedulers.
 
 - A worker is *overloaded* if it uses at least `schedule.worker_busy_min` CPUs, and clearly more than the mean.
 - A shift leaves both workers below the load that the source had. So the sum of the squared loads falls with each
@@ -42,8 +43,11 @@ COPY_BYTES: Final = 64 * MIB
 
 
 class Shift(NamedTuple):
-    """A change of one region that takes `shed` from the worker `source` and gives `added` to the worker `target`, in
-    microseconds per second. `copies`: how often the region's data is copied."""
+    """A change of one region that moves load from the worker `source` to the worker `target`.
+
+    `shed` is the CPU time that the source loses, and `added` is the CPU time that the target gains, both in
+    microseconds per second. `copies` says how often the region's data is copied.
+    """
 
     region: RegionView
     source: Worker
@@ -56,7 +60,7 @@ class Shift(NamedTuple):
 
     @property
     def effort(self) -> float:
-        """The effort of the shift, in transfers of a leadership."""
+        """The effort of the shift, where a transfer of a leadership counts as 1."""
         return 1 + self.copies * (0.25 + max(0, self.region.size_bytes) / COPY_BYTES)
 
 
@@ -105,7 +109,7 @@ class WorkerLoads:
     def shifts(self, source: Worker, region: RegionView, load: RegionLoad, *, share: float = 1.0) -> Iterator[Shift]:
         """The ways in which a replica can relieve its worker, as far as the settings allow them.
 
-        `share`: only a part of the region with this share of the load moves.
+        With a `share` below 1, the shifts move only a part of the region, which has this share of the load.
         """
         cost = share * load.cost_us_per_s
         target = self._idlest(source.store)
@@ -139,8 +143,11 @@ class WorkerLoads:
             self.costs[target] += cost
 
     def disturbs(self, cost: float, source: Worker, target: Worker) -> bool:
-        """Whether moving `cost` could overload the target, and so make `balance-workers` act. A replica of an
-        unmeasured worker may only seem cool, as the new part of a split does."""
+        """Whether moving `cost` could overload the target, and so make `balance-workers` act.
+
+        The measurements of an unmeasured worker are not trusted: the new part of a split, for example, seems cool even
+        if it is busy.
+        """
         if not self._settings.balance_workers:
             return False
         if source in self._view.unmeasured:
@@ -153,8 +160,8 @@ class WorkerLoads:
         return after >= self._busy and after > self.costs.get(source, 0.0) - cost
 
     def disturbs_store(self, region: RegionView, source: StoreId, target: StoreId) -> bool:
-        """Like `disturbs`, for a new replica, which any worker of the target may get. A replica with much data may go
-        to a busy store if its present store is busier."""
+        """Like `disturbs`, but for a move to another store, where any worker may get the new replica. A replica with
+        much data may go to a busy store if its present store is busier."""
         load = self._view.stores[source].loads.get(region.id)
         if not self._settings.balance_workers or not {source, target} <= self._workers.keys():
             return False
@@ -171,7 +178,8 @@ class WorkerLoads:
     # ---- between stores ---------------------------------------------------------------------------------------------
 
     def _transfers(self, source: Worker, region: RegionView, cost: float, share: float) -> Iterator[Shift]:
-        """Another voter leads, on the worker that has it now or on the idlest worker of its node."""
+        """Shifts that transfer the leadership to another voter. That voter stays on its worker, or first moves to the
+        idlest worker of its node."""
         for store_id in region.voters:
             if store_id == source.store or not self._takes_leader(source.store, store_id):
                 continue
@@ -188,7 +196,8 @@ class WorkerLoads:
                 yield Shift(region, source, idlest, more, cost, OperationKind.MOVE_WORKER, steps, 1)
 
     def _replacements(self, source: Worker, region: RegionView, cost: float) -> Iterator[Shift]:
-        """The replica goes to the idlest worker of a less busy store, with its leadership if it has that."""
+        """Shifts that move the replica to the idlest worker of a less busy store. If the replica leads, the leadership
+        moves too."""
         leads = region.leader == source.store
         for store_id in self._workers:
             store = self._view.stores[store_id]
@@ -212,7 +221,7 @@ class WorkerLoads:
         return not is_full and self.spread.allows_leader(source, target)
 
     def _evens_stores(self, cost: float, source: StoreId, target: StoreId) -> bool:
-        """Whether the mean worker of `target` is less busy with `cost` than that of `source` is now."""
+        """Whether the mean load per worker of `target`, with `cost` added, is below the present mean of `source`."""
         ours = self._workers[source]
         theirs = self._workers[target]
         after = (sum(self.costs[worker] for worker in theirs) + cost) / len(theirs)

@@ -1,10 +1,12 @@
 """Spreads the voters of each region over failure domains, and moves leaders into the preferred zone.
 
 The other schedulers choose new replicas by the same rules (nokv.region.spread), never make the spread of a healthy
-region worse, and move no leader out of the preferred zone for balance. So nothing undoes the work of these two.
+region worse, and move no leader out of the preferred zone for balance. So nothing undoes the work of the two schedulers
+in this module.
 
-- `spread_replicas` repairs what is left: regions that are older than the labels, replicas that `repair` had to put into
-  the remaining zones while a zone was lost, and moves by hand. Each move lowers the cost of its region.
+- `spread_replicas` corrects the remaining cases: regions that are older than the labels, replicas that `repair` had to
+  put into the remaining zones while a zone was lost, and moves by hand. Each move lowers the region's *cost*, which
+  measures how badly its voters are spread (`Spread.cost`).
 - `prefer_zone` transfers a leadership only to a store that has been running steadily. If the zone has no such store,
   the leaders stay where they are. `schedule.max_leaders` takes precedence.
 """
@@ -72,7 +74,7 @@ def spread_replicas(view: ClusterView, settings: ScheduleSection) -> Work[list[O
 
 
 def misplaced_regions(view: ClusterView, spread: Spread) -> Work[list[RegionView]]:
-    """The regions whose voters would cost less on the stores that accept replicas, the worst first."""
+    """The regions whose voters could be spread better over the stores that accept replicas, the worst first."""
     if not spread:
         return []
     candidates = [store.id for store in view.stores.values() if accepts_replicas(store)]
@@ -91,7 +93,8 @@ def misplaced_regions(view: ClusterView, spread: Spread) -> Work[list[RegionView
 def _best_move(
     region: RegionView, spread: Spread, stores: Mapping[StoreId, StoreView], weights: Mapping[StoreId, int]
 ) -> tuple[StoreId, StoreId] | None:
-    """The move with the lowest cost, as (from, to): if possible of a follower, from a full store to an empty one."""
+    """The move that spreads the voters best, as (from, to). Among equally good moves, followers move before leaders,
+    and from a store with much data to a store with little."""
     voters = region.voters
     taken = region.stores
     targets = [

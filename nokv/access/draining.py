@@ -1,9 +1,10 @@
-"""The rule for the writes that a full quota (quotas.py) or a full disk (nokv.workers.admission) accepts. Taking data
-out of a queue or a collection also writes, so a limit that refused every value would never end.
+"""Decides which writes are still accepted when a quota (quotas.py) or a disk (nokv.workers.admission) is full. Taking
+data out of a queue or a collection also stores values. If all such writes were refused, the space could never be freed.
 
-A client declares such work with the bit DRAINS of a frame. No node can verify this, so the reserve is bounded.
-Removals are recognised without the bit, which clients up to version 0.4 do not send. No other code of quotas or
-admission knows the keys of tables and collections.
+A client declares such work with the bit DRAINS of a frame, and may then use a *reserve* of space beyond the limit. No
+node can verify the declaration, so the reserve is bounded. Removals are recognised without the bit, because clients up
+to version 0.4 do not send it. This is the only code of quotas and admission that knows the keys of tables and
+collections.
 """
 
 from collections.abc import Callable
@@ -23,18 +24,24 @@ class Purpose(IntEnum):
     """Why a write needs space. As space runs out, the highest value is refused first."""
 
     ENDS = 0
-    """It ends a transaction or collects garbage, and is never refused."""
+    """The write ends a transaction or collects garbage, and is never refused."""
     DELETES = 1
-    """It stores no value."""
+    """The write stores no value."""
     REMOVES = 2
-    """It stores only the small records of a claim, a pop or a drop. It continues beyond the reserve."""
+    """The write stores only the small records of a claim, a pop or a drop. It is accepted even when the reserve is used
+    up."""
     DRAINS = 3
-    """Its client has declared that it leads to less data. It continues within the reserve."""
+    """The client has declared that the write leads to less data. The write is accepted while the reserve lasts."""
     ADDS = 4
 
 
 def purpose_of(request: object, *, drains: bool, counts: Callable[[bytes], bool] = lambda _key: True) -> Purpose:
-    """The purpose of a write. `drains`: the bit of its frame. `counts`: whether the limit applies to a key."""
+    """The purpose of a write.
+
+    Args:
+        drains: whether the request's frame has the bit DRAINS.
+        counts: returns whether the limit applies to a key.
+    """
     stored = [pair for pair in stored_pairs(request) if counts(pair[0])]
     if not stored:
         begins = kv.OnePhaseRequest | kv.PrewriteRequest | kv.AtomicRequest | kv.SequenceRequest | kv.DeleteRangeRequest
@@ -50,7 +57,8 @@ def purpose_of(request: object, *, drains: bool, counts: Callable[[bytes], bool]
 
 
 def stored_pairs(request: object) -> list[tuple[bytes, bytes]]:
-    """The keys, or their prefixes, under which a write stores values. Only those of mutations have their values."""
+    """The (key, value) pairs that a write stores. For a sequence request, a prefix stands for the keys. The value is
+    b"" unless the pair comes from a mutation."""
     match request:
         case kv.OnePhaseRequest() | kv.PrewriteRequest():
             return [(one.key, one.value) for one in request.mutations if one.op in _STORING_OPS]

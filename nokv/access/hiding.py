@@ -1,4 +1,5 @@
-"""Removes the keys of others from replies: borders of regions, primaries of locks, and keys in statistics and texts.
+"""Removes keys that a user may not read from replies: borders of regions, primaries of locks, and keys in statistics
+and texts.
 
 Clients of all versions work with the results, because the replies keep their types and stay true for the user's keys.
 
@@ -27,13 +28,13 @@ HIDDEN: Final = b"(hidden)"
 """Replaces a key in statistics and texts."""
 
 _KEY_IN_TEXT: Final = re.compile(r'"([^"]*)(?:"|$)|hex:((?:[0-9a-f]{2})*)[0-9a-f]?')
-"""The forms of proto.region.printable, also if the text was cut."""
+"""Matches the forms in which proto.region.printable writes a key, even if the text was truncated."""
 
 S = TypeVar("S", bound=Struct)
 
 
 def shown_region(region: Region, readable: KeySet) -> Region | None:
-    """The region with borders that reveal nothing. None if no key is left in it."""
+    """The region with borders that reveal no unreadable key. Returns None if these borders leave an empty range."""
     return _with_borders(region, _shown_border(region.start, readable), _shown_border(region.end, readable))
 
 
@@ -70,7 +71,10 @@ def may_resolve(lock: KeyIsLocked, rights: Rights) -> bool:
 
 def needs_leader(lock: KeyIsLocked, rights: Rights) -> bool:
     """Whether the leader should resolve a lock that a user has met, because `shown_lock` hides what the client needs.
-    The client of a user would resolve the locks of a large transaction one by one."""
+
+    This includes large transactions. A user's client does not learn their size, and would resolve their locks one by
+    one.
+    """
     return lock.txn_size > SECONDARIES_MAX or not may_resolve(lock, rights)
 
 
@@ -83,7 +87,8 @@ def shown_lock(lock: KeyIsLocked, rights: Rights) -> KeyIsLocked:
 def shown_report(report: S, readable: KeySet) -> S:
     """A status, or another reply for monitoring, without the keys that are not readable.
 
-    All bytes count as keys, and so do quoted and hexadecimal parts of texts. So a new field is covered too.
+    Every field of type bytes counts as a key, and so do quoted and hexadecimal parts of texts. So fields that are added
+    later are covered too.
     """
     return replace(report, **{name: _shown_field(field, readable) for name, field in asdict(report).items()})
 

@@ -9,8 +9,10 @@ Records (values in msgpack)::
 
 - A key belongs to at most one user, and every role of a user exists.
 - While the policy is enabled, an administrator has a key.
-- Adding what exists in the same form is no error, so a client can repeat a request whose answer was lost. Removing what
-  does not exist is an error, because a misspelt name must not look like a withdrawn right.
+- Adding a user, role or right that already exists in the same form succeeds, so a client can repeat a request whose
+  answer was lost.
+- Removing something that does not exist is an error. Otherwise a misspelt name would look as if a right had been
+  revoked.
 """
 
 import re
@@ -62,7 +64,7 @@ T = TypeVar("T", bound=str | bytes)
 
 
 class PolicyError(ValueError):
-    """A change is refused. `field`: the part of the request that is wrong."""
+    """A change is refused. `field` names the part of the request that is wrong."""
 
     def __init__(self, field: str, reason: str) -> None:
         super().__init__(reason)
@@ -103,7 +105,7 @@ def record_changes(records: ClusterRecords, change: AccessChange) -> dict[str, b
 
 
 def _changed_record(policy: AccessPolicy, change: AccessChange) -> tuple[str, Role | User | bool | None]:
-    """The name of the record that a change concerns, and its new value. None: it is deleted."""
+    """The name of the record that a change concerns, and its new value. The value is None if the record is deleted."""
     match change:
         case AddRole(role=wanted):
             role = _granted(Role(_checked_name("role", wanted.name)), wanted)

@@ -28,28 +28,34 @@ from nokv.settings.units import size_text
 TIMESTAMPS_PER_S: Final = 128_000
 TIMESTAMPS_BURST_MS: Final = 250
 TIMESTAMPS_COST_MIN: Final = 4
-"""Timestamps of one user: half of a router's budget (nokv.router.timestamps). With the least cost of a request, a burst
-takes less than half of the places for waiting requests."""
+"""One user may take half of a router's budget of timestamps (nokv.router.timestamps). Each request counts as at least
+TIMESTAMPS_COST_MIN timestamps, so that a burst of small requests takes less than half of the places for waiting
+requests."""
 CONTROL_PER_S: Final = 500
-"""Other requests of one user to the manifest process, which also runs the oracle."""
+"""Maximum rate of one user's other requests to the manifest process. They are limited because this process also runs
+the oracle."""
 AUXILIARY_FACTOR: Final = 8
 AUXILIARY_PER_S_MIN: Final = 1000
-"""Requests that end transactions or wait have their own rate: this multiple of the role's rate, and this minimum."""
+"""Requests that end transactions or wait have their own rate limit. It is AUXILIARY_FACTOR times the role's rate, and
+at least AUXILIARY_PER_S_MIN."""
 EARLY_REPORT_MS: Final = 20
 """Shortest time between two additional reports."""
 
 UNMEASURED_REPORTS: Final = 3
-"""Reports of a router after which the stored bytes usually include a write."""
+"""The measured size of a role usually includes a write after this many reports of the router."""
 UNMEASURED_BYTES_MIN: Final = 1 << 20
-"""Writes wait for the next measurement if they may have exceeded a limit by a tenth and by this much."""
+"""Writes wait for the next measurement if the estimated size exceeds the limit by more than a tenth, and by more than
+this many bytes."""
 UNMEASURED_WAIT_MS: Final = 200
 RESERVE_BYTES_MIN: Final = 16 << 20
-"""Work that drains data may add half of a role's limit, and at least this much. Garbage collection refills it."""
+"""Minimum size of the reserve for writes that drain data (draining.py). Otherwise the reserve is half of the role's
+limit. Garbage collection makes the reserve available again."""
 CLEANUP_BYTES_MAX: Final = 16 << 20
-"""Bytes of requests beyond the reserve for Purpose.REMOVES, so that a role can remove data that has filled it."""
+"""Requests with Purpose.REMOVES may write this many bytes beyond the reserve, so that a role can still remove data when
+the reserve is used up."""
 
 COUNTED_USERS_MAX: Final = 512
-"""Users with their own counters, which must fit into the router's status file."""
+"""Maximum number of users with their own counters. All counters must fit into the router's status file."""
 OTHER_USERS: Final = "(others)"
 
 _READS: Final = frozenset(map(int, kv.READ_KINDS - {Kind.KV_REFRESH}))
@@ -76,12 +82,14 @@ class _RoleBytes:
         self._keys: Final = KeySet(role.write)
         self._written_bytes = self._cleanup_bytes = 0
         self._reserve_from = 0
-        """The stored bytes at the first use of the reserve. A limit may have been set far below them."""
+        """The stored bytes when the reserve was first used. The reserve begins there and not at the limit, because the
+        limit may have been set far below the stored bytes."""
         self._bases: Final[deque[int]] = deque(maxlen=UNMEASURED_REPORTS)
-        """Stored minus written bytes at the last reports. The oldest one plus the written bytes is an estimate."""
+        """Stored bytes minus written bytes, at each of the last reports. The oldest value plus the bytes written until
+        now estimates the current size."""
 
     def end_period(self) -> None:
-        """Begin the time of the next report."""
+        """End the period of one report, and begin the next period."""
         self._bases.append(self.stored_bytes - self._written_bytes)
         if self.stored_bytes < self.role.max_bytes:
             self._cleanup_bytes = self._reserve_from = 0
@@ -98,7 +106,8 @@ class _RoleBytes:
         if purpose <= Purpose.DRAINS:
             if self.stored_bytes >= limit:
                 limit = self._reserve_from = self._reserve_from or self.stored_bytes
-                # Only for a full role: claims that find few items would otherwise keep its estimate above the limit.
+                # A claim counts once for each item that it may take, but only if the role is full. Otherwise claims
+                # that find few items would keep the estimate above the limit.
                 if isinstance(request, kv.SequenceRequest) and request.claim is not None:
                     size_bytes *= request.claim.limit
             limit += max(role.max_bytes // 2, RESERVE_BYTES_MIN)
@@ -182,7 +191,7 @@ class Quotas:
         self._reported_ms = self._checked_ms = 0
         self._reported: dict[str, float] = {}
         self._claimed: dict[str, float] = {}
-        """The whole rates of the roles that have become busy since the last report."""
+        """The roles that have become busy since the last report. This router claims the full rate limit of each."""
 
     def set_policy(self, policy: AccessPolicy) -> None:
         """Use other users and roles. Unchanged roles keep their state. Afterwards, look up all accounts again."""
@@ -204,7 +213,7 @@ class Quotas:
         self._loads = {name: one for name, one in self._loads.items() if name in self._roles_of or name == OTHER_USERS}
 
     def set_usage(self, usage: Mapping[str, RoleUsage], own: tuple[int, int]) -> None:
-        """Use the newest usage of the roles. `own`: the store and the index of this router."""
+        """Use the newest usage of the roles. `own` identifies this router by its store and its index."""
         for name, used in usage.items():
             if name in self._sizes:
                 self._sizes[name].stored_bytes = used.stored_bytes
@@ -240,7 +249,8 @@ class Quotas:
         return self._reported
 
     def early_rates(self, now_ms: int) -> dict[str, float]:
-        """The rates for an additional report if a role has become busy (BUSY_SHARE); else none."""
+        """The rates for an additional, early report if a role has become busy (BUSY_SHARE). Empty if no such report is
+        needed."""
         if not self._rates or now_ms < self._checked_ms + EARLY_REPORT_MS:
             return {}
         self._checked_ms = now_ms

@@ -1,9 +1,9 @@
 """Limits the rate of requests. Routers use it for the limits of roles, and for the work that users cause in the
 control plane. Workers limit the bytes of snapshots with the same bucket. Times are monotonic milliseconds.
 
-A request beyond the rate of a role is refused, but gets a turn: the refusal names the time at which its repetition
-passes. So calls are served in the order of their arrival, and the router stores no request. With random delays instead,
-new calls would overtake the waiting ones until these time out.
+A request beyond the rate of a role is refused, but gets a *turn*: the refusal names the time at which a retry will be
+accepted. So calls are served in the order of their arrival, and the router stores no request. If clients retried after
+random delays instead, new calls would overtake the waiting calls until those time out.
 """
 
 from collections.abc import Hashable, Sequence
@@ -11,11 +11,11 @@ from math import ceil, inf
 from typing import Final
 
 BURST_MS: Final = 1000
-"""After a pause, the requests of this much time pass at once."""
+"""After a pause, a burst may use the whole allowance for this much time at once."""
 EVEN_BURST_MS: Final = 21
 """The burst for work that is spread evenly, so that it delays nothing else. It makes up for 20 ms of late timers."""
 TURN_MS_MAX: Final = 3000
-"""No later turn is given out. Calls time out after 5 s by default, and the turn of such a call would be wasted."""
+"""A turn is at most this far in the future. Calls time out after 5 s by default, so a later turn could be wasted."""
 NO_TURN_MS: Final = 250
 """Time after which a request without a turn should be repeated."""
 REMEMBERED_MS: Final = 2 * TURN_MS_MAX
@@ -28,7 +28,8 @@ class TokenBucket:
     __slots__ = ("_burst_ms", "_charge_ms_max", "_full_ms", "per_s")
 
     def __init__(self, per_s: float, burst_ms: int = BURST_MS, *, charge_ms_max: float = inf) -> None:
-        """One charge takes at most the tokens of `charge_ms_max`, which ensures progress even at the lowest rate."""
+        """One charge removes at most the tokens that accrue in `charge_ms_max`. This ensures progress even at the
+        lowest rate."""
         self.per_s = per_s
         self._burst_ms: Final = burst_ms
         self._charge_ms_max: Final = charge_ms_max
@@ -62,7 +63,8 @@ class _Call:
 
     def __init__(self) -> None:
         self.turn_ms = 0
-        """From this time on, one request passes that is already counted. 0: there is none."""
+        """The time from which the call's waiting request may pass, or 0 if no request waits. That request is already
+        counted."""
         self.extra = 0
         """The keys that were counted in addition to one for each request."""
         self.has_locks = False
@@ -71,8 +73,8 @@ class _Call:
 class RateLimit:
     """The part of a role's rate that one process may use.
 
-    Each key counts as a request, because clients combine concurrent calls. But the keys of one call count for at most
-    one second, so that a large call neither times out nor makes the next call time out.
+    Each key counts as a request, because clients combine concurrent calls. But the keys of one call use at most the
+    allowance of one second, so that a large call neither times out nor makes the next call time out.
     """
 
     def __init__(self, per_s: int) -> None:
@@ -89,7 +91,8 @@ class RateLimit:
         self._bucket.per_s = max(self.per_s - sum(others_per_s), self.per_s / (1 + len(others_per_s)))
 
     def reserve(self, call_id: Hashable, keys: int, now_ms: int) -> int:
-        """Give a request a turn, unless it has one, and return the time until then. After 0, call `use`."""
+        """Give a request a turn, unless it has one, and return the time until that turn. If the result is 0 and the
+        request passes, call `use`."""
         if now_ms >= self._forget_ms:
             self._calls, self._older_calls, self._forget_ms = {}, self._calls, now_ms + REMEMBERED_MS
         call = self._calls.get(call_id) or self._older_calls.get(call_id) or _Call()
@@ -106,7 +109,7 @@ class RateLimit:
         return max(0, call.turn_ms - now_ms)
 
     def use(self, call_id: Hashable, *, locks: bool = False) -> None:
-        """End the turn of a request that passes. `locks`: it locks keys."""
+        """End the turn of a request that passes. `locks` is True if the request locks keys."""
         call = self._calls[call_id]
         call.turn_ms = 0
         call.has_locks |= locks

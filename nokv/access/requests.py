@@ -6,7 +6,8 @@ The rules protect the keys of others against reading, changing and blocking:
 - Every key and range that a request names must be allowed. An open end of a range counts as the end of all keys.
 - A request without keys is refused, because it could be sent to any region.
 - Locking, reserving and deciding a transaction are writes. So the primary of a transaction must be writable too.
-  Clients also ask to reserve the keys that they read, so a reservation passes without those (`reservable_part`).
+- Clients also ask to reserve the keys that they read. Keys that the user may only read are dropped from such a request,
+  and the rest passes (`reservable_part`).
 - Resolving all locks of a transaction in a region needs the right to write all keys.
 """
 
@@ -35,8 +36,8 @@ from nokv.proto.waiting.changes import AwaitChangeRequest
 from nokv.proto.waiting.reservations import AwaitUnlockRequest, ReserveRequest
 
 TIMESTAMPS_MAX: Final = 2048
-"""Timestamps in one request of a user who is no administrator. Clients ask for about half as many at most. Routers
-limit the sum of a user's requests (nokv.access.quotas)."""
+"""Maximum number of timestamps in one request of a user who is not an administrator. Clients ask for about half as many
+at most. Routers limit the sum of a user's requests (nokv.access.quotas)."""
 SHOWN_KEY_BYTES_MAX: Final = 80
 """Longer keys are cut in refusals and logs."""
 
@@ -49,7 +50,7 @@ class Rule:
 
     `check` gets the rights and the result of `decode` for the body. It returns what the rights do not allow, as a
     phrase that follows "may not", or "" if the request is allowed. `decode` raises one of DECODE_ERRORS.
-    `logged`: the type with which the log names the fields of a body that `decode` leaves as bytes.
+    If `decode` leaves the body as bytes, the log decodes it as the type `logged` to show the names of its fields.
     """
 
     check: Callable[[Rights, Any], str]
@@ -69,9 +70,9 @@ READER: Final = Rule(lambda rights, _body: "read any key" if rights.read.is_empt
 MONITOR: Final = Rule(lambda rights, _body: "" if rights.monitor else "see this without the right monitor")
 """If the reply can contain keys, list it in `_REPORTS` of nokv.manifest.group_zero.access."""
 ADMIN: Final = Rule(lambda rights, _body: "" if rights.admin else _NOT_ADMIN)
-"""Changes the cluster. Routers log such requests."""
+"""For requests that change the cluster. Routers log such requests."""
 ADMIN_READ: Final = Rule(ADMIN.check)
-"""Changes nothing, but reveals keys or secrets."""
+"""For requests that change nothing, but reveal keys or secrets."""
 JOINING: Final = Rule(ADMIN.check)
 """Like ADMIN, but a node whose key is in `peers.allow` may send it before it is a member."""
 
@@ -85,7 +86,8 @@ def _change(body: type) -> Rule:
 
 
 def _shown(key: bytes) -> str:
-    """The keys of a table have binary parts, and in hexadecimal digits they would not show the table's name."""
+    """Format a key for a refusal. Keys of tables are escaped, because their binary parts would otherwise turn the whole
+    key into hexadecimal digits and hide the table's name."""
     part = key[:SHOWN_KEY_BYTES_MAX]
     text = '"' + escaped(part).replace('"', "\\x22") + '"' if key.startswith(b"_table/") else printable(part)
     return text + "..." * (len(key) > SHOWN_KEY_BYTES_MAX)
@@ -155,7 +157,8 @@ def _prefixes(verb: str, allowed: KeySet, prefixes: Iterable[bytes]) -> str:
 
 
 def _lookup(rights: Rights, request: kv.LookupRequest) -> str:
-    """The values of the page may name any key with the prefix, so all of these keys must be readable."""
+    """With `follow`, the values of a page may refer to any key with the followed prefix, so all of these keys must be
+    readable."""
     keys = (*request.keys, request.stable) if request.stable else request.keys
     ranges = [(page.start, page.end) for page in request.pages] + [(request.start, request.end)] * bool(request.limit)
     lacking = _keys("read", rights.read, keys) if keys or not ranges else ""
@@ -242,7 +245,8 @@ def _prepare_load(rights: Rights, request: PrepareLoadRequest) -> str:
 
 
 def _raise_format(rights: Rights, request: RaiseFormatRequest) -> str:
-    """Clients ask for the format of a call by themselves. A cluster with users has RECORDS_FORMAT already."""
+    """Any user may ask for a format up to RECORDS_FORMAT, because clients automatically request the format that a call
+    needs. This changes nothing: a cluster with users has RECORDS_FORMAT already."""
     return (ADMIN if request.data_format > RECORDS_FORMAT else ANY_RIGHT).check(rights, request)
 
 

@@ -36,7 +36,7 @@ class KeySet:
         return bisect_right(self._bounds, key) % 2 == 1
 
     def has_range(self, start: bytes, end: bytes) -> bool:
-        """Whether all of `start <= key < end` is in the set. `end` b"": no bound."""
+        """Whether all of `start <= key < end` is in the set. An empty `end` means no upper bound."""
         bounds = self._bounds
         at = bisect_right(bounds, start)
         return at % 2 == 1 and (at == len(bounds) or b"" < end <= bounds[at])
@@ -50,7 +50,7 @@ class KeySet:
         return None
 
     def parts_of(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
-        """The parts (start, end) of a range that are in the set, ascending. `end` None: no bound."""
+        """The parts (start, end) of a range that are in the set, ascending. An `end` of None means no upper bound."""
         for low, high in zip_longest(self._bounds[::2], self._bounds[1::2]):
             first = max(start, low)
             last = min((bound for bound in (end, high) if bound is not None), default=None)
@@ -58,7 +58,8 @@ class KeySet:
                 yield first, last
 
     def gap_around(self, key: bytes) -> tuple[bytes, bytes]:
-        """(start, end) of the widest range without keys of the set that contains `key`. `end` b"": no bound.
+        """(start, end) of the widest range that contains `key` but no key of the set. An empty end means no upper
+        bound.
 
         REQUIRES: the key is not in the set.
         """
@@ -97,7 +98,8 @@ def rights_of(policy: AccessPolicy, user: User) -> Rights:
 
 
 class Caller(NamedTuple):
-    """The sender of a request. `title` names it in errors and logs. `user`: its name, or "" if it is no user."""
+    """The sender of a request. `title` names the sender in errors and logs. `user` is the user's name, or "" if the
+    sender is not a user."""
 
     title: str
     rights: Rights
@@ -111,10 +113,10 @@ class Callers:
         self.policy: Final = policy
         self._owners: Final = {key: user for user in policy.users for key in user.keys}
         self._rights: Final[dict[tuple[str, ...], Rights]] = {}
-        """By the names of the roles."""
+        """A cache of the rights for each combination of role names."""
 
     def of(self, key: str, *, is_node: bool = False) -> Caller:
-        """The caller with an accepted key. `key` "": the node has no CURVE, so it cannot know its clients."""
+        """The caller with an accepted key. `key` is "" if the node has no CURVE and so cannot identify its clients."""
         enabled = self.policy.enabled
         if is_node:
             return Caller(f"node key {key}", ALL_RIGHTS)
@@ -129,6 +131,7 @@ class Callers:
 
 
 def own_rights(reply: AccessReply) -> Rights:
-    """The rights of the client. A key that has no user and was not refused so far is that of a node."""
+    """The rights of the client that has received `reply`. If access rights are enabled and the client's key was
+    accepted without a user, the key belongs to a node and has all rights."""
     user = reply.policy.user(reply.user)
     return rights_of(reply.policy, user) if reply.policy.enabled and user is not None else ALL_RIGHTS

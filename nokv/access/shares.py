@@ -51,7 +51,8 @@ class LimitedUsers:
         self._by_key = {key: b"user " + user.name.encode() for user in policy.users for key in user.keys}
 
     def queue_of(self, address: bytes) -> bytes:
-        """The name of the fair queue of a client: its user, whether limits apply or not, or else its address."""
+        """The name of a client's fair queue. All clients of a user share one queue, whether limits apply or not. For
+        any other client, the name is its address."""
         return self._by_key.get(caller_key(address), address)
 
     def at(self, address: bytes) -> str:

@@ -118,7 +118,7 @@ def is_majority(region: Region, store_ids: Container[StoreId]) -> bool:
 
 
 def quorum_fault(after: Region, answering: Set[PeerId]) -> Fault | None:
-    """The reason why the replicas in `answering` are no quorum of `after`, or None if they are. A joint region needs
+    """The reason why the replicas in `answering` are not a quorum of `after`, or None if they are. A joint region needs
     both majorities."""
     for roles in (_NEW_VOTERS, _OLD_VOTERS):
         voters = [peer for peer in after.peers if peer.role in roles]

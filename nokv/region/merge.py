@@ -35,7 +35,7 @@ class Merging(Struct, array_like=True, frozen=True):
     """The merge for which a region is frozen. A Merging record is stored with the description of the region, and is
     part of the region's snapshots.
 
-    `min_index`: all replicas of the source have every entry before this one.
+    All replicas of the source have every entry before `min_index`.
     """
 
     target: Region

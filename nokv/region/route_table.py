@@ -154,8 +154,8 @@ class RouteTable:
         """Add descriptions of regions without known leaders. Returns the number of descriptions that have changed the
         table.
 
-        `leader_store`: the leader of the region that was changed. At first, this store also leads the regions that were
-        split off.
+        `leader_store` is the leader of the region that was changed. At first, this store also leads the regions that
+        were split off.
         """
         return self.learn(self._led_by(leader_store, region) for region in regions)
 

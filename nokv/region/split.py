@@ -56,7 +56,10 @@ def with_fixed_start(region: Region) -> Region:
 
 
 def split(region: Region, keys: Sequence[bytes], first_id: int, *, automatic: bool = False) -> tuple[Region, ...]:
-    """The parts in key order. `automatic`: the new borders are automatic. REQUIRES: `split_fault` returned ""."""
+    """The parts in key order. If `automatic` is True, schedulers may remove the new borders again.
+
+    REQUIRES: `split_fault` returned "".
+    """
     epoch = RegionEpoch(region.epoch.version + len(keys), region.epoch.conf_ver)
     borders = [*keys, region.end]
     parts = [msgspec.structs.replace(region, end=borders[0], epoch=epoch)]

@@ -5,7 +5,7 @@ The first placement, all schedulers, the voters of group 0 and the status use th
 - The *cost* of a set of voters counts the pairs of voters in one zone, then in one rack, then on one host. Costs are
   compared in this order, so the widest domain decides. The lowest cost divides the voters as evenly as the stores
   allow, and it can be reached by replacing one voter at a time, each time at a lower cost.
-- Among equally spread sets, one with a voter in the preferred zone of leaders costs less.
+- Among equally spread sets, a set with a voter in the preferred zone of leaders costs less.
 - A missing label may have any value. So a store without a zone counts as being in the zone of every other store.
 - Without labels, all sets of the same size cost the same.
 """
@@ -23,7 +23,7 @@ Domains = Mapping[str, frozenset[StoreId]]
 
 
 class Spread:
-    """The labels of all stores, and the preferred zone of leaders. False if no store has a label."""
+    """The labels of all stores, and the preferred zone of leaders. The object is falsy if no store has a label."""
 
     def __init__(self, labels: Mapping[StoreId, Labels], leader_zone: str = "") -> None:
         self._paths: Final = {store_id: one.path for store_id, one in labels.items()}
@@ -68,7 +68,8 @@ class Spread:
         return bool(self._path(source)[level if level < len(LEVELS) else 0])
 
     def choose(self, voters: Collection[StoreId], candidates: Sequence[StoreId], count: int) -> list[StoreId]:
-        """Up to `count` candidates to add to the voters, the best first. Of equally good ones the earlier is taken."""
+        """Up to `count` candidates to add to the voters, the best first. Among equally good candidates, the earlier one
+        is taken."""
         chosen: list[StoreId] = []
         left = list(candidates)
         while left and len(chosen) < count:
@@ -77,7 +78,7 @@ class Spread:
         return chosen
 
     def allows_leader(self, source: StoreId, target: StoreId) -> bool:
-        """Whether a leadership may move for balance. It does not leave the preferred zone."""
+        """Whether a leadership may move for balance. Such a move must not leave the preferred zone."""
         return target in self.preferred or source not in self.preferred
 
     def domains(self) -> dict[str, Domains]:

@@ -1,15 +1,16 @@
 """Recognises the keys of tables, queues, locks and Redis collections, so that automatic splits keep each in one region.
 
 A call on such a *structure* is cheapest if all its keys lie in one region. A node has no list of structures, and knows
-them only by the form of their keys (nokv.tables.definition, nokv.recipes.queue_layout, nokv.recipes._async.lock,
-nokv.gateway.data.layout).
+them only by the form of their keys (nokv.tables.definition, nokv.recipes.queue_layout,
+nokv.recipes.leases.lock_layout, nokv.gateway.data.layout).
 
 - A table contains further structures, its *partitions*: the records whose primary keys begin with the same column, and
   their entries in local indexes (nokv.tables.values).
 - A split key inside a structure moves to an end of the structure, if this still divides the region usefully. The ends
-  of a table come before those of a partition.
-- Otherwise the structure has most of the region's bytes or requests, and the key stays.
-- These rules only choose among valid split keys. If they take other keys for a structure, no result changes.
+  of a table are tried before the ends of a partition.
+- Otherwise the structure has most of the region's bytes or requests, and the split key is not moved.
+- These rules only choose among valid split keys. If they mistake ordinary keys for a structure, only the position of a
+  border changes, and never the result of a request.
 """
 
 import re
@@ -23,15 +24,17 @@ from nokv.proto.table_keys import column_end
 
 GATEWAY_RECORD_BYTES_MAX: Final = 1800
 METADATA_BYTES_MAX: Final = 24 << 10
-"""The largest records of a collection that count as part of a deletion. A sweep has up to 540 bytes, and the counts of
-a node 1,300. Metadata has up to 8 KiB for a long name, and 14 KiB for the runs of a list."""
+"""Size limits for the records of a Redis collection that count as part of a deletion (`tracks_collection`). The record
+of a sweep has up to 540 bytes, and the counts of a node have up to 1,300 bytes. Metadata has up to 8 KiB for a long
+name, and 14 KiB for the runs of a list."""
 
 _TABLE: Final = re.compile(rb"_table/[A-Za-z0-9_.-]{1,64}/")
 _LOCK_SUFFIX: Final = b"\0nokv:"
 _QUEUE_PREFIX: Final = re.compile(
     rb".+(?=intake:|(?:claim|dead-job|dead-reason|held|idle-worker|(?<!dead-)job):(?:0[0-9a-f]{15}|0?\Z))", re.DOTALL
 )
-"""An ID begins with a timestamp, whose first hex digit is 0 until the year 2109. The start key of a scan has no ID."""
+"""Matches the prefix of a queue in one of its keys. The ID in such a key begins with a timestamp, whose first hex digit
+is 0 until the year 2109. The ID is optional, because the start key of a scan has none."""
 
 
 class StructureKind(Enum):
@@ -57,7 +60,8 @@ class Structure(NamedTuple):
 
 
 def structure_cut_by(key: bytes) -> Structure | None:
-    """The structure that a split at one of its own keys would cut. None for its first key, and for all other keys."""
+    """The structure that a split at `key` would cut. Returns None if `key` is the first key of a structure, or belongs
+    to no structure."""
     found = _structure_of(key)
     return found if found is not None and found.start < key else None
 
@@ -88,8 +92,12 @@ defines_table: Final = re.compile(_TABLE.pattern + rb"[aH]?").fullmatch
 
 
 def tracks_collection(key: bytes, value: bytes) -> bool:
-    """Whether a pair is the metadata, a sweep or the counts of a collection, which a gateway writes when it removes
-    elements. The deletes may be in another region, and so in another request."""
+    """Whether a pair is the metadata, a sweep or the counts of a collection. A gateway writes these records when it
+    removes elements.
+
+    The records are recognised on their own, because the deletes of the elements may be in another region, and so in
+    another request.
+    """
     _name, mark, rest = key.partition(MARK)  # the first MARK, because the key of an element may end with any bytes
     if mark and not rest:
         return len(value) <= METADATA_BYTES_MAX

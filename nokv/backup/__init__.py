@@ -26,5 +26,5 @@ Restore
 - Sweeps of Redis gateways and drops of tables delete no restored key (restore_order.py).
 - A cluster that contains keys is refused unless `overwrite` or `replace` is set.
 - A value keeps its remaining life (clocks.py). Values that have expired are left out.
-- Timestamps after a restore are above that of the backup, so fencing tokens continue to rise.
+- Timestamps after a restore are above the timestamp of the backup, so fencing tokens continue to rise.
 """

@@ -39,7 +39,8 @@ class ClusterTime(NamedTuple):
 
 
 async def cluster_time(db: "nokv.AsyncClient") -> ClusterTime:
-    """Read the time of a cluster. If the oracle's node gives no status, this machine's clock replaces the nodes'.
+    """Read the time of a cluster. If the oracle's node gives no status, this machine's clock is used instead of the
+    nodes' clocks.
 
     Raises:
         nokv.NokvError: the cluster failed.

@@ -45,8 +45,8 @@ NEW_INDEX_NAME: Final = "backup.new"
 
 
 class _Copies:
-    """Downloaded or decrypted parts. They share one file without a name, so that nothing is left after a crash, and
-    thousands of parts need one descriptor."""
+    """Local copies of downloaded or decrypted parts. All copies share one unnamed temporary file, so that nothing is
+    left after a crash, and thousands of parts need only one file descriptor."""
 
     def __init__(self) -> None:
         self._file: IO[bytes] | None = None
@@ -104,7 +104,7 @@ class Directory:
         """Read the index of a complete backup.
 
         Raises:
-            BackupDamagedError: there is none, or the backup was interrupted.
+            BackupDamagedError: the index is missing, or the backup was interrupted.
             OSError: the disk failed.
         """
         index = self.read_index()
@@ -171,7 +171,10 @@ class Directory:
         self._positions[part.file] = positions
 
     def content(self, part: Part, *, keep: bool = True) -> Content:
-        """The bytes of a part. `keep`: if they must be fetched, later reads use a copy. Raises like `blocks`."""
+        """The bytes of a part. Raises the same errors as `blocks`.
+
+        If the part must be downloaded or decrypted and `keep` is set, a local copy is kept for later reads.
+        """
         file = self.path / part.file
         try:
             return self._copies.content(file) if keep and file.plain is None else file.content()
@@ -234,7 +237,8 @@ class PartWriter:
         )
 
     def _upload(self, content: Content) -> Content:
-        """Returns the stored content. That of an earlier upload has the same changes, but perhaps other blocks."""
+        """Upload the part, and return the stored content. If an earlier upload exists, it stays. That upload must have
+        the same changes, but may divide them into other blocks."""
         try:
             self._target.upload(content)
         except WriteConflictError:
@@ -263,7 +267,7 @@ def chain(directory: Directory) -> Chain:
     """A backup and its parents, the full backup first.
 
     Raises:
-        BackupDamagedError: one is missing or incomplete, or is not the parent that the next backup names.
+        BackupDamagedError: a backup is missing or incomplete, or is not the parent that the next backup names.
     """
     found: Chain = []
     at: Directory | None = directory
@@ -282,7 +286,8 @@ def chain(directory: Directory) -> Chain:
 
 
 def verify_chain(backups: Chain, keys: KeySet = ALL_KEYS, *, keep: bool = False) -> None:
-    """Check the parts that have some of `keys` against their hashes and checksums. `keep`: they will be read again.
+    """Check the parts that have some of `keys` against their hashes and checksums. Set `keep` if the parts will be read
+    again, so that they are downloaded only once.
 
     Raises:
         BackupDamagedError: a file is damaged.

@@ -25,14 +25,14 @@ CONTINUOUS_FORMAT: Final = 3
 """The directory has a continuous backup (continuous/). It has parts only if it continues an ordinary backup."""
 BOOK_NAME: Final = "backup.json"
 CHAIN_MAX: Final = 64
-"""Maximum number of increments on a full backup: more would make a restore slow. The limit also detects a cycle of
-parents."""
+"""Maximum number of backups in a chain, including the full backup. More would make a restore slow. The limit also
+detects a cycle of parents."""
 ALL_KEYS: Final = KeySet([b""])
 
 
 class Part(Struct, frozen=True, forbid_unknown_fields=True):
-    """One file with the keys start <= key < end (hexadecimal; end "": no end). The last three fields are set when it
-    is done."""
+    """One file with the keys start <= key < end. The bounds are hexadecimal, and an empty `end` means no upper bound.
+    The last three fields are set when the part is done."""
 
     file: str
     start: str

@@ -1,4 +1,4 @@
-"""Has the cluster create and place the regions of a restore before anything is written.
+"""Asks the cluster to create and place the regions of a restore before anything is written.
 
 A region of the cluster that would get more data than the cluster wants in one region is divided into equal parts, as
 few as possible. A border avoids the inside of a partition, a queue or a table that fits into one region. The
@@ -20,7 +20,7 @@ from nokv.proto.placement.scheduling import LOAD_HOLD_MS, LOAD_STARTS_MAX, Prepa
 from nokv.region.structures import StructureKind, structures_cut_by
 
 SAMPLES_PER_REGION: Final = 64
-"""Keys that are candidates for a border, for each region's worth of data."""
+"""Number of keys that are sampled as candidates for a border, for each region's worth of data."""
 UNDIVIDED_SHARE: Final = 1.25
 """A region is not divided up to this multiple of the wanted size, which is still below the limit for a split."""
 ANNOUNCED_SHARE_MIN: Final = 0.5
@@ -59,7 +59,8 @@ async def _renew(db: "nokv.AsyncClient", starts: Sequence[bytes]) -> None:
 
 
 def region_starts(pairs: Iterable[Pair], borders: Sequence[bytes], sizes: PrepareLoadReply) -> list[bytes]:
-    """The start keys of the regions that `pairs` will fill. `borders`: those of the existing regions, in key order."""
+    """The start keys of the regions that `pairs` will fill. `borders` has the start keys of the existing regions, in
+    key order."""
     starts: list[bytes] = []
     samples = _samples(pairs, borders, sizes)
     for after, inside in groupby(samples, key=lambda sample: bisect_right(borders, sample[0])):

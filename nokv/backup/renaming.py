@@ -24,7 +24,7 @@ class Renaming(NamedTuple):
 
     @property
     def inverse(self) -> "Renaming":
-        """From keys of the cluster to keys of the backup."""
+        """The renaming that turns keys of the cluster back into keys of the backup."""
         return Renaming(self.new, self.old)
 
     def key(self, key: bytes) -> bytes:

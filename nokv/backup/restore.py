@@ -6,9 +6,9 @@ so that several regions are written at once. Batches follow the regions as they 
 divides is written as a transaction. A few keys are also written before all batches (restore_order.py). The sweeps of
 Redis gateways follow after everything else, because an earlier sweep would miss garbage that is restored later.
 
-Keys with equal expiry times must stay equal, such as a record of a table and its index entries. Below data format 5,
-`put_until` is exact only in a region that nobody else uses. There, a batch with expiry times keeps other batches of its
-region from beginning, and is written again if its commit was late.
+Keys that expire together in the backup, such as a record of a table and its index entries, must also expire together
+after the restore. Below data format 5, `put_until` is exact only in a region that nobody else uses. With such a format,
+a batch with expiry times keeps other batches of its region from beginning, and is written again if its commit was late.
 
 The oracle is moved above the backup before the first write, because a later jump would expire the restored values.
 """
@@ -52,7 +52,8 @@ BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 512 << 10
 """Size of a batch, which is one log entry: large enough to share a sync, small enough not to delay other writes."""
 EXACT_ATTEMPTS: Final = 20
-"""Commits of a batch with expiry times. Only other programs that use its region can delay all of them."""
+"""Maximum number of times that a batch is written to get exact expiry times. All attempts are late only if other
+programs use the batch's region."""
 
 
 def verify(path: Directory) -> Chain:
@@ -179,7 +180,8 @@ async def carry_out(
 
 
 async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) -> list[Pair]:
-    """The pairs that differ from the cluster's. The fences of the other pairs must still be written."""
+    """The pairs whose value or expiry differs from the cluster's. The caller must still delete the fences
+    (restore_order.py) of the unchanged pairs."""
     found = await tx.lookup(Query([pair[0] for pair in batch]), isolation="snapshot")
     return [
         one for one in batch if not is_unchanged(one, shift_ms, found.values[one[0]], found.expiries.get(one[0], 0))
@@ -189,8 +191,11 @@ async def _changed(tx: "nokv.AsyncTxn", batch: Sequence[Pair], shift_ms: int) ->
 async def _write_batch(
     db: "nokv.AsyncClient", batch: Sequence[Pair], shift_ms: int, *, compares: bool
 ) -> tuple[int, int]:
-    """Write a batch in one commit, with its expiry times moved by `shift_ms`. Returns the number of values that had
-    not expired, and the number of those that expire too late. `compares`: leave out unchanged keys."""
+    """Write a batch in one commit, with its expiry times moved by `shift_ms`. If `compares` is set, unchanged keys are
+    left out.
+
+    Returns the number of values that had not expired, and how many of them now expire too late.
+    """
     fences = [fence for key, _value, _expire_ms in batch if (fence := fence_of(key))]
     if not (fences or compares or any(expire_ms for _key, _value, expire_ms in batch)):
         await db.put_many({key: value for key, value, _expire_ms in batch})
@@ -229,7 +234,8 @@ async def _advance_oracle(db: "nokv.AsyncClient", above: Ts) -> None:
 
 
 async def _delete_lacking(db: "nokv.AsyncClient", live: LivePairs, only: set[bytes]) -> int:
-    """Delete the keys that the backup lacks, or `only` these if there are any. Returns their number."""
+    """Delete the keys that the backup lacks, and return their number. If `only` is not empty, keys that are not in
+    `only` stay."""
     batch: list[bytes] = []
     deleted = 0
     keys_max = min(BATCH_KEYS, db.limits.txn_bytes_max // KEY_BYTES_MAX)

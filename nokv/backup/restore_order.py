@@ -1,11 +1,13 @@
 """The keys that a restore must write early, so that work in the background does not delete what it has restored.
 
-A sweep of a Redis gateway deletes the elements that the metadata and the groups of their collection do not use. The
-drop of a table deletes keys while the definition says so. These deciding records are *heads*.
+Two kinds of background work delete keys. A *sweep* of a Redis gateway deletes the elements to which the metadata and
+the groups of their collection no longer refer. The drop of a table deletes keys as long as the table's definition says
+so. The records that control these deletions (metadata, groups and definitions) are called *heads*.
 
 - A key is written with its heads or after them. So a restored key is judged only by restored heads.
-- A commit that writes a head makes the deletions fail that rely on the former head: a drop has read the definition,
-  and a sweep has the same fence.
+- A commit that writes a head conflicts with all deletions that rely on the former head, so they fail. A drop conflicts
+  because it has read the definition. A sweep conflicts because it uses the collection's *fence*, a key that the commit
+  deletes.
 - So a key that already has the backup's value is safe only after its heads are written. To skip such a key, read it in
   the transaction of its batch, never earlier.
 """
@@ -24,7 +26,7 @@ def fence_of(key: bytes) -> bytes:
 
 
 def is_definition(key: bytes) -> bool:
-    """Whether the key is that of a table's definition."""
+    """Whether the key holds the definition of a table."""
     return key.startswith(TABLES) and key.find(b"/", len(TABLES)) == len(key) - 1
 
 

@@ -48,9 +48,11 @@ class Restored(Struct, frozen=True):
     """The result of a restore: how many values were written, how many had expired and were skipped, and the timestamps
     of the backups, beginning with the full backup.
 
-    `kept`, `deleted`: keys of the cluster that the backup lacks. `jump_ms`: how far the oracle was moved forward.
-    `delayed`: values that expire later than in the backup, by the duration of a commit.
-    `missing`: ranges about which the backup knows nothing. `lead_ms`: see Source.
+    - `kept` and `deleted` count the keys of the cluster that the backup lacks.
+    - `jump_ms` says how far the oracle was moved forward.
+    - `delayed` counts the values that expire later than in the backup, by the duration of a commit.
+    - `missing` lists the ranges about which the backup knows nothing.
+    - `lead_ms` says how far the times of the backup are ahead of the nodes' clocks.
     """
 
     keys: int
@@ -70,7 +72,7 @@ class RestorePlan(NamedTuple):
 
     source: Source
     ranges: list[KeyRange]
-    """In the cluster, so after the renaming."""
+    """The restored key ranges as they are in the cluster, that is, after the renaming."""
     is_own: bool
     """The backup is from the present history of this cluster, so both have the same clock."""
     reset_clock: bool
@@ -96,8 +98,8 @@ class Timing(NamedTuple):
 
 
 class LivePairs:
-    """The pairs of a backup as some ranges of the cluster get them, without those that have expired at `now_ms`.
-    Published messages count as expired, because subscribers would get them again."""
+    """The pairs that a restore writes into some ranges of the cluster, with their renamed keys. Pairs that have expired
+    at `now_ms` are left out. Published messages count as expired, because subscribers would get them again."""
 
     def __init__(self, chain: Chain, ranges: Sequence[KeyRange], now_ms: int, renaming: Renaming) -> None:
         self.ranges: Final = ranges
@@ -146,7 +148,7 @@ async def plan_restore(
     Args:
         files: gets the locks and temporary files. The plan is valid until it is closed.
         at: the moment to restore, by default the newest one in the backup.
-        selection: only these keys are restored, deleted, or a reason to refuse.
+        selection: the keys to restore. Other keys are neither written nor deleted, and may exist already.
         renaming: another prefix for the keys. All selected keys must have its old prefix.
         with_users, with_settings: also add the users and roles, or the settings, that the cluster lacks.
         overwrite: replace existing keys, and continue an interrupted restore. Keys that are not in the backup stay.
@@ -279,7 +281,8 @@ def is_unchanged(pair: Pair, shift_ms: int, value: bytes | None, expire_ms: int 
 async def cluster_keys(
     db: "nokv.AsyncClient", live: LivePairs, *, keys_only: bool = True
 ) -> AsyncIterator[tuple["nokv.KV", Pair | None]]:
-    """The keys of the cluster in the ranges of `live`, each with its pair if it has one."""
+    """The keys of the cluster in the ranges of `live`, each with its pair in the backup, or None if the backup lacks
+    the key."""
     pairs = live.between()
     known = no_pair = (b"", b"", 0)  # lower than every key
     for keys in live.ranges:
@@ -304,7 +307,8 @@ async def _first_in_cluster(db: "nokv.AsyncClient", ranges: Sequence[KeyRange], 
 
 
 def _first_in_backup(directory: Directory, source: Source, selected: KeySet, keys: KeyRange) -> bytes | None:
-    """A source has only the selected keys, so the backup is opened again for the range of another prefix."""
+    """The lowest key of the backup in a range. `source` has only the selected keys, so the backup is opened again for a
+    range outside the selection."""
     if selected.has_range(keys.start, keys.end):
         return next((key for key, _value, _expire_ms in state_in(source.chain, keys.start, keys.end)), None)
     with suppress(BackupDamagedError), ExitStack() as files:
@@ -318,8 +322,11 @@ def _first_in_backup(directory: Directory, source: Source, selected: KeySet, key
 
 
 def _check_pairs(pairs: Iterator[Pair], writable: KeySet, limits: Limits) -> tuple[int, int, set[bytes]]:
-    """Returns the number and size of the pairs, and the names of the Redis collections among them. A LimitError has the
-    largest size, so one change of a limit helps."""
+    """Check the pairs against the user's rights and the cluster's limits. Returns the number and size of the pairs, and
+    the names of the Redis collections among them.
+
+    A LimitError reports the largest size of all pairs, so the operator needs to raise the limit only once.
+    """
     collections: set[bytes] = set()
     count = size_bytes = key_bytes_max = value_bytes_max = 0
     for key, value, _expire_ms in pairs:

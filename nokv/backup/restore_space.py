@@ -33,7 +33,7 @@ class NeededSpace:
             yield pair
 
     def count(self, pair: Pair, times: int) -> None:
-        """Count a pair. `times` -1: a pair that was counted will not be written."""
+        """Count a pair. Pass `times` -1 if a pair that was counted will not be written after all."""
         size_bytes = times * stored_bytes(1, len(pair[0]), len(pair[1]))
         self._bytes += size_bytes
         for role, keys in self._roles:
@@ -41,7 +41,8 @@ class NeededSpace:
                 self._role_bytes[role.name] += size_bytes
 
     async def check(self, db: "nokv.AsyncClient") -> None:
-        """Raises QuotaExceededError, or UnavailableError for the disks if the user may see them."""
+        """Raise QuotaExceededError if a quota is too small, or UnavailableError if the disks are. The disks are checked
+        only if the user has the right to monitor."""
         for role, _keys in self._roles:
             left = max(0, role.max_bytes - self._access.usage.get(role.name, RoleUsage()).stored_bytes)
             if (needed := self._role_bytes[role.name]) > left:
@@ -56,7 +57,8 @@ class NeededSpace:
 
 
 def check_disks(needed: int, nodes: Iterable[Sequence[WorkerStats]], replicas: int) -> None:
-    """Raises UnavailableError unless a quorum of replicas fits. A node whose disk is unknown may have the space."""
+    """Raises UnavailableError unless a quorum of replicas fits. A node whose free space is unknown is assumed to have
+    enough."""
     quorum = replicas // 2 + 1
     fitting = 0
     for workers in nodes:

@@ -12,8 +12,11 @@ from nokv.tables.definition import Definition, Layout
 
 
 def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> bool:
-    """Whether the present records have the keys, versions and entries that the restored definition requires.
-    A migration may have renamed the fields of the key, and of each index that was never `dropped`."""
+    """Whether the present records have the keys, versions and index entries that the restored definition requires.
+
+    `now` is the definition in the cluster, and `then` is the definition in the backup. A migration in between may have
+    renamed the fields of the key, and the fields of each index that is not in `dropped`.
+    """
     is_migrated = now.version > then.version
     is_same = now.created_ts == then.created_ts  # nothing was created again, so only a migration can have changed names
     for name, wanted in then.indexes.items():
@@ -32,7 +35,8 @@ def _records_fit(now: Definition, then: Definition, dropped: Container[str]) -> 
 
 
 class TableMerge:
-    """Finds the entries that `overwrite` would leave stale, and refuses kept records that would break a table."""
+    """Finds the index entries that `--overwrite` would leave stale. Refuses the restore if a record that the cluster
+    keeps would break the table."""
 
     def __init__(self, key: bytes, present: bytes, restored: bytes) -> None:
         self._layout = layout = Layout(key.split(b"/")[1].decode("latin-1"))
@@ -47,7 +51,11 @@ class TableMerge:
         self._displaced: Final = set[bytes]()  # records whose unique entries the backup gives to other records
 
     def merged_history(self, key: bytes, present: bytes, restored: bytes) -> dict[bytes, bytes]:
-        """The history to write instead of the backup's, because kept records keep the entries that lookups distrust."""
+        """The table's history record to write instead of the backup's record, if any.
+
+        It combines `searched` of both histories, because the records that stay in the cluster also keep their index
+        entries, which lookups must continue to distrust.
+        """
         if key == self._layout.history:
             with suppress(nokv.TableError):
                 now, then = map(self._layout.decoded_history, (present, restored))
@@ -56,7 +64,8 @@ class TableMerge:
         return {}
 
     def stale_keys(self, key: bytes, present: bytes, restored: bytes | None) -> list[bytes]:
-        """Take the cluster's next key, and return keys to delete. Raises BackupRefusedError."""
+        """Process the cluster's next key in key order, and return the keys to delete. `restored` is the key's value in
+        the backup, or None. Raises BackupRefusedError."""
         local = self._layout.record_place.index_of(key)
         if key == self._layout.annex:
             with suppress(nokv.TableError):

@@ -35,7 +35,7 @@ class SelectionError(Exception):
 
 
 class Selection:
-    """Some prefixes and tables. Without any, it has all keys."""
+    """The selected prefixes and tables. An empty selection means all keys."""
 
     def __init__(self, prefixes: Iterable[bytes] = (), tables: Iterable[str] = ()) -> None:
         """Raises nokv.UsageError if the name of a table is invalid."""
@@ -47,12 +47,12 @@ class Selection:
         """Compare the selection with the keys that exist.
 
         Args:
-            name: of the source, for messages.
-            source: has the keys that the command reads.
-            target: has the keys that a restore replaces.
+            name: the name of the source, for messages.
+            source: searches the keys that the command reads.
+            target: searches the keys that a restore replaces.
 
         Raises:
-            SelectionError: see the module.
+            SelectionError: a table does not exist, or a prefix is probably misspelt.
         """
         for prefix, table in self._tables.items():
             if await source(_range_of(prefix)) is None:
@@ -80,7 +80,7 @@ ALL: Final = Selection()
 
 
 async def first_key_in(db: "nokv.AsyncClient", keys: KeyRange) -> bytes | None:
-    """The FirstKey of a cluster. Raises NokvError."""
+    """The lowest key of a cluster in a range, or None. Raises NokvError."""
     async for found in db.scan(keys.start, keys.end or None, limit=1, keys_only=True):
         return found.key
     return None

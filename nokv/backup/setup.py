@@ -2,7 +2,8 @@
 otherwise warns of what the new cluster lacks. Above all, keys that access rights have protected must not become
 readable unnoticed.
 
-The file lies beside the index, because older versions refuse unknown fields there. A backup without it is complete.
+The setup has its own file, because older versions refuse unknown fields in the index. A backup is complete even without
+this file.
 """
 
 import json
@@ -29,10 +30,13 @@ class Setup(Struct, frozen=True):
     settings: dict[str, Any] | None = None
     """The settings that are stored in the control plane. None: unknown."""
     policy: AccessPolicy | None = None
-    """All users and roles, with the hashes of the passwords. None: they were not asked for."""
+    """All users and roles, with the hashes of the passwords. None if the backup was made without --with-users."""
 
     def make_directory(self, path: Location) -> None:
-        """Create the directory of a backup unless it exists. Protected keys are for its owner only. Raises OSError."""
+        """Create the directory of a backup unless it exists. Raises OSError.
+
+        If access rights protect the keys, or the backup contains users, only the owner can access the new directory.
+        """
         path.make(private=self.access_enabled or self.policy is not None)
 
     def write(self, directory: Location) -> None:

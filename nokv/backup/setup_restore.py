@@ -1,8 +1,8 @@
 """Gives a cluster the settings, users and roles of a backup. It only adds: what the cluster has stays.
 
-Settings, administrators and the switch for the rights come before the keys, so that the limits fit and the keys are
-never open to all clients. Other roles and users come last, so that no program works with half of the keys, and no
-limit of a role stops the restore. Each step can be repeated.
+Before any key is restored, the settings and the administrators are added and access rights are enabled. So the limits
+fit the data, and the keys are never open to all clients. Other roles and users come last, so that no program works with
+half of the keys, and no limit of a role stops the restore. Each step can be repeated.
 """
 
 import asyncio
@@ -22,7 +22,8 @@ from nokv.proto.access import AccessChange, AccessPolicy, AddRole, AddUser, Swit
 
 LIMITS_ATTEMPTS: Final = 50
 LIMITS_PAUSE_S: Final = 0.2
-"""The wait for new limits ends, because a node may have a setting that overrides those of the cluster."""
+"""The wait for the new limits is bounded. They may never arrive, because a node's own setting can override the setting
+of the cluster."""
 
 
 class SetupPlan(NamedTuple):
@@ -48,7 +49,7 @@ class SetupPlan(NamedTuple):
         return SwitchAccess(True) in self.before
 
     def applied_to(self, target: Setup) -> Setup:
-        """The switch and the settings of the cluster afterwards."""
+        """The setup of the cluster after this plan: whether access rights are enabled, and the settings."""
         settings = None if target.settings is None else target.settings | self.settings
         return Setup(target.access_enabled or self.enables_access, settings)
 

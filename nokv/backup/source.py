@@ -26,18 +26,21 @@ class Source(NamedTuple):
 
     chain: Chain
     newest: BackupIndex
-    """Has the last known time of the backup's cluster, which the timestamps after a restore must exceed."""
+    """An index with the last known time of the backup's cluster. The timestamps after a restore must exceed this
+    time."""
     setup_directory: Location
-    """Has the last known setup of the backup's cluster, if the backup knows it."""
+    """The directory with the last known setup of the backup's cluster, if the backup has a setup."""
     origin: Ts = Ts(0)
     """The history of the cluster to which the state belongs."""
     lead_ms: int = 0
     """How far the times of the backup are ahead of the nodes' clocks."""
     choices: str = ""
-    """All restorable times, if the newest moment is no safe default for the cluster that it is from: a running
-    follower has recorded the mistake that is to be undone, or the state before a gap may be the wanted one."""
+    """A text that lists all restorable times. It is set only if the newest moment is not a safe default for a restore
+    into the same cluster. This has two causes: a running follower has also recorded the mistake that is to be undone,
+    or the operator may want the state before a gap."""
     gap: str = ""
-    """The reason for the gap before the newest moment, if that is the state and moments before the gap remain."""
+    """The reason for the gap before the newest moment. It is set only if no moment was chosen, and the backup still has
+    moments before the gap."""
 
 
 def open_source(files: ExitStack, directory: Directory, at: Ts | None, keys: KeySet) -> Source:

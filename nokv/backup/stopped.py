@@ -115,7 +115,8 @@ def _commit_locks(ranges: Ranges, plan: Plan) -> None:
 
 
 def _commit_of(ranges: Ranges, primary: bytes, start_ts: Ts) -> Ts | None:
-    """The commit timestamp on the primary key. The plan knows only the newest commits."""
+    """Read the commit timestamp of a transaction from its primary key. This is needed because the plan knows only the
+    newest commits."""
     region, engine = ranges[bisect_right(ranges, primary, key=lambda one: one[0].start) - 1]
     return outcome_of(engine, encode_key(primary), start_ts) if region.covers(primary) else None
 

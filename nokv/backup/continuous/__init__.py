@@ -1,5 +1,9 @@
-"""Continuous backups: ordinary backups as bases, and a log of all later commits. The state at a timestamp T is the
-newest base at or below T, overlaid with the commits up to T.
+"""Continuous backups consist of ordinary backups, called *bases*, and a log of all later commits. The state at a
+timestamp T is the newest base at or below T, overlaid with the commits up to T.
+
+The *follower* is the process `backup --follow`, which writes the log; it has nothing to do with Raft followers. The
+*pruner* is `backup --prune`. A *span* is a period without gaps in which every moment can be restored, and its
+*position* is the timestamp up to which its log is complete. The directory has these entries::
 
     backup.json                 format 3, which older versions refuse. If an ordinary backup was continued, its parts
                                 stay listed here, and it is the first base of the first span

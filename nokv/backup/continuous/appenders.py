@@ -18,26 +18,31 @@ from nokv.runtime.files import replace_file
 SEGMENT_BYTES_MIN: Final = 32 << 10
 SEGMENT_BYTES_MAX: Final = 64 << 20
 SEGMENT_SHARE: Final = 8
-"""A growing segment ends at an eighth of the log's size, within the two limits. Pruning removes only whole segments, so
-it leaves little of any log, and a large log still has few files."""
+"""A new segment begins when the last segment has an eighth of the log's size, but at least SEGMENT_BYTES_MIN and at
+most SEGMENT_BYTES_MAX. Pruning removes only whole segments. With these sizes it leaves only a small share of the log
+behind, and a large log still has few files."""
 SEALED_BYTES: Final = 64 << 10
 SEALED_BLOCKS: Final = 10
-"""A segment of this size, or with this many blocks, is not replaced again. So no byte is uploaded more than ten times.
-Rival followers rely on equal limits; log.py describes the exception."""
+"""A segment of this size, or with this many blocks, is *sealed*: it is not replaced again. So no byte is uploaded more
+than ten times. Followers that run at the same time must use the same limits; log.py describes the exception."""
 
 
 class Appender(Protocol):
-    """Methods raise OSError if the storage fails, and may then be repeated. They raise BackupDamagedError if the log
-    does not reach `end`."""
+    """Writes commits to the end of a log.
+
+    The methods raise OSError if the storage fails, and may then be repeated. They raise BackupDamagedError if the log
+    does not reach `end`.
+    """
 
     needs_whole_commits: bool
-    """False: a commit may be appended in parts, because nothing after the recorded end counts."""
+    """If False, a commit may be appended in parts, because everything after the recorded end is ignored."""
 
     def recover(self, end: LogEnd) -> tuple[LogEnd, KeyChange | None]:
         """Prepare for appends. Returns the end to continue at, and the last change if the end has moved."""
 
     def append(self, end: LogEnd, position: int, changes: Sequence[KeyChange]) -> LogEnd:
-        """Write the commits above `position` durably. `position` 0: they continue a commit that is partly written."""
+        """Write the commits above `position` durably. `position` is 0 if the changes continue a commit that is partly
+        written."""
 
 
 def appender_of(log: Log) -> Appender:
@@ -46,7 +51,10 @@ def appender_of(log: Log) -> Appender:
 
 
 class FileAppender:
-    """Writes in place of anything that an earlier attempt left after the end. REQUIRES: the follower's lock."""
+    """Appends to local files, and overwrites anything that an earlier attempt has left after the recorded end.
+
+    REQUIRES: the caller holds the follower's lock.
+    """
 
     needs_whole_commits = False
 
@@ -115,9 +123,12 @@ class _Tail(NamedTuple):
 
 
 class ReplacingAppender:
-    """Needs no lock. Any number of followers and of repeated or late requests leave each commit in the log once:
+    """Appends by replacing the last segment, and needs no lock.
 
-    - A write is conditional, and extends the version that it replaces by the commits that this version lacks.
+    Each commit gets into the log once, even with several followers and with repeated or late requests, for two reasons:
+
+    - A write is conditional on the version of the segment that it replaces, and adds only the commits that this version
+      lacks.
     - The name of the next segment follows from the content of a sealed segment.
     """
 
@@ -145,7 +156,7 @@ class ReplacingAppender:
                 return self._written.end
 
     def _find_tail(self, end: LogEnd) -> _Tail:
-        """The last stored segment, which is that of `end` or a later segment."""
+        """The last stored segment. This is the segment that `end` names, or a later segment."""
         tail = self._read(end)
         while (following := tail.following()) is not tail and (stored := self._read(following.end)).change is not None:
             tail = stored

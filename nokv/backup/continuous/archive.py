@@ -6,7 +6,7 @@ spans. Only the pruner removes what readers use.
 In a file system, locks admit one follower and one pruner, which waits for readers (locks.py). A directory gets its
 final name when it is complete, and loses this name before its files are removed.
 
-An object store has neither locks nor renames, so any program may have a rival that it does not know of:
+An object store has neither locks nor renames, so a second follower or pruner may run unnoticed:
 - span.json is written conditionally. A follower that finds it changed ends.
 - A base is written in place, and counts when its index is complete.
 - A pruner first writes a mark that hides everything below a verified base, and removes only hidden files. The highest
@@ -46,7 +46,8 @@ T = TypeVar("T")
 
 
 class Witness(Struct, frozen=True, forbid_unknown_fields=True):
-    """The last change in a log. A cluster that lacks it was rolled back. `value_checksum` None: a delete."""
+    """The last change in a log. If the cluster lacks this change, the cluster was rolled back. `value_checksum` is None
+    if the change is a delete."""
 
     key: bytes
     value_checksum: int | None
@@ -67,7 +68,7 @@ class SpanState(Struct, frozen=True, forbid_unknown_fields=True):
     """The content of span.json, besides its checksum."""
 
     origin: Ts
-    """The history of the cluster (nokv.client.timestamps). 0: unknown."""
+    """The first timestamp of the cluster's history, which identifies that history. 0 if it is unknown."""
     gap: str
     """Why the span does not continue the previous span. Empty in the first span."""
     hold: str
@@ -126,7 +127,7 @@ class Span:
         return self.path / f"base-{ts:020d}"
 
     def stored_bases(self) -> dict[Ts, Directory]:
-        """Like `bases`, with those that are unfinished or hidden."""
+        """Like `bases`, but includes the bases that are unfinished or hidden by a pruner's mark."""
         names = self.path.entries("base-").directories
         found = {Ts(ts): Directory(self.base_path(ts)) for ts in numbered(names, "base-")}
         if self.number == 1 and (index := self._archive.read_index()) is not None and index.parts:
@@ -139,7 +140,8 @@ class Span:
         return {ts: base for ts, base in self.stored_bases().items() if ts >= first and self._is_finished(ts, base)}
 
     def _is_finished(self, ts: Ts, base: Directory) -> bool:
-        """A damaged base counts, so that its readers report the damage."""
+        """Whether a base is completely written. A damaged base counts as finished, so that its readers report the
+        damage."""
         if ts not in self._finished:
             with suppress(BackupDamagedError, PermissionError):
                 if (index := base.read_index()) is None:
@@ -172,7 +174,7 @@ class Span:
         return False
 
     def base_for(self, ts: int) -> Chain:
-        """The newest base at or below a timestamp of the span, after the backups that it builds on."""
+        """The chain of backups that ends with the newest base at or below a timestamp of the span."""
         if not (bases := [base for base in self.bases().items() if base[0] <= ts]):
             raise BackupDamagedError(f"{self.path} has no base for {time_of(ts)} any more")
         base_ts, directory = bases[-1]
@@ -196,7 +198,8 @@ class Archive:
         self.locks: Final = None if self.path.local is None else Locks(self.path.local)
 
     def read_index(self) -> BackupIndex | None:
-        """The content of backup.json. If a lifecycle rule has removed this file, any base has the same facts."""
+        """The content of backup.json. If a lifecycle rule of the bucket has removed this file, the index is rebuilt
+        from a base, which has the same facts."""
         if (index := self.directory.read_index()) is not None:
             return index
         bases = (base.read_index() for span in self.spans() for base in span.bases().values())
@@ -219,8 +222,11 @@ class Archive:
         return index
 
     def spans(self, *, strict: bool = False) -> list[Span]:
-        """All spans, the oldest first. Unless `strict`, an unreadable span before a restorable span is left out.
-        REQUIRES: `reading`, or the caller is the pruner."""
+        """All spans, the oldest first. Unless `strict` is set, an unreadable span is left out if a later span can be
+        restored.
+
+        REQUIRES: the caller is inside `reading`, or is the pruner.
+        """
         spans: list[Span] = []
         for number in reversed(self.span_numbers()):
             try:
@@ -246,7 +252,10 @@ class Archive:
         return LATEST in _marks(self.path, number)
 
     def begin_span(self, previous: Span | None, state: SpanState) -> Span:
-        """Add a span. A failed call may be repeated. REQUIRES: `following`. Raises like `Span.write`."""
+        """Add a span. A failed call may be repeated. Raises the same errors as `Span.write`.
+
+        REQUIRES: the caller is inside `following`.
+        """
         number = 1 if previous is None else previous.number + 1
         if self.is_hidden(number):
             raise _taken_over(self.path)
@@ -271,7 +280,7 @@ class Archive:
     # ---- other programs ---------------------------------------------------------------------------------------------
 
     def following(self) -> AbstractContextManager[None]:
-        """Be the follower. Raises BackupRefusedError if another follower runs."""
+        """A context in which this process is the follower. Raises BackupRefusedError if another follower runs."""
         other = "another `backup --follow` writes to it"
         if self.locks is not None:
             return self.locks.alone(FOLLOW_LOCK, other)

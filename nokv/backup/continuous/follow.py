@@ -3,9 +3,11 @@
 Separate tasks read the commits, write them, write bases, and hold back garbage collection. So a slow sync or a large
 base does not delay the reads, and the leaders can answer them from memory.
 
-- Failures that can end, of the cluster or the disk, are repeated without limit. The lag shows them.
-- The hold outlives the process, so that the next follower finds the commits that it has missed. It is renewed only
-  while the backup advances, so neither a dead follower nor a full disk stops garbage collection for long.
+- After a temporary failure of the cluster or the disk, the step is retried without limit. Such failures show as a
+  growing lag.
+- The follower's hold on the safe point outlives the process, so that the next follower can still read the missed
+  commits. The hold is renewed only while the backup advances, so neither a dead follower nor a full disk stops garbage
+  collection for long.
 - A new span begins if the commits after the position cannot be read any more, or if the newest moment lacks a file.
 """
 
@@ -46,31 +48,36 @@ from nokv.runtime.backoff import Backoff
 SYNC_S: Final = 0.1
 """Pause between two writes of the log, unless the buffer is full."""
 UPLOAD_S: Final = 1.0
-"""The same pause if each write replaces a segment. Object stores charge for each request."""
+"""Replaces SYNC_S if each write uploads a whole segment. The pause is longer because object stores charge for each
+request."""
 BUFFER_BYTES: Final = 16 << 20
-"""Changes that are read and not written yet. For an object store, the last transaction comes on top."""
+"""Maximum size of the changes that are read but not written yet. For an object store, the last transaction may exceed
+this limit, because it is written whole."""
 RETRY_S: Final = 0.5
 """Pause after a failure."""
 SUSPECT_S: Final = 1.0
-"""After this long without an answer, the cluster may have been started from older disks."""
+"""After this long without an answer, the follower checks whether the cluster was restarted from older disks."""
 HOLD_LIFETIMES: Final = 6
-"""The hold lasts this many times `gc.lifetime_ms`, which is an hour, and at most `gc.hold_ttl_ms_max`."""
+"""The hold lasts this many times `gc.lifetime_ms`, which gives an hour by default, and at most `gc.hold_ttl_ms_max`."""
 RENEW_S: Final = 30.0
 """Longest time between two renewals of the hold, and between two readings of the cluster's clock and setup."""
 LEAD_S: Final = 1.0
-"""Time between two measurements of a clock that is ahead by more than this, because such a clock runs at half speed."""
+"""If the oracle is ahead of the nodes' clocks by more than this time, its lead is measured at this interval. The lead
+then changes quickly, because such an oracle runs at half speed."""
 BASE_LOG_BYTES_MIN: Final = 256 << 20
 """A new base is written when the log after the last base is larger than this size and than the base. So a restore reads
 at most about twice the data."""
 BASE_CHECK_S: Final = 30.0
 CHECKED_SEGMENTS: Final = 2_000
-"""A check lists the segments after the last base. With more segments, checks are rarer, so their cost is constant."""
+"""Each check of the files lists the segments after the last base. Above this number of segments, checks become rarer,
+so that their cost per second stays constant."""
 BASE_RETRY_S_MAX: Final = 600.0
 """The pause after a failed base doubles up to this limit, because each attempt reads the cluster again."""
 STOP_S: Final = 5.0
 """How long a follower that is asked to stop tries to write the commits up to this moment."""
 CLOCK_STEP_S: Final = 0.25
-"""It also follows for this long, so that the cluster's clock, which advances in ticks, has passed the moment."""
+"""After a request to stop, the follower continues for this long. The cluster's clock advances in ticks, and must have
+passed the moment of the request."""
 NEW_BASE_NAME: Final = "base.new"
 
 T = TypeVar("T")
@@ -197,7 +204,7 @@ class _Follower:
             )
 
     async def _open(self) -> Span:
-        """The last span, or else a first one."""
+        """Open the last span, or begin the first span if there is none."""
         archive = self.archive
         span = await in_thread(self.archive.last_span)
         if span is not None:
@@ -218,8 +225,11 @@ class _Follower:
         return await self._new_span(None, "", Ts(index.ts) if index.parts else None)
 
     async def _cut_damaged_end(self, span: Span) -> None:
-        """A disk that ignores syncs, or a copy of a growing directory, can lose the end of the log. The cluster
-        probably still has these changes."""
+        """If the end of the log is damaged, move the position back so that these changes are read again.
+
+        A disk that ignores syncs, or a copy of a growing directory, can lose the end of the log. The cluster probably
+        still has these changes.
+        """
         try:
             intact = await self.write(partial(span.log.intact_end, span.state.end))
         except BackupDamagedError as error:
@@ -251,11 +261,11 @@ class _Follower:
         return await self.write(partial(self.archive.begin_span, previous, SpanState.new(origin, begin, gap, previous)))
 
     async def write(self, change: Callable[[], T]) -> T:
-        """Change the files in the thread for the disk, as often as it takes."""
+        """Run a change of the files in the `disk` thread, and retry it after temporary errors."""
         return await self.persist("writing the backup", partial(in_thread, change, executor=self.disk))
 
     async def persist(self, activity: str, step: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a step until it succeeds or raises an error that cannot end."""
+        """Repeat a step until it succeeds or raises a permanent error."""
         has_failed = False
         while True:
             try:
@@ -294,7 +304,8 @@ class _SpanFollower:
         self._partial_end: LogEnd | None = None
         """The end of the log while it has only a part of its last commit. span.json never names such an end."""
         self._state_turn: Final = asyncio.Lock()
-        """A write of span.json that has failed may have taken effect, so it is repeated before any other."""
+        """Serialises the writes of span.json. A failed write may have taken effect, so it must be repeated before any
+        other write."""
 
         self._read_ts = span.state.position
         """All commits up to this timestamp are in the log or in the buffer."""
@@ -307,7 +318,8 @@ class _SpanFollower:
         """Notified when the buffer or the span's position changes."""
 
     async def run(self) -> None:
-        """Raises an ExceptionGroup, with _SpanEndedError if the next span must begin."""
+        """Run all tasks until one fails. Raises an ExceptionGroup, which contains _SpanEndedError if the next span must
+        begin."""
         self._follower.tell(f"following from {time_of(self._read_ts)} in {self._span.path}")
         with closing(self._tail):
             async with asyncio.TaskGroup() as group:
@@ -354,7 +366,8 @@ class _SpanFollower:
                 await self._notify()
 
     async def _check_witness(self) -> None:
-        """A cluster that starts from older disks keeps its origin, but lacks the latest commits."""
+        """End the span if the cluster lacks the last change that was read. This detects a cluster that was started from
+        older disks, which keeps its origin but lacks the latest commits."""
         witness = self._witness
         ts = self._read_ts
         if witness is not None and not witness.agrees(await self._tail.value(witness.key, ts), ts):
@@ -411,7 +424,8 @@ class _SpanFollower:
         write = self._follower.write
         backoff = Backoff(RETRY_S, BASE_RETRY_S_MAX)
         await self._check_files()
-        await self._wait_for(lambda: self._complete_at > 0)  # the cluster has the history of this span
+        # A successful read proves that the cluster still has the history of this span.
+        await self._wait_for(lambda: self._complete_at > 0)
         while True:
             if not span.state.next_base:
                 while not await write(self._needs_base):
@@ -439,7 +453,8 @@ class _SpanFollower:
         except BackupDamagedError as error:
             self._metrics.has_base, found_at = False, time.monotonic()
             self._follower.tell(f"the newest moments cannot be restored, so a new base follows: {error}")
-            await self._wait_for(lambda: self._metrics.complete_at >= found_at)  # the file may be put back
+            # Log the commits until now before the span ends, because an operator may put the missing file back.
+            await self._wait_for(lambda: self._metrics.complete_at >= found_at)
             raise _SpanEndedError(f"the backup was damaged: {error}") from error
 
     def _needs_base(self) -> bool:
@@ -490,7 +505,8 @@ class _SpanFollower:
 
     async def _measure_lead(self) -> NoReturn:
         while True:
-            await self._wait_for(partial(self._has_read_above, self._read_ts))  # so the history is that of this span
+            # A successful read proves that the cluster still has the history of this span.
+            await self._wait_for(partial(self._has_read_above, self._read_ts))
             with suppress(nokv.NokvError):  # the reading task reports failures
                 self._lead_ms = (await cluster_time(self._follower.db)).lead_ms
             await asyncio.sleep(LEAD_S if self._lead_ms > LEAD_S * 1000 else RENEW_S)
@@ -506,7 +522,8 @@ class _SpanFollower:
             except nokv.NokvError:  # the reading task reports failures
                 await asyncio.sleep(RETRY_S)
                 continue
-            await self._wait_for(partial(self._has_read_above, now))  # so the history is that of this span
+            # A later successful read proves that the setup belongs to the history of this span.
+            await self._wait_for(partial(self._has_read_above, now))
             await follower.write(partial(setup.write, self._span.path))
             await asyncio.sleep(RENEW_S)
 

@@ -38,12 +38,14 @@ class Locks:
         copy_owner_to_tree(self._model(), path)
 
     def _model(self) -> os.stat_result:
-        """A file with the owner and mode of the backup. The follower's lock is the only one that is never replaced."""
+        """The status of a file whose owner and mode all files of the backup should have. The follower's lock is
+        preferred, because it is the only file that is never replaced."""
         lock = self.path / FOLLOW_LOCK
         return (lock if lock.exists() else self.path / BOOK_NAME).stat()
 
     def _return_files(self) -> None:
-        """Give the owner all files that this user has, including those that an interrupted command has left."""
+        """Transfer all files of the current user to the backup's owner, including the files that an interrupted command
+        has left."""
         if (model := self._model()).st_uid != os.geteuid():
             for pattern in _OWN_ENTRIES:
                 for path in self.path.glob(pattern):

@@ -104,7 +104,8 @@ def encode_blocks(changes: Sequence[KeyChange], checksum: int) -> tuple[bytes, i
 
 
 class SegmentReader:
-    """Reads a segment block by block. `end` is that of the last intact block. All methods raise BackupDamagedError."""
+    """Reads a segment block by block. `end` is the end of the last intact block. All methods raise
+    BackupDamagedError."""
 
     def __init__(self, name: str, file: BinaryIO, segment: Segment) -> None:
         self.name: Final = name
@@ -149,7 +150,8 @@ class Log:
     def __init__(self, path: Location) -> None:
         self.path: Final = path
         self._first_needed: Final[dict[int, int]] = {}
-        """For a timestamp, that of its segment. So the repeated checks of a follower list only the end of the log."""
+        """Maps a timestamp to the timestamp of the segment that contains it. With this cache, the repeated checks of a
+        follower list only the end of the log."""
 
     def segments(self, since: int = 0) -> dict[Segment, int]:
         """The stored sizes of the segments that begin at or above a timestamp, the oldest first."""

@@ -30,7 +30,8 @@ from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.runtime.files import sync_directory
 
 WORK_NAME: Final = "pruning"
-"""The directory for an unfinished base, or one that is being removed. A full disk has no space to create it."""
+"""The directory for an unfinished base. A base that is being removed is renamed to this name, because a full disk has
+no space for a new directory."""
 FUTURE_MS_MAX: Final = 1_000
 """A moment up to this far in the future means now, because it may come from another clock."""
 _RIVAL: Final = "another `backup --prune` runs"
@@ -54,11 +55,14 @@ class PrunePlan(NamedTuple):
     """The moments that cannot be restored afterwards, as intervals."""
     kept: list[tuple[Ts, Ts]]
     files: list[tuple[Location, int]]
-    """With their sizes."""
+    """The files that are removed, with their sizes."""
 
 
 def plan_pruning(archive: Archive, before: Ts, now_ms: int) -> PrunePlan:
-    """Find what `prune` removes, and make all its checks. REQUIRES: `reading`, or the lock. Raises like `prune`."""
+    """Find what `prune` would remove, and make all its checks. Raises the same errors as `prune`.
+
+    REQUIRES: the caller is inside `Archive.reading`, or holds the pruner's lock.
+    """
     return archive.read_spans(partial(_plan, archive, before, now_ms))
 
 
@@ -125,7 +129,7 @@ def _check_rights(directories: set[Path | None]) -> None:
 
 
 def prune(archive: Archive, before: Ts, now_ms: int, approve: Callable[[PrunePlan], None] = lambda _plan: None) -> None:
-    """Remove what only moments before a timestamp need. The newest restorable moment always stays.
+    """Remove the files that are needed only for moments before a timestamp. The newest restorable moment always stays.
 
     Args:
         approve: is called after all checks. It raises an exception to prevent the removal.
@@ -182,7 +186,8 @@ def _carry_out(archive: Archive, plan: PrunePlan, work: Location) -> None:
 
 
 def _renew(archive: Archive, plan: PrunePlan) -> None:
-    """Upload again the needed files that can be older than the first moment, so that no lifecycle rule removes them."""
+    """Upload old files again if they are still needed. Otherwise a lifecycle rule of the bucket could remove them,
+    because they can be older than the first moment that is kept."""
     archive.directory.begin(archive.index())
     files = [span.path / name for span in archive.spans() for name in (SETUP_NAME, span.state.end.last.name)]
     for span, first, base_ts in plan.cuts:
@@ -191,7 +196,8 @@ def _renew(archive: Archive, plan: PrunePlan) -> None:
                 files += [base.path / name for name in (BOOK_NAME, SETUP_NAME, *(part.file for part in index.parts))]
         if first in (span.state.position, span.state.next_base):
             files += [later.path / STATE_NAME for later in archive.spans() if later.number >= span.number]
-            if archive.is_followed():  # a follower of version 0.4 would take the new version for a rival's
+            # A follower of version 0.4 would conclude from the renewed span.json that another follower has taken over.
+            if archive.is_followed():
                 files.pop()
     for file in (archive.path / BOOK_NAME, *files):
         file.renew()

@@ -37,7 +37,8 @@ _key: Final = itemgetter(0)
 
 
 def span_at(archive: Archive, at: Ts | None) -> tuple[Span, Ts]:
-    """The newest span that has a timestamp, and this timestamp. None: the newest restorable one.
+    """Return the newest span that can restore the timestamp `at`, and this timestamp. If `at` is None, the newest
+    restorable timestamp is used.
 
     Raises:
         BackupRefusedError: the timestamp cannot be restored.
@@ -60,7 +61,7 @@ def span_at(archive: Archive, at: Ts | None) -> tuple[Span, Ts]:
 
 
 def _place(spans: Sequence[Span], at: Ts) -> str:
-    """Where a timestamp lies that no span has."""
+    """Describe where a timestamp lies that is in no span, for an error message."""
     later = next((span for span in spans if at <= span.state.position), None)
     if later is None:
         return "after the end of the backup"

@@ -33,7 +33,7 @@ class Status(NamedTuple):
 
 
 def span_statuses(spans: list[Span]) -> list[SpanStatus]:
-    """Raises OSError."""
+    """The status of each span. Raises OSError."""
     return [SpanStatus(list(span.bases()), span.state.position, span.state.gap) for span in spans]
 
 

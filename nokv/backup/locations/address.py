@@ -21,7 +21,10 @@ class S3Url(NamedTuple):
 
 
 def parse_url(text: str) -> S3Url | None:
-    """None if the text is no URL. Raises ValueError, without the text, which may have a password."""
+    """Parse an s3:// URL. Returns None if the text is not a URL.
+
+    Raises ValueError for any other URL. The message omits the text, which may contain a password.
+    """
     if (url := re.fullmatch(r"\s*([A-Za-z][A-Za-z0-9+.-]+)://([^/]*)/?(.*)", text, re.DOTALL)) is None:
         return None
     scheme, bucket, key = url.groups()

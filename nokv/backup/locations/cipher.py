@@ -31,7 +31,7 @@ class Cipher:
     """Encrypts and decrypts with one secret. The methods import the library, because it is optional."""
 
     def __init__(self, secret: bytes) -> None:
-        """Raises ImportError."""
+        """Raises ImportError if the optional library is missing."""
         self._secret: Final = secret
         self._id: Final = self._derive(b"", "key id")[:_ID_BYTES]
 
@@ -53,7 +53,7 @@ class Cipher:
             yield key.encrypt(_nonce(number, len(chunk) < CHUNK_BYTES), chunk, None)
 
     def decrypt(self, name: str, read: Callable[[int], bytes], shown: str) -> Iterator[bytes]:
-        """The content of a file whose MAGIC has been read. `shown`: the file in messages.
+        """The content of a file whose MAGIC has been read. `shown` is the name of the file in messages.
 
         Raises:
             BackupRefusedError: the file has another key.

@@ -81,5 +81,5 @@ class LocalLocation(Location):
 
 
 def located(path: Path | Location) -> Location:
-    """A path stands for a directory without encryption."""
+    """Convert a path into a Location without encryption. A Location is returned unchanged."""
     return LocalLocation(path) if isinstance(path, Path) else path

@@ -2,7 +2,8 @@
 atomically, list and remove. With a key, the content of every file is encrypted.
 
 Programs that share a directory exclude each other with locks. An object store has no locks, so its writes name the
-version that they replace. This also disarms a request that arrives after its sender has given up.
+version that they replace. This also keeps a request that arrives after its sender has given up from overwriting newer
+data.
 """
 
 import os
@@ -45,9 +46,11 @@ class Location(ABC):
         self.name: Final = name
         self.cipher: Final = cipher
         self.local: Final = local
-        """The path in a file system, which has locks, owners and renames."""
+        """The path if the location is in a file system, which has locks, owners and renames. None in an object
+        store."""
         self.plain: Final = local if cipher is None else None
-        """The path, if the file can also be mapped and appended to."""
+        """The path if the location is local and not encrypted, so that a file can be mapped and appended to. Otherwise
+        None."""
 
     # ---- what each kind of storage implements; the defaults need no links or renames --------------------------------
 
@@ -64,7 +67,7 @@ class Location(ABC):
 
     @abstractmethod
     def make(self, *, private: bool = False) -> None:
-        """Make a directory ready for writes. `private`: a new directory is for its owner only."""
+        """Make a directory ready for writes. If `private` is set, only its owner can access a new directory."""
 
     @abstractmethod
     def entries(self, prefix: str = "", after: str = "") -> Listing:
@@ -89,7 +92,8 @@ class Location(ABC):
 
     @abstractmethod
     def _fetch(self, consume: Callable[[Read], object]) -> str:
-        """Let a function read the stored bytes of a file, again after a broken transfer. Returns their version."""
+        """Pass a reader of the file's stored bytes to `consume`, and return the file's version. After a broken
+        transfer, `consume` is called again."""
 
     @abstractmethod
     def _store(self, content: Content, version: str) -> str:
@@ -156,7 +160,8 @@ class Location(ABC):
             present, found = self.read()
             if present == content:  # only the reply to an earlier attempt was lost
                 return found
-            if found == version:  # callers repeat after a conflict, which must therefore mean progress
+            # Callers retry after a conflict. If the version has not changed, they would retry for ever.
+            if found == version:
                 raise StorageUnavailableError(f"{self}: the server refuses a write whose condition holds") from None
             raise
 

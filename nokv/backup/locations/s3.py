@@ -40,7 +40,7 @@ REPEAT_S: Final = 60.0
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
 REPORTED_FAILURE: Final = 3
-"""Fewer failures of a request are usual."""
+"""A request is reported when it has failed this many times. Fewer failures are usual."""
 
 T = TypeVar("T")
 _CREDENTIALS: Final = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
@@ -60,7 +60,8 @@ class _UploadLostError(StorageUnavailableError):
 
 
 class Server:
-    """Sends and repeats all requests. The retries of boto3 are off: they miss cut downloads and renewed credentials."""
+    """Sends and repeats all requests. The retries of boto3 are off, because they handle neither interrupted downloads
+    nor renewed credentials."""
 
     def __init__(self, connect: Callable[[], "S3Client"] = connect, *, attempts: int = 0, jobs: int = 4) -> None:
         self._connect: Final = connect
@@ -77,7 +78,8 @@ class Server:
         """Some versions of Ceph match If-Match only without quotes."""
 
     def call(self, url: str, request: Callable[["S3Client"], T]) -> T:
-        """Make a request, which must tolerate that a failed attempt takes effect. Raises the errors of a Location."""
+        """Make a request, with retries. A failed attempt may have taken effect, so the request must be safe to repeat.
+        Raises the errors of a Location."""
         failures = 0
         due = float("inf")
         has_reconnected = False
@@ -178,7 +180,8 @@ class S3Location(Location):
             raise StorageConfigError(f"{self}: the server {fault}; upgrade it, or back up to a directory and copy that")
 
     def _probe(self) -> str:
-        """Try conditional writes on this file, and find the form of ETags. Returns the server's fault, if any."""
+        """Try conditional writes on this file, and find out whether the server needs ETags without quotes. Returns the
+        server's fault, or ""."""
         try:
             self._accepts(ABSENT)
             for _form in range(2):
@@ -210,10 +213,11 @@ class S3Location(Location):
         return listing
 
     def _listed(self, after: str, page_keys: int) -> Iterator[tuple[str, int | None]]:
-        """The names and sizes in this directory, in order. None: a directory.
+        """The names and sizes in this directory, in order. The size of a subdirectory is None.
 
-        It always lists a whole directory with a delimiter. In other listings, SeaweedFS 4.18 ends too early: after the
-        first page of directories if the prefix ends inside a name, and after empty directories without a delimiter.
+        The request always has the whole directory as its prefix, and a delimiter, because SeaweedFS 4.18 ends other
+        listings too early. If the prefix ends inside a name, that server stops after the first page of directories.
+        Without a delimiter, it stops after empty directories.
         """
         query: dict[str, Any] = {"Bucket": self._bucket, "Prefix": self._prefix, "Delimiter": "/", "MaxKeys": page_keys}
         if after:
@@ -231,7 +235,8 @@ class S3Location(Location):
             query["ContinuationToken"] = page["NextContinuationToken"]
 
     def _has_objects(self) -> bool:
-        """Servers that keep objects in a file system also list directories without objects."""
+        """Whether any object lies below this directory. Servers that keep objects in a file system also list empty
+        directories."""
         return any(size is not None or (self / name)._has_objects() for name, size in self._listed("", _FIRST_KEYS))
 
     def remove(self) -> None:

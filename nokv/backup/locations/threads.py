@@ -1,5 +1,5 @@
-"""Runs calls of the storage in threads. An object store repeats requests for long, so context variables tell it
-whether the caller still waits, and who wants to know of failures."""
+"""Runs calls of the storage in threads. The client of an object store retries requests for a long time. So context
+variables tell that client whether the caller still waits, and where to report failures."""
 
 import asyncio
 from collections import deque
@@ -19,7 +19,8 @@ REPORT: Final = ContextVar[Callable[[Exception | None], object]]("report", defau
 
 
 async def in_thread(work: Callable[..., T], *arguments: object, executor: Executor | None = None) -> T:
-    """Use the storage without blocking the event loop. A cancelled call waits, so that no write outlives a lock."""
+    """Use the storage without blocking the event loop. A cancelled call waits until its thread has ended, so that no
+    write outlives a lock."""
     context = copy_context()
     cancelled = Event()
     context.run(CANCELLED.set, cancelled)

@@ -1,8 +1,8 @@
 """The state of group 0 after a recovery. It begins as the state of the most advanced surviving replica, so records that
 a recovery does not know, such as users and settings, stay as they are.
 
-The lost stores may have continued without the survivors. So everything that must never repeat begins beyond what they
-can have reached: timestamps, ids, versions of regions, and the term of group 0.
+The lost stores may have continued without the survivors. Timestamps, ids, versions of regions and the term of group 0
+must never repeat. So they all restart above the highest values that the lost stores can have reached.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -80,7 +80,7 @@ def new_records(
     next_id: int,
     data_format: int,
 ) -> tuple[tuple[bytes, bytes], ...]:
-    """The stored form of the new state. `nonces`: the survivors, with the new nonces of their directories."""
+    """The stored form of the new state. `nonces` maps each survivor to the new nonce of its directory."""
     state = load_state(control.records)
     records = {key: value for key, value in control.records if not key.startswith(keys.CONTROL_REGION_PREFIX)}
     records.pop(keys.CONTROL_TSO_RELEASE_KEY, None)

@@ -1,7 +1,7 @@
 """Opens the data directory of a stopped node: for reading, with all changes in memory, or for a rewrite.
 
-Both hold the locks of the directory, so the node cannot start meanwhile. Reading changes one thing, which every start
-changes too: it undoes a commit of a database that a crash has left unsynced.
+Both modes hold the locks of the directory, so the node cannot start meanwhile. Reading makes only one change to the
+files, which every start makes too: it undoes a commit of a database that a crash has left unsynced.
 """
 
 import os
@@ -46,7 +46,7 @@ class OpenPart(Struct, frozen=True):
 
 
 class StoppedNode(Struct, frozen=True):
-    """An opened data directory. `identity` is the one before an unfinished recovery."""
+    """An opened data directory. If a recovery is unfinished, `identity` is the identity from before that recovery."""
 
     path: Path
     store: StoppedStore
@@ -57,7 +57,8 @@ class StoppedNode(Struct, frozen=True):
 
 @contextmanager
 def read_node(path: Path, *, untouched: bool = False) -> Iterator[StoppedNode]:
-    """Open a directory without changing it. `untouched`: do not even undo an unsynced commit in its files.
+    """Open a directory without changing its data. If `untouched` is set, not even an unsynced commit is undone in the
+    files.
 
     Raises:
         DataDirRefusedError, IdentityError: the directory is in use, incomplete, or not that of a store.
@@ -158,7 +159,8 @@ def _identity(path: Path, manifest: Engine) -> tuple[StoreIdentity, Progress | N
 
 
 def _worker_ids(path: Path, manifest: Engine, identity: StoreIdentity) -> list[WorkerId]:
-    """The workers that must have data, and those that an interrupted change of their number has left."""
+    """The workers that must have data, and the workers whose directories remain from an interrupted change of the
+    number of workers."""
     placed = [entry.worker_id for entry in read_entries(manifest) if entry.exists]
     found = {WorkerId(index) for index in (*range(identity.workers), *placed)}
     for part in path.glob("worker-*"):

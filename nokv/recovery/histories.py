@@ -23,9 +23,10 @@ class _History(NamedTuple):
     recoveries: int
     nonces: dict[StoreId, bytes]
     former_nonces: dict[StoreId, bytes]
-    """The nonces from before the last recovery: those of the lost stores, and that of the store itself."""
+    """The nonces that the lost stores and this store had before the last recovery."""
     origin: Ts | None
-    """The first timestamp, 0 if the first version has issued it. None: the store knows of no timestamp."""
+    """The first timestamp of the history. It is 0 if the first version of NoKV has issued it, and None if the store
+    knows of no timestamp."""
 
     @property
     def own_nonce(self) -> bytes:
@@ -75,7 +76,8 @@ def _is_shared(one: _History, other: _History) -> bool:
 
 
 def _founded_again(one: _History, other: _History) -> str:
-    """The store whose former directory the other store knows, if only one of the two is such a store."""
+    """Name the store that was founded again, for a message. This is the store that the other store knows by a different
+    nonce. If that holds for both stores or for neither, the result is "one of them"."""
     replaced = [
         history.store_id
         for history, witness in ((one, other), (other, one))

@@ -23,7 +23,8 @@ SPARE_BYTES: Final = 32 << 20
 
 
 def copy_path(parent: Path, store_id: StoreId, origin: Ts) -> Path:
-    """The copy of a store from before the recovery with this first timestamp."""
+    """The path for the copy of a store's directory. `origin`, the first timestamp after the recovery, identifies the
+    recovery."""
     return parent / f"{PREFIX}{origin}-store-{store_id}"
 
 
@@ -49,7 +50,7 @@ def keep_copy(data_dir: Path, target: Path) -> None:
 
 
 def _entries(directory: Path) -> list[Path]:
-    """Links are followed, because the directory of a worker may be on another disk."""
+    """The entries to copy. Links are followed, because the directory of a worker may be on another disk."""
     entries = (one for one in sorted(directory.iterdir()) if one.is_dir() or one.is_file())
     return [one for one in entries if not one.name.startswith(PREFIX) and one.name != "lost+found"]
 

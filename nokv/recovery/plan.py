@@ -50,9 +50,10 @@ class PlannedRange(Struct, frozen=True):
     """The worker of each replica of `region`."""
     loss: Loss
     old_regions: tuple[RegionId, ...]
-    """The region of the chosen replica. Without one: the regions that the directory lists for the range."""
+    """The region of the chosen replica. If no replica has survived, the regions that the directory lists for the
+    range."""
     complete_until: Ts
-    """With Loss.RECENT: later writes may be missing."""
+    """Writes after this timestamp may be missing. Set only with Loss.RECENT."""
     unconfirmed: int
     """With Loss.RECENT: the number of applied log entries that the region may never have committed."""
     is_damaged: bool = False
@@ -60,19 +61,20 @@ class PlannedRange(Struct, frozen=True):
 
 
 class PlannedControl(Struct, frozen=True):
-    """Group 0."""
+    """The new state of group 0. `source` is the store from whose replica it was derived."""
 
     source: StoreId
     loss: Loss
     complete_until: Ts
     region: Region
     position: Position
-    """The new log begins behind this entry."""
+    """The new log begins after this entry."""
     records: tuple[tuple[bytes, bytes], ...]
 
 
 class Survivor(Struct, frozen=True):
-    """A store that takes part. `fingerprint`: that of its survey. `nonce`: the new nonce of its directory."""
+    """A store that takes part in the recovery, with the `fingerprint` from its survey and the new `nonce` of its
+    directory."""
 
     store_id: StoreId
     fingerprint: bytes
@@ -95,7 +97,7 @@ class Plan(Struct, frozen=True, tag="nokv.recovery-plan.v1", tag_field="schema")
     wall_ms: int
     """The latest clock of the survivors' machines at their surveys."""
     oracle_ms: int
-    """See control_plane.oracle_time_ms."""
+    """The latest time that the lost oracle can show (see control_plane.oracle_time_ms)."""
 
     def digest(self) -> bytes:
         """Identifies the plan."""
@@ -144,11 +146,13 @@ def make_plan(surveys: Sequence[Survey], *, above: Ts, secret: bytes, needs_loss
         regions=[planned.region for planned in ranges],
         origin=origin,
         next_id=next(ids),
-        # The cluster may have reached a format without the survivors' replicas knowing it, but not their directories.
+        # The survivors' replicas of group 0 may have missed a raise of the format. Their data directories cannot have
+        # missed it, because all directories are raised first.
         data_format=min(survey.facts.data_format for survey in surveys),
     )
     term, index = control.last
-    # A replica of all keys has every write that precedes a commit, so its committed transactions are whole.
+    # If there is only one range, its replica has every write that precedes a commit, so its committed transactions are
+    # complete.
     partial = [one for one in ranges if one.loss is not Loss.NONE] if len(ranges) > 1 else []
     complete_until = min((one.complete_until for one in partial), default=LATEST)
     listed_after = counted_after(choices, surveys)

@@ -21,14 +21,18 @@ from nokv.storage.datadir import FORMAT, PLAN_FILE, raise_format
 from nokv.storage.disk import replace_file
 
 REPORT_FILE: Final = "recovery-{origin}.json"
-"""A later recovery does not repeat the losses of an earlier one, so each has its own report."""
+"""Each recovery has its own report file, because a later report does not list the losses of an earlier recovery."""
 
 
 def prepare(
     paths: Sequence[Path], source: Plan | list[Survey], above: Ts, keep_in: Path | None, load: Callable[[Path], Plan]
 ) -> tuple[Plan, set[Step], dict[Path, Path]]:
-    """The plan, the next steps of the directories, and the paths for their copies. `source` is a saved plan, or the
-    surveys of survivors on other machines. `load` reads the plan of a recovery that has begun."""
+    """Return the plan, the next steps of the directories, and the paths for their copies.
+
+    Args:
+        source: a saved plan, or the surveys of survivors on other machines.
+        load: reads the plan of a recovery that has begun.
+    """
     with ExitStack() as stack:
         nodes = [stack.enter_context(read_node(path)) for path in paths]
         source = source or _begun_plan(nodes, load) or []
@@ -73,7 +77,7 @@ def _begun_plan(nodes: Sequence[StoppedNode], load: Callable[[Path], Plan]) -> P
 
 
 def carry_out(plan: Plan, data_dirs: Sequence[Path], copies: Mapping[Path, Path]) -> None:
-    """Rewrite the directories. `copies`: where to copy each of them first."""
+    """Rewrite the directories. Each directory in `copies` is first copied to the path given there."""
     with ExitStack() as stack:
         nodes = [stack.enter_context(write_node(path)) for path in data_dirs]
         checked = [check_plan(node.store, plan, node.start) for node in nodes]

@@ -31,7 +31,7 @@ class Choice(NamedTuple):
     start: bytes
     end: bytes
     equal: tuple[Candidate, ...]
-    """The chosen replica, and then those with the same data. Empty if no survivor has the keys."""
+    """The chosen replica, followed by the other replicas with the same data. Empty if no survivor has the keys."""
     is_complete: bool
     """Whether the survivors are a majority of the region, so that the chosen replica has every acknowledged write."""
 
@@ -41,8 +41,8 @@ class Choice(NamedTuple):
 
 
 def choose_replicas(replicas: Mapping[StoreId, Sequence[ReplicaSurvey]], trusted: Container[StoreId]) -> list[Choice]:
-    """The choices for all keys, in key order. `trusted`: the survivors that still have all entries that they have ever
-    acknowledged."""
+    """The choices for all keys, in key order. `trusted` contains the survivors that still have all entries that they
+    have ever acknowledged."""
     candidates = [Candidate(store_id, replica) for store_id, own in sorted(replicas.items()) for replica in own]
     regions = [candidate.replica.region for candidate in candidates]
     starts = sorted({b"", *(region.start for region in regions), *(region.end for region in regions)})

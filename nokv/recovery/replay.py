@@ -5,10 +5,10 @@ The replay has two passes over all replicas of the store:
 
 1. Entries that are known to be committed, including splits and merges. An entry is also known to be committed if a
    later entry was proposed at a higher version of the region, because the leader had applied the change by then.
-2. The remaining *unconfirmed* entries, up to the first change of a range. Entries behind such a change were proposed
-   before it was applied, and would have no effect.
+2. The remaining *unconfirmed* entries, up to the first change of a range. Entries after such a change were proposed
+   before the change was applied, and would have no effect.
 
-- So every description after a replay was committed, and versions order the replicas of different stores.
+- So every change of a range that a replay applies was committed, and versions order the replicas of different stores.
 - Each checkpoint has the applied indexes of its data, and the logs are not changed. So an interrupted replay continues
   with the same result.
 """
@@ -69,7 +69,8 @@ class ReplayedReplica:
         self.memberships = [region]
         """The description after the first pass, and after each later change of the members."""
         self.issued_ts = Ts(0)
-        """A timestamp that was issued before a committed entry was proposed, by this region or before its split."""
+        """A timestamp that was issued before some committed entry was proposed. The entry may belong to this region, or
+        to the region from which it was split off."""
         self.is_stuck = False
         """Whether a committed entry cannot be applied, because this store lacks the other region of a merge."""
 
@@ -213,7 +214,7 @@ class _Replay:
 
 
 def entries_of(log: RaftLog, after: int = 0) -> Iterator[Entry]:
-    """The entries of a log behind an index."""
+    """The entries of a log after an index."""
     index = LogIndex(max(after + 1, log.first_index()))
     end = LogIndex(log.last_index() + 1)
     while index < end:
@@ -223,7 +224,7 @@ def entries_of(log: RaftLog, after: int = 0) -> Iterator[Entry]:
 
 
 def origin_of(entry: Entry) -> Origin | None:
-    """The origin of an entry. None: the entry is empty or invalid, or changes the members."""
+    """The origin of an entry. Returns None if the entry is empty or invalid, or changes the members."""
     if entry.type is EntryType.NORMAL and entry.data:
         with suppress(EntryError):
             return decode_origin(entry.data)

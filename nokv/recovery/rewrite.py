@@ -6,7 +6,7 @@ step can be repeated. So a rewrite continues after a crash at any point.
     REPLACE   deletes the old replicas and logs, resolves the locks, and creates the new regions on the remaining data
     DONE      written in one checkpoint with the new catalog, the new state of group 0 and the identity
 
-Until then the store has no readable identity, so that no version of NoKV starts on the directory.
+Until DONE the store has no readable identity, so that no version of NoKV starts on the directory.
 """
 
 from enum import IntEnum
@@ -59,7 +59,7 @@ class Step(IntEnum):
 
 
 class Progress(Struct, array_like=True, frozen=True):
-    """The last recovery of a store. `identity` and `start`: those before the recovery."""
+    """The progress of a store's last recovery. `identity` and `start` have the values from before the recovery."""
 
     plan_digest: bytes
     step: Step

@@ -66,7 +66,7 @@ class Commit(Struct, array_like=True, frozen=True):
 
 
 class Lock(Struct, array_like=True, frozen=True):
-    """A lock. `size`: the number of keys of its transaction, 0 if it is unknown."""
+    """A lock. `size` is the number of keys of its transaction, or 0 if that is unknown."""
 
     key: bytes
     start_ts: Ts
@@ -79,7 +79,7 @@ class ReplicaSurvey(Struct, frozen=True):
 
     worker_id: WorkerId
     memberships: tuple[Region, ...]
-    """See ReplayedReplica."""
+    """The description of the region after the committed entries, and after each later change of the members."""
     last: Position
     """The end of the log, or the last applied entry if the replica is stuck."""
     content: Position
@@ -123,10 +123,11 @@ class Survey(Struct, frozen=True, tag="nokv.recovery-survey.v1", tag_field="sche
     fingerprint: bytes
     facts: NodeFacts
     control: ControlSurvey | None
-    """None: the store has joined, and has not received the state of group 0."""
+    """None if the store has joined, but has not received the state of group 0."""
     replicas: tuple[ReplicaSurvey, ...]
     listed_after: Ts
-    """The replicas list all commits above this timestamp, except those that are known to have no other keys."""
+    """The replicas list all commits above this timestamp, except for transactions that are known to have only one
+    key."""
     sizes: dict[Ts, int]
     """Start timestamp -> number of keys, for the listed transactions whose requests are still in a log."""
     is_retired: bool
@@ -146,7 +147,7 @@ def fingerprint_of(store: StoppedStore, identity: StoreIdentity, start: StoreSta
 def survey_store(store: StoppedStore, identity: StoreIdentity, facts: NodeFacts, former_nonce: bytes = b"") -> Survey:
     """Replay the logs and describe the result. The caller passes overlays, so that the files do not change.
 
-    `former_nonce`: see Survey.
+    `former_nonce` is the nonce that the store had before its last recovery.
 
     Raises:
         StorageError: the disk failed, or data is damaged.
@@ -247,7 +248,8 @@ def _logged_sizes(part: Part) -> Iterator[tuple[Ts, int]]:
                     match None if decoder is None else decoder.decode(frame.body):
                         case PrewriteRequest() as request if request.txn_size:
                             yield request.start_ts, request.txn_size
-                        # With a lower limit for the commit timestamp, other regions may have prewritten keys.
+                        # A request with min_commit_ts does not tell the size, because other regions may have prewritten
+                        # further keys.
                         case OnePhaseRequest() as request if not request.min_commit_ts:
                             yield request.start_ts, len(request.mutations)
                         case AtomicRequest() | DeleteRangeRequest() as request:

@@ -6,8 +6,8 @@ recovered at different moments, so a transaction over several regions can be in 
 - If the range of the primary may lack writes, a commit record of any key with that start timestamp is sufficient.
 - Other locks are rolled back, if the surveys list all commits since the transaction began. If they do not, the lock
   stays, and the running cluster resolves it by its primary within seconds.
-- The requests in the logs tell how many keys a transaction has. A committed transaction whose requests are in no log is
-  reported if it is younger than the oldest range that may lack writes.
+- The requests in the logs tell how many keys a transaction has. If no log has its requests, a committed transaction is
+  reported if it committed after the time up to which all ranges are complete.
 """
 
 from bisect import bisect_right
@@ -27,15 +27,16 @@ class TxnState(Enum):
     """What a recovery has left of a transaction."""
 
     INCOMPLETE = "incomplete"
-    """It has committed, and some of its writes are missing."""
+    """The transaction has committed, and some of its writes are missing."""
     UNVERIFIED = "may be incomplete"
-    """It has committed, and the number of its writes is unknown."""
+    """The transaction has committed, and the number of its writes is unknown."""
     COMPLETED = "completed"
-    """It has committed, and with its locks all its writes are there."""
+    """The transaction has committed, and all its writes exist once its locks are committed."""
     ROLLED_BACK = "rolled back"
-    """It has only locks, so none of its writes is there. If its primary's range lacks writes, it may have committed."""
+    """Only locks of the transaction have survived, and the recovery rolls them back. If the range of its primary lacks
+    writes, the transaction may in fact have committed."""
     UNDECIDED = "undecided"
-    """It has only locks, which the running cluster resolves."""
+    """Only locks of the transaction were found. The running cluster resolves them."""
 
 
 class Transaction(Struct, frozen=True):
@@ -43,7 +44,7 @@ class Transaction(Struct, frozen=True):
 
     start_ts: Ts
     commit_ts: Ts
-    """0: no commit is known."""
+    """0 if no commit is known."""
     state: TxnState
     keys: tuple[bytes, ...]
     """Its keys with a commit record or a lock."""
@@ -54,7 +55,8 @@ class Transaction(Struct, frozen=True):
 
 
 def counted_after(choices: Sequence[Choice], surveys: Sequence[Survey]) -> Ts:
-    """The surveys list all surviving commit records above this timestamp. Older ones may be left out or collected."""
+    """The timestamp above which the surveys list all surviving commit records. Older records may have been left out or
+    garbage collected."""
     collected = [choice.equal[0].replica.collected for choice in choices if choice.equal]
     return max([*collected, *(survey.listed_after for survey in surveys)])
 
@@ -64,7 +66,7 @@ def examine_transactions(
 ) -> tuple[Transaction, ...]:
     """All transactions that have a lock or may lack writes, by start timestamp.
 
-    `complete_until`: no range lacks a write that was acknowledged before this timestamp.
+    No range lacks a write that was acknowledged before the timestamp `complete_until`.
     """
     listed_after = max(survey.listed_after for survey in surveys)
     all_found_after = counted_after(choices, surveys)

@@ -22,7 +22,8 @@ PTTL_ERROR_MS: Final = 100
 
 
 class Copier:
-    """One run. `report` gets a line for each problem or note, and `progress` is called often. Raises CopyError."""
+    """One run of a copy. `report` gets a line for each problem or note, and `progress` is called often. The methods
+    raise CopyError."""
 
     def __init__(self, source: Server, target: Server, report: Callable[[str], None], progress: Callable[[], None]):
         self._source = source
@@ -46,7 +47,13 @@ class Copier:
         self.total: Final = sum(self._sizes.get(one, 0) for one in numbers)
 
     def run(self, *, writes: bool = True, replaces: bool = False, deletes: bool = False) -> None:
-        """Copy and compare. `replaces`: the target may have keys. `deletes`: remove those that the source lacks."""
+        """Copy the keys, and then compare both servers.
+
+        Args:
+            writes: if False, no keys are copied.
+            replaces: accept a target that already has keys.
+            deletes: remove keys from the target that the source lacks.
+        """
         if deletes and not self.total:
             raise CopyError("the source has no keys, so --delete would only empty the target: check the source's URL")
         if writes and not replaces:

@@ -1,4 +1,5 @@
-"""The connections of a copy. Each key has a coroutine, and `together` sends the commands of many in one pipeline."""
+"""The connections of a copy. Each key is handled by a coroutine, and `together` sends the commands of many coroutines
+in one pipeline."""
 
 import os
 import re
@@ -13,10 +14,11 @@ from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_DENIED, EXIT_UNREACHABLE
 
 Command = Sequence[bytes]
 TIMEOUT_S: Final = 60
-"""Longer than a gateway waits for its cluster."""
+"""Timeout of a socket. It is longer than the time for which a gateway waits for its cluster."""
 _RAW_REPLIES: Final = {"protocol": 2, "decode_responses": False}
 _URL: Final = re.compile(r"(rediss?://([^/?#]*@)?[^/?#@]+(/\d*)?|unix://([^/?#]*@)?/[^?#@]+)(\?[^#@]*)?")
-"""Stricter than redis-py, which takes a part of an unescaped password for the address, and shows it in errors."""
+"""The accepted URLs. This check is stricter than redis-py, which mistakes a part of an unescaped password for the
+address, and shows that part in errors."""
 
 
 class CopyError(Exception):
@@ -36,8 +38,10 @@ class RefusedError(Exception):
 
 
 class Server:
-    """One connection. Messages name its `role` and never its URL. It does not reconnect, because the cursors of SCAN
-    would skip keys of a restarted Redis."""
+    """A connection to the source or the target. Messages name the server by its `role` and never by its URL.
+
+    A broken connection is not opened again, because the cursors of SCAN would skip keys of a restarted Redis.
+    """
 
     def __init__(self, role: str, url: str, password: str | None = None) -> None:
         self.role: Final = role
@@ -89,7 +93,7 @@ class Server:
 
     @types.coroutine
     def ask(self, *commands: Command) -> Generator[Any, list[Any], list[Any]]:
-        """The replies to commands, within `together`. Raises RefusedError."""
+        """The replies to commands. Only coroutines that `together` runs may await this method. Raises RefusedError."""
         replies = yield self, commands
         for reply in replies:
             if isinstance(reply, RefusedError):

@@ -8,12 +8,13 @@ from nokv.redis_copy.servers import Command, RefusedError, Server
 
 PAGE_ITEMS: Final = 1000
 PAGE_BYTES: Final = 1 << 20
-"""The keys or elements that are read together, and their size as the source estimates it."""
+"""Limits for the keys or elements that are read together: their number, and their size as the source estimates it."""
 _LENGTH: Final = {b"hash": b"HLEN", b"list": b"LLEN", b"set": b"SCARD", b"zset": b"ZCARD", b"stream": b"XLEN"}
 
 
 class Part(NamedTuple):
-    """A part of a value. The target has it if `view` of its reply to `probe` is `expected`."""
+    """A part of a value. `writes` creates the part in the target. To compare the part, send `probe` to the target, and
+    check that `view(reply)` equals `expected`."""
 
     subject: str
     writes: Sequence[Command]
@@ -51,7 +52,8 @@ async def parts_of(source: Server, key: bytes, kind: bytes, size_bytes: int) -> 
 
 
 def _adding(name: bytes, key: bytes, words: list[bytes], width: int) -> list[Command]:
-    """Commands that add elements of `width` words. A page that is much larger than estimated is written singly."""
+    """Commands that add elements, each of which has `width` words. If a page is much larger than estimated, each
+    element gets its own command."""
     step = width * (PAGE_ITEMS if sum(map(len, words)) <= 2 * PAGE_BYTES else 1)
     return [(name, key, *words[at : at + step]) for at in range(0, len(words), step)]
 
@@ -86,7 +88,8 @@ async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]
         now, *pages = await source.ask((b"TIME",), *probes, (b"XRANGE", key, start, last, b"COUNT", limit))
         end = min([page[-1][0] for page in pages if len(page) == count], key=_id, default=last)
         *pending, entries = [[row for row in page if _id(row[0]) <= _id(end)] for page in pages]
-        # A removed entry can still be pending. XCLAIM needs the entry, so a placeholder exists until then.
+        # A removed entry can still be pending. XCLAIM needs the entry, so a placeholder is added, and is deleted after
+        # the XCLAIM.
         fields = dict(entries)
         removed = {row[0] for page in pending for row in page} - fields.keys()
         writes = [(b"XADD", key, one, *fields.get(one, (b"", b""))) for one in sorted([*fields, *removed], key=_id)]
@@ -95,7 +98,8 @@ async def _stream(source: Server, key: bytes, count: int) -> AsyncIterator[Part]
                 options = b"TIME %d RETRYCOUNT %d FORCE JUSTID" % (ms_of(now) - idle_ms, deliveries)
                 writes.append((b"XCLAIM", key, name, consumer, b"0", one, *options.split()))
             yield Part("pending entries", (), (b"XPENDING", key, name, start, end, limit), _owners(page), _owners)
-        if removed:  # unlike XDEL, XTRIM leaves max-deleted-entry-id at 0, to which XSETID cannot return it
+        # Try XTRIM first. Unlike XDEL, it leaves max-deleted-entry-id at 0, and XSETID cannot reset that id to 0.
+        if removed:
             writes.append((b"XTRIM", key, b"MINID", first) if first else (b"XTRIM", key, b"MAXLEN", b"0"))
             writes.append((b"XDEL", key, *removed))
         yield Part("entries", writes, (b"XRANGE", key, start, end, b"COUNT", limit), entries)

@@ -1,8 +1,8 @@
 """Keeps the keys of a node's allow files in force while operators edit the files.
 
 - If a file cannot be read, its old entries stay valid, and the next check reads it again.
-- A file that has lost all its entries counts only from the second check on. Editors and shells empty or remove a file
-  before they write it, and a check in that moment would lock out every client.
+- If a file has lost all its entries, the change takes effect only at the next check. Editors and shells empty or remove
+  a file before they write it, and a check in that moment would lock out every client.
 """
 
 import logging
@@ -21,7 +21,7 @@ class AllowLists:
     def __init__(self, directory: str) -> None:
         self._directory: Final = directory
         self.entries: Final[dict[str, tuple[Allowed, ...]]] = {CLIENTS_ALLOW: (), PEERS_ALLOW: ()}
-        """By the name of the file."""
+        """File name -> the entries of that file."""
         self._stamp: tuple[tuple[int, int, int], ...] = ()
         self._in_force = False
         """Whether `entries` has the content of both files as of `_stamp`."""

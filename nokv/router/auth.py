@@ -53,7 +53,7 @@ class Decision(Struct, frozen=True):
 
 
 class Standing(Enum):
-    """What a key is for the client plane."""
+    """The status that a CURVE key has on the client plane."""
 
     REFUSED = "the key may not connect, or not any more"
     CLIENT = "the key is in clients.allow, or belongs to a user"
@@ -65,8 +65,12 @@ class Gate:
     """The accepted keys, from the node's files and from the manifest."""
 
     def __init__(self, own_public: bytes | None) -> None:
-        """`own_public` (Z85): the node's own key, with which its tools and supervisor connect as clients. None: no
-        CURVE."""
+        """Create a gate with empty lists.
+
+        Args:
+            own_public: the node's own key (Z85), with which its tools and supervisor connect as clients. It is None if
+                the node does not use CURVE.
+        """
         self.names_senders: Final = own_public is not None
         """Whether libzmq adds the sender's key to each message."""
         self._own: Final = decode_key(own_public.decode()) if own_public is not None else None
@@ -103,14 +107,20 @@ class Gate:
         return bad_clients + bad_peers + bad_former
 
     def set_users(self, keys: Iterable[str], *, is_complete: bool, with_members: bool = False) -> None:
-        """Set the keys of users (Z85 texts). `with_members`: the keys of stores may use the client plane too."""
+        """Set the keys of users.
+
+        Args:
+            keys: the public keys as Z85 texts.
+            is_complete: whether `keys` has the keys of all users.
+            with_members: whether the keys of the cluster's stores may use the client plane too.
+        """
         self._users = _decoded(keys)[0]
         self._with_members = with_members
         self.is_complete = is_complete
         self._merge()
 
     def standing(self, text: str, now_s: int) -> Standing:
-        """What the key of a connection to the client plane (Z85) is at this time (wall clock, seconds)."""
+        """Return the status of a client connection's key (Z85) at the wall clock time `now_s`."""
         key = decode_key(text)
         if not self.allows(CLIENT_DOMAIN, key, now_s):
             return Standing.REFUSED

@@ -67,7 +67,8 @@ def answer_hello(
         for store_id, nonce in routing.nonces
         if nonce.startswith(LOST_NONCE_PREFIX)
     )
-    # A recovery renews the nonces. Without a digest, the clients of a separate recovery recognise this store by its id.
+    # A recovery renews the nonces, so a recovered store sends no digest of its own nonce. The clients of a separate
+    # recovery then recognise this store by its id.
     own = b"" if lost else _digest(dict(routing.nonces).get(routing.store_id, b""))
     return HelloReply(VERSION, routing.cluster_id, routing.store_id, version, routing.limits or dict(limits), own, lost)
 

@@ -68,7 +68,8 @@ def new_pair() -> KeyPair:
 
     Other keys cause trouble: a leading "-" looks like an option on a command line, a leading "#" like a comment in a
     list, and "&" and "%" have a meaning in URLs, in which clients name their node's key. Three of ten key pairs are
-    suitable. The secret key never looks like a public key, so that commands can refuse it in the place of one.
+    suitable. The secret key never looks like a public key, so a command that expects a public key can refuse a secret
+    key.
     """
     while True:
         public, secret = zmq.curve_keypair()
@@ -241,7 +242,9 @@ def read_allow_file(path: Path) -> tuple[Allowed, ...]:
 
 
 def check_allow_files(directory: str) -> None:
-    """Check both allow files of a node's directory ("": it has none), for an operator who has edited them.
+    """Check both allow files of a node's directory, for an operator who has edited them.
+
+    An empty `directory` means that the node has no such files.
 
     Raises:
         KeyFileError: see `read_allow_file`.
@@ -262,8 +265,9 @@ def lists_key(path: Path, public: str) -> bool:
 
 
 def allow_stamp(directory: str) -> tuple[tuple[int, int, int], ...]:
-    """A value that changes when an allow file of a node's directory does: (inode, time of the last change in ns, size)
-    of each.
+    """A value that changes whenever an allow file in a node's directory changes.
+
+    For each file, it contains the inode, the time of the last change in nanoseconds, and the size.
 
     The value also changes with a file's mode, because a file that others can write is refused until its mode is
     corrected.

@@ -122,9 +122,14 @@ class Dispatcher:
         index: int = 0,
         bytes_in_link: Callable[[bytes], int] = lambda _name: 0,
     ) -> None:
-        """A router without a routing knows only its manifest. `version` is the version of the program, which clients
-        get. `incarnation` is a random number that identifies this process. `index`: see nokv.proto.replication.link.
-        `bytes_in_link` tells how much a process has not read of the messages that count as sent."""
+        """Create a dispatcher. Until it gets a routing, it knows only the manifest of its node.
+
+        Args:
+            version: the version of the program, which is sent to clients in the reply to HELLO.
+            incarnation: a random number that identifies this process.
+            index: the index of this router in its node. Link addresses contain it (nokv.proto.replication.link).
+            bytes_in_link: returns the number of bytes that count as sent to a process but still wait in its link.
+        """
         self._bytes_in_link: Final = bytes_in_link
         self._large_writes_bytes_max: Final = link_bytes(config) // 2
         self.index: Final = index
@@ -196,8 +201,10 @@ class Dispatcher:
         """Handle a message of another store. Returns the reason why it was refused, or "" if it was accepted or need
         not be logged.
 
-        `former`: the sender's key belongs to a store that has left the cluster, from which only heartbeats are
-        accepted. `key`: the sender's key, which the manifest receives; b"" without CURVE.
+        Args:
+            former: whether the sender's key belongs to a store that has left the cluster. Only heartbeats are accepted
+                from such a store.
+            key: the sender's key, which is passed on to the manifest. It is empty without CURVE.
         """
         counters = self.counters
         counters.peer_messages += 1
@@ -341,7 +348,7 @@ class Dispatcher:
 
     @property
     def report_ms(self) -> int:
-        """Interval of reports. The router reports more often until the manifest has sent a routing with regions."""
+        """Interval of reports. The router reports more often until the manifest has sent the first routing."""
         return self._limits.stats_ms if self.routing is not None else min(UNROUTED_MS, self._limits.stats_ms)
 
     # ---- frames -----------------------------------------------------------------------------------------------------
@@ -379,7 +386,11 @@ class Dispatcher:
                     queue.add(self._client_prefix + identity, frame.whole, 1)
 
     def _takes_large_writes(self, queue: LinkQueue) -> bool:
-        """The other half of the link and of the queue stays free for Raft and for all other requests."""
+        """Whether a process can take another large write.
+
+        Large writes may fill only half of its link and half of its queue, so that the rest stays free for Raft and for
+        all other requests.
+        """
         waiting_bytes = queue.waiting_bytes + self._bytes_in_link(queue.identity)
         return waiting_bytes < self._large_writes_bytes_max and 2 * queue.waiting_bytes < queue.bytes_max
 

@@ -28,7 +28,7 @@ _ANSWERED_HERE: Final = frozenset({Kind.HELLO, Kind.PING})
 
 FROM_CLIENTS: Final = bytes(plane_allows(Plane.CLIENT, k) and k not in _ANSWERED_HERE for k in range(256))
 FORWARDED_FOR_CLIENTS: Final = bytes(FROM_CLIENTS[k] and k != Kind.TSO for k in range(256))
-"""FROM_CLIENTS without the kind that the router combines."""
+"""FROM_CLIENTS without timestamp requests, which the router combines instead of forwarding them."""
 FROM_PEERS: Final = bytes(plane_allows(Plane.PEER, k) and k not in _ANSWERED_HERE for k in range(256))
 """Table by kind: 1 means that the kind is forwarded. A second HELLO within a store's message is not forwarded."""
 FROM_REMOVED_STORES: Final = bytes(k == Kind.STORE_HEARTBEAT for k in range(256))

@@ -2,8 +2,9 @@
 stands between the client plane and the dispatcher, which is the only way from a client to the processes of a node.
 
 - Each message is checked against the key of its connection, so a withdrawal also applies to open connections.
-- The guard keeps nothing about connections. The dispatcher gets each identity with the sender's key in
-  front of it (proto.replication.link.caller_tag), so replies and the manifest name the sender too.
+- The guard keeps no state about connections. Instead it puts the sender's key in front of the connection identity that
+  it gives to the dispatcher (proto.replication.link.caller_tag). So the address of a reply contains the key, and the
+  manifest learns the sender too.
 - Until the manifest has confirmed the users and roles, only nodes are served. Monitors get a status without keys.
 - A refused request reaches no other process.
 
@@ -38,7 +39,10 @@ from nokv.router.refusals import RefusalLog
 log = logging.getLogger("nokv.access")
 
 WAIT_MS_MAX: Final = 10_000
-"""Longest wait of a user's request for a change, which may outlast the user's right. The reply contains no key."""
+"""Longest time for which a user's request may wait for a change.
+
+The user may lose the right during this time, but the reply contains no key.
+"""
 REPEATED_MS: Final = 2000
 """An administrative request that equals the previous one within this time is a retry, and is not logged again."""
 LOGGED_CHARS_MAX: Final = 1000
@@ -71,8 +75,12 @@ _decode_prewrite_reply: Final = msgspec.msgpack.Decoder(PrewriteUpdatesReply).de
 
 
 class _Sender:
-    """A key with its rights. `joins`: the key is that of a node which is no member yet. `monitors`: the node's
-    records allow the key to monitor, whether they are confirmed or not."""
+    """A client's CURVE key with its rights.
+
+    Attributes:
+        joins: whether the key belongs to a node that is not yet a member of the cluster.
+        monitors: whether this node's access records allow the key to monitor, even if the records are unconfirmed.
+    """
 
     __slots__ = ("account", "is_unchecked", "joins", "monitors", "rights", "tag", "title")
 
@@ -159,8 +167,10 @@ class Guard:
     # ---- requests ---------------------------------------------------------------------------------------------------
 
     def from_client(self, identity: bytes, key: str, message: bytes, now_ms: int) -> None:
-        """Give the allowed frames of a message to the dispatcher, and refuse the others. `key`: that of the connection,
-        "" without CURVE."""
+        """Give the allowed frames of a message to the dispatcher, and refuse the other frames.
+
+        `key` is the CURVE key of the connection, or "" without CURVE.
+        """
         sender = self._by_key.get(key) or self._sender(key)
         client = sender.tag + identity
         if sender.is_unchecked:
@@ -250,11 +260,14 @@ class Guard:
         return self._denial(sender, kind, request, lacking, now_ms)
 
     def _reservation(self, sender: _Sender, client: bytes, frame: bytes) -> bytes:
-        """The frame that passes for an allowed reservation. b"": no key is left, and the guard has answered."""
+        """Return the frame to forward for an allowed reservation, with only the keys that the sender may reserve.
+
+        If no key is left, this method answers the client itself and returns b"".
+        """
         _magic, _version, kind, trace, _body_bytes, deadline_ms, request_id, region_id = HEADER.unpack_from(frame)
         request = decode_reserve(frame[HEADER_BYTES:])
         part = reservable_part(sender.rights, request)
-        if request.keys and not part.keys:  # a worker would take it for a release
+        if request.keys and not part.keys:  # a worker would treat a reservation without keys as a release
             self._dispatcher.answer(client, encode(Kind.OK, request_id, region_id, encode_body(ReserveReply(True))))
             return b""
         body = encode_body(part)
@@ -262,7 +275,11 @@ class Guard:
         return HEADER.pack(MAGIC, VERSION, kind, trace, len(body), deadline_ms, marked_id, region_id) + body
 
     def _denial(self, sender: _Sender, kind: int, request: object, lacking: str, now_ms: int) -> errors.ErrorDetail:
-        """Count and log a refusal, unless clients send the request by themselves for keys that they may read."""
+        """Return the error for a denied request, and count and log the denial.
+
+        A status check of a transaction whose primary key the user may read is not counted, because clients send such
+        checks automatically.
+        """
         readable = sender.rights.read
         reason = f"{sender.title} may not {lacking}"
         if isinstance(request, CheckTxnStatusRequest) and readable.has(request.primary):
@@ -294,7 +311,11 @@ class Guard:
     # ---- replies ----------------------------------------------------------------------------------------------------
 
     def to_client(self, client: bytes, message: bytes) -> tuple[bytes, bytes]:
-        """The identity of the connection for replies of the dispatcher, and the replies as its user may see them."""
+        """Prepare the dispatcher's replies for sending.
+
+        Returns the identity of the connection without the key tag, and the replies without the keys that the user must
+        not see.
+        """
         tag = client[: self._tag_bytes]
         identity = client[self._tag_bytes :]
         sender = self._by_tag.get(tag) or self._sender(parse_caller_tag(tag)[0])
@@ -346,7 +367,9 @@ class Guard:
 
 
 def _changed_header(message: bytes, at: int) -> bytes:
-    """The header of an allowed request with its mark, or with the limit of its wait."""
+    """Rewrite the header of an allowed request: limit the deadline of a wait for a change, or else write a mark into
+    the request id (see _MARKS).
+    """
     _magic, _version, kind, trace, body_bytes, deadline_ms, request_id, region_id = HEADER.unpack_from(message, at)
     if kind == _AWAIT_CHANGE:
         deadline_ms = min(deadline_ms, WAIT_MS_MAX)

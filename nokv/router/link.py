@@ -196,8 +196,13 @@ class Links:
     """The links of one process: those that it has accepted, and those that it has connected."""
 
     def __init__(self, poll: select.epoll, *, waiting_max: int, waiting_bytes_max: int = maxsize) -> None:
-        """All sockets are registered with `poll`, on which the caller waits. `waiting_max`: maximum number of messages
-        that wait for one process. No message is added to `waiting_bytes_max` either."""
+        """Begin without any links.
+
+        Args:
+            poll: the epoll object on which the caller waits. All sockets are registered with it.
+            waiting_max: the maximum number of messages that wait for one process.
+            waiting_bytes_max: once this many bytes wait for a process, further messages for it are refused.
+        """
         self._poll: Final = poll
         self._waiting_max: Final = waiting_max
         self._waiting_bytes_max: Final = waiting_bytes_max

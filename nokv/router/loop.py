@@ -9,8 +9,9 @@ all code that uses a socket or a clock, and dispatch.py makes all decisions.
 - The loop polls the descriptors of the ZeroMQ sockets itself, because zmq_poll makes two system calls for each socket
   in each pass. Such a descriptor is edge-triggered. So a socket is read again in the next pass unless it was found
   empty after its last use.
-- A socket is read until it raises `zmq.Again`, which costs as much as asking it twice for its state. Only after the
-  first message, which is the only one in most passes of a quiet node, the loop asks instead.
+- A socket is read until it raises `zmq.Again`. This exception costs as much as two queries of the socket's state, and
+  most passes of a quiet node have only one message. So after the first message, the loop queries the state before it
+  reads on.
 """
 
 import errno
@@ -98,7 +99,8 @@ class Loop:
         self._reply_bytes: Final = UnreadBytes(config, dispatcher.index, partial(os.eventfd_write, self._wake_fd, 1))
         self._told_replies = UnreadReplies(dispatcher.index)
         self._told_bytes = 0
-        """What the workers know about unread replies, and the size of these replies at that time."""
+        """The last report about unread replies that the workers got, and the size of these replies when last checked.
+        """
         self._stopping = False
         self._busy_ns = 0
         self._next_report_ms = 0
@@ -284,8 +286,11 @@ class Loop:
     # ---- sending ----------------------------------------------------------------------------------------------------
 
     def _send_batches(self, name: bytes, batches: list[Batch], now_ms: int) -> None:
-        """A worker gets the newest timestamp before the requests that may use it
-        (nokv.workers.timestamps.issued_timestamps)."""
+        """Send batches to a process.
+
+        A worker first gets the router's newest timestamp, because the requests in the batches may use that timestamp
+        (nokv.workers.timestamps.issued_timestamps).
+        """
         dispatcher = self._dispatcher
         link = self._sockets.link.named.get(name)
         ts = dispatcher.timestamps.last_ts

@@ -23,7 +23,10 @@ queues is not repeated for each reply."""
 
 
 def link_bytes(config: NodeConfig) -> int:
-    """The bytes that one router keeps in the link to a process. Large writes may fill only half of them."""
+    """Maximum number of bytes that one router keeps in the link to a process.
+
+    Large writes may use only half of this limit.
+    """
     return max(config.node.buffer_bytes // router_count(config), 4 * config.router.flush_bytes)
 
 
@@ -164,8 +167,9 @@ class _Slow:
 
 class SlowClients:
     """Replies to clients that do not read fast enough, with a limit for each client and a limit for all clients
-    together. At the second limit the longest queues lose their newest replies, so that clients that have stalled do not
-    displace the replies of clients that are only briefly behind."""
+    together. When the common limit is reached, the longest queues lose their newest replies. So clients that have
+    stalled do not displace the replies of clients that are only briefly behind.
+    """
 
     def __init__(self, limits: RouterSection, routers: int = 1) -> None:
         """Create the queues of one of `routers` routers. At the beginning no client is slow."""
@@ -182,7 +186,10 @@ class SlowClients:
         """The clients whose replies must wait because earlier replies are waiting."""
 
     def set_sizes(self, limits: RouterSection) -> None:
-        """Set the sizes of the queues. They follow the limit of a value, which can change while the node runs."""
+        """Set the sizes of the queues.
+
+        The sizes depend on the maximum size of a value, which can change while the node runs.
+        """
         self._each_bytes_max = limits.client_queue_bytes_max
         self._bytes_max = max(limits.clients_queue_bytes_max // self._routers, limits.client_queue_bytes_max)
 

@@ -8,8 +8,9 @@ that was already sent, and no timestamp is kept for a later request.
   others that arrive until the reply, or until PATIENCE_MS have passed.
 - While many clients queue at a worker, combined requests are sent only at intervals (`_Pace`).
 - Every request gets one reply: its share of the timestamps, or the error of the combined request.
-- Timestamps beyond 16,384 in a millisecond would move the cluster's time. So a router has a budget, and when that is
-  used up, each request gets only a few timestamps. Clients ask again for the rest.
+- Issuing more than 16,384 timestamps in a millisecond would move the cluster's time ahead. So each router has a budget
+  of timestamps. When the budget is used up, each request gets only a few timestamps, and clients ask again for the
+  rest.
 - Unusual and invalid requests are not combined. The manifest answers them itself.
 """
 
@@ -32,16 +33,19 @@ LOST_MS: Final = 1000
 
 BUDGET_PER_MS: Final = 256
 BUDGET_MAX: Final = 1000 * BUDGET_PER_MS
-"""Timestamps for which a router asks in a millisecond, and at once. That is five times as many as it has calls."""
+"""The budget grows by BUDGET_PER_MS timestamps in each millisecond, up to BUDGET_MAX.
+
+This rate is five times the rate of calls that a router handles.
+"""
 WITHOUT_BUDGET_MAX: Final = 4
 """Timestamps for one request when the budget is used up."""
 
 CLIENTS_PER_MS: Final = 16
 """Number of clients whose writes keep a worker and its routers busy for about a millisecond."""
 CLIENTS_MIN: Final = 64
-"""Fewest queued clients for which there is an interval."""
+"""With fewer queued clients than this, combined requests are sent without waiting for an interval."""
 SHARE_MIN: Final = 8
-"""Fewest clients of one router from which it estimates the clients of all routers."""
+"""A router needs at least this many clients of its own to estimate the number of clients of all routers."""
 OBSERVE_MS: Final = 250
 """Time over which the load is observed to choose the interval."""
 
@@ -71,9 +75,9 @@ class _Combined:
 class _Pace:
     """Chooses the interval between combined requests.
 
-    Waking the manifest costs far more than issuing timestamps. If a worker answers many clients in one pass, their next
-    writes queue there anyway. So their timestamps may wait about as long as that pass took, and the rate does not fall.
-    There is no interval unless many connections also ask for timestamps.
+    Waking the manifest costs far more than issuing timestamps. If a worker answers many clients in one pass, the next
+    writes of these clients queue at the worker anyway. So their timestamp requests can wait about as long as that pass
+    took without lowering the throughput. Requests are delayed only if many connections also ask for timestamps.
 
     Intervals are powers of two and end at their multiples on the clock, so all routers of a node send together.
     """
@@ -125,7 +129,11 @@ class TimestampCombiner:
         self._budget_ms = 0
         self._last_id = int(incarnation)
         self._unsent: list[_Combined] = []
-        """Requests join the last element. There are several only if one cannot hold all timestamps."""
+        """The combined requests that are not sent yet.
+
+        A client's request joins the last element. The list has several elements only if the timestamps exceed the limit
+        of a single request.
+        """
         self._sent: Final[dict[int, _Combined]] = {}
         """Request id -> unanswered combined request, oldest first."""
         self.requests = 0

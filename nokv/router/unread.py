@@ -40,7 +40,7 @@ class UnreadBytes:
         return self.bytes < self._bytes_max or client not in self._by_client
 
     def counted(self, client: bytes, message: bytes) -> zmq.Frame:
-        """The message in a form that counts as long as libzmq has it."""
+        """Wrap a message in a frame whose bytes count as unread until libzmq releases the frame."""
         view = memoryview(message)
         weakref.finalize(view, self._release, client, len(message)).atexit = False
         self._by_client[client] += len(message)
@@ -52,7 +52,10 @@ class UnreadBytes:
         self._wake()
 
     def update(self, queued_bytes: Mapping[bytes, int]) -> UnreadReplies:
-        """Subtract the released messages, and return the state. `queued_bytes`: what else waits for each client."""
+        """Subtract the messages that libzmq has released, and return the report for the workers.
+
+        `queued_bytes` has the bytes that wait for each client in the router's own queues.
+        """
         while self._released:
             client, size_bytes = self._released.popleft()
             self.bytes -= size_bytes

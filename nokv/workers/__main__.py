@@ -71,7 +71,8 @@ def run(config: NodeConfig, worker_id: WorkerId) -> int:
         log.critical("%s", with_repair_hint(str(error)))
         record_damage(part / "lmdb", str(error))
         if isinstance(error, InconsistentDataError) and not checks_file and not findings.is_damaged:
-            record_crash(part / "lmdb", CRASHES_MAX)  # like a crash, it proves nothing, but is a reason for a check
+            # Like a crash, this error does not prove that the file is damaged. Make the next process check the file.
+            record_crash(part / "lmdb", CRASHES_MAX)
             return exit_codes.EXIT_UNEXPECTED
         return findings.process_ends(error, order)
     except StorageError as error:

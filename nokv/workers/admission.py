@@ -8,16 +8,18 @@ that its request cannot be served.
   reserved keys and leadership. The refusal names the first check that fails. A refused request has changed nothing.
 - A request that older nodes do not know is refused until the cluster has its data format (nokv.proto.formats).
 - While the disk is full, a leader accepts only writes that lead to less data (nokv.access.draining), and refuses the
-  others with DiskFull. A follower replies NotLeader. The reserve is half of the free space. Deletes also take space at
-  first, so they are refused when they would leave none for garbage collection (compaction/policy.py).
-  disk_reserve.py has the rule for the disks of followers.
+  others with DiskFull. A follower replies NotLeader. Half of the remaining free space is a reserve for the accepted
+  writes. Deletes also take space at first, so they are refused when they would leave no space for garbage collection
+  (compaction/policy.py). base/disk_reserve.py has the rule for the disks of followers.
 - The epoch in the request is compared with the applied description of the region. The epoch is checked again
   when the entry is applied (state_machine.py).
-- The leader takes a timestamp for the kinds in kv.STAMPED_KINDS, and for lookups without one. A small lookup needs none
-  while no write is in progress. The next commit then waits for a timestamp, even if its client has taken one.
-- A write never overtakes a blind prefetched write of the same connection and key, whose caller may have given up and be
-  cleaning up. A blind write waits for a new timestamp too, and so follows the prefetched write. A prewrite or
-  delete_range is bound to its start_ts, so the prefetched write is refused instead.
+- The leader gets a timestamp from the oracle for the kinds in kv.STAMPED_KINDS (*stamped* requests), and for lookups
+  that arrive without a timestamp. A small lookup needs no timestamp while no write is in progress. After such a lookup,
+  the next commit waits for a new timestamp, even if its client has already taken a timestamp.
+- A write never overtakes a blind prefetched write of the same connection and key. (A write is *blind* if it does not
+  depend on the stored values.) The caller of the earlier write may have given up, and may be cleaning up with the later
+  write. If the later write is blind too, it also waits for a new timestamp, which keeps the order. A prewrite or
+  delete_range is bound to its start_ts, so the earlier write is refused instead.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -127,7 +129,11 @@ def mvcc_limits(config: NodeConfig) -> Limits:
 
 
 def _format_refusal(needed: int) -> errors.ErrorDetail:
-    """Clients find the formats up to 4 by trying. They use a later format only after a node has announced it."""
+    """The refusal of a request that needs a newer data format.
+
+    Clients discover the formats up to 4 by trying a request, so they get FormatTooLow. They use a later format only
+    after a node has announced it, so they are told to retry until this leader knows the format too.
+    """
     if needed < EXPIRY_FORMAT:
         return errors.FormatTooLow(needed)
     return errors.ServerIsBusy(f"the region's leader waits for data format {needed}")
@@ -156,8 +162,12 @@ class Admission:
         not_here: Callable[[RegionId], errors.ErrorDetail],
         read_at_once: Callable[[Replica, ReadRequest, int], object],
     ) -> None:
-        """`not_here` returns the refusal for a region without a replica in this worker. `read_at_once`: see
-        RegionHost."""
+        """Connect admission to the other parts of the worker.
+
+        Args:
+            not_here: returns the refusal for a region without a replica in this worker.
+            read_at_once: evaluates a read immediately, or returns None if the read must wait (RegionHost.read_at_once).
+        """
         self._config = config
         self.limits = limits
         self._store_id: Final = store_id
@@ -181,9 +191,12 @@ class Admission:
         self.free_bytes = -1  # the disk was not checked yet
         self.disk_full = False
         self.reusable_bytes = 0
-        """Free pages of the data file. With them, garbage collection refills the reserve of a full disk."""
+        """Size of the free pages in the data file.
+
+        These pages count towards the reserve of a full disk, so garbage collection refills the reserve.
+        """
         self._kept_bytes = 0
-        """The free space at which the reserve ends."""
+        """The reserve of a full disk is used up when the free space has fallen to this size."""
         self._log_full = False
         self.refuses_deletes = False
         """Whether the rest of a full disk is needed to collect the keys that are already deleted."""
@@ -212,7 +225,10 @@ class Admission:
         self._kept_bytes = max(self._kept_bytes, free_bytes // 2) if full else 0
 
     def learn_format(self, data_format: int) -> None:
-        """Accept the requests of this data format from now on. A restarted manifest may name a lower one later."""
+        """Accept the requests of this data format from now on.
+
+        The format never decreases, although a restarted manifest may report a lower format.
+        """
         self.data_format = max(self.data_format, data_format)
 
     def admit(
@@ -256,7 +272,7 @@ class Admission:
         elif self.data_format < NEWEST_FORMAT and (needed := format_of(kind, request)) > self.data_format:
             detail = _format_refusal(needed) if replica.leads else replica.not_leader()
         elif is_unconfirmed and replica.leads and self._awaits_oracle(address, kind, request):
-            meter.requests -= 1  # it is counted when it returns
+            meter.requests -= 1  # the request is counted when it is admitted again
             self._issued.wait(address, self._users.at(address), frame, region, footprint.read_ts, effects, now_ms)
             return None
         elif kind in READ_KINDS:
@@ -293,8 +309,10 @@ class Admission:
     # ---- checks ------------------------------------------------------------------------------------------------------
 
     def _accepted_purpose(self) -> Purpose:
-        """The highest purpose for which a full disk has space. A write that the log cannot store would block the
-        scans and snapshots of its region."""
+        """Decide which writes a full disk still accepts, and return the highest accepted Purpose.
+
+        A write that the log cannot store would block the scans and snapshots of its region.
+        """
         if self.refuses_deletes or not self.free_bytes:
             return Purpose.ENDS
         has_reserve = not self._log_full and self.free_bytes + self.reusable_bytes > self._kept_bytes
@@ -322,8 +340,11 @@ class Admission:
     def _evaluate_small(
         self, address: bytes, read: ReadRequest, footprint: Footprint, replica: Replica, now_ms: int
     ) -> object:
-        """The outcome of a small read that need not wait (`./run bench --compare postgres`, `get` and `find`). None:
-        the read must be offered. Large reads wait until the writes of the pass are proposed."""
+        """Evaluate a small read that need not wait (`./run bench --compare postgres`, `get` and `find`).
+
+        Returns the outcome, or None if the read must be queued at its replica. Large reads wait until the writes of the
+        pass are proposed.
+        """
         if self._replies.is_used and self._replies.allowance(address) is not Allowance.ANYTHING:
             return None
         if type(read) is LookupRequest and read.ts in (0, LATEST):
@@ -449,9 +470,10 @@ class Admission:
     def _awaits_oracle(self, address: bytes, kind: int, request: KvRequest) -> bool:
         """Whether a request must wait until the oracle has confirmed its timestamp (issued_timestamps.py).
 
-        Writes read at their start_ts, so those of users are checked too. If possible, such a write waits for a new
-        timestamp instead, which proves the same and keeps the order of writes. With `gc.by_clients`, a test chooses
-        safe points in the future, and must read above them.
+        A write reads at its start_ts, so the writes of users with limited rights are checked too. If possible, such a
+        write waits for a new timestamp instead of a confirmation. The new timestamp also proves that start_ts was
+        issued, and keeps the order of writes. With `gc.by_clients`, the reads of other clients are not checked, because
+        a test chooses safe points in the future and must read above them.
         """
         if not self._users.at(address):
             return kind in READ_KINDS and not self._config.gc.by_clients

@@ -1,8 +1,9 @@
 """Compactor runs the compactions of one worker, in short steps between its requests. It uses files, so it belongs to
 the loop and not to the core.
 
-A compaction begins when it is due or requested, the worker has the node's turn, and the copy fits on the disk, if
-necessary in the place of the old file's free pages. It then passes through these phases:
+A compaction begins when it is due or requested, no other worker of the node is compacting (compaction/turn.py), and the
+copy fits on the disk. If necessary, the free pages of the old file are returned to the file system to make space. A
+compaction passes through these phases:
 
     PUNCHING   returns free pages of the old file until the copy fits (nokv.storage.lmdb_engine.holes); usually skipped
     COPYING    copies the records, until a checkpoint has switched to the new file
@@ -34,17 +35,20 @@ from nokv.workers.worker import Worker
 log = logging.getLogger("nokv.compaction")
 
 CHECK_MS: Final = 1000
-"""Time between two measurements. A worker without a compaction makes them in passes that happen anyway."""
+"""Time between two measurements of the data file. Without a compaction, the loop is not woken for a measurement."""
 BUSY_CHECK_MS: Final = 100
-"""The same during a compaction, while a command waits, and while the disk is full."""
+"""Replaces CHECK_MS during a compaction, while a command waits, and while the disk is full."""
 BUCKETS_PER_MS: Final = 100
-"""Rate at which the sizes of key ranges are added up, so that large files take below 1 % of the time."""
+"""After adding up the sizes of all key ranges (buckets), the compactor waits a millisecond for this many buckets.
+
+So the sums take less than 1 % of the time even for large files.
+"""
 SYNC_POLL_MS: Final = 2
 """Time after which a step that waits for a sync looks again."""
 SWEEP_MS: Final = 5000
 """Time between two sweeps of the idle logs."""
 BUSY_SWEEP_MS: Final = 300
-"""The same while a command waits."""
+"""Replaces SWEEP_MS while a command waits."""
 SPACE_WAIT_MS: Final = 3000
 """Time for which a command waits for disk space, which the logs and the other workers may be about to return."""
 LOG_WAIT_MS_MIN: Final = 1000
@@ -71,12 +75,16 @@ class _Run:
     def __init__(self, before: FileUse, commands: set[int], now_ms: int, *, is_automatic: bool) -> None:
         self.before: Final = before
         self.commands: Final = set(commands)
-        """The commands that wait for it."""
+        """The ids of the commands that wait for this compaction."""
         self.began_ms: Final = now_ms
         self.is_automatic: Final = is_automatic
         self.phase = Phase.PUNCHING
         self.punch_transaction = 0
-        """The transaction from which on all pages that were free at the beginning can be punched. 0: not needed."""
+        """Once the engine has reached this LMDB transaction, all pages that were free when the compaction began can be
+        punched.
+
+        The value is 0 if no holes are needed.
+        """
         self.lacked_space = False
         """Whether the log or a checkpoint lacked space even before the copy."""
         self.copy_bytes = 0
@@ -104,7 +112,7 @@ class Compactor(Job):
         self._data_bytes = 0
         self._data_version = (0, 0)
         self._space_deadline_ms = 0
-        """Time until which the open commands wait for disk space. 0: they do not."""
+        """Time until which the open commands wait for disk space, or 0 if no command waits for space."""
         self.wants_small_checkpoints = engine.has_holes
         """Whether each checkpoint needs free disk space, although the file is large enough."""
         self.has_swept_logs = False
@@ -187,7 +195,11 @@ class Compactor(Job):
         return self._policy.use.file_bytes + self._worker.wal.statistics().log_bytes
 
     def _keep_free_bytes(self) -> int:
-        """The space that a copy must leave. A node that refuses writes needs little, and only a compaction helps it."""
+        """The disk space that the copy must leave free.
+
+        The amount is smaller on a full disk: a node that refuses writes needs little space, and only a compaction can
+        help it.
+        """
         divisor = 8 if self._worker.admission.disk_full else 2
         return max(self._host.config.storage.free_bytes_min // divisor, KEEP_FREE_BYTES_MIN)
 
@@ -203,7 +215,10 @@ class Compactor(Job):
         return True
 
     def _fill_holes(self, now_ms: int) -> bool:
-        """Begin to allocate the holes that a failed compaction has left, if there is space. Returns whether it has."""
+        """Begin to allocate the holes that a failed compaction has left, if there is space.
+
+        Returns whether the allocation has begun.
+        """
         engine = self._engine
         if not engine.has_holes or now_ms < self._next_fill_ms:
             return False
@@ -284,7 +299,8 @@ class Compactor(Job):
         policy = self._policy
         keep_bytes = self._keep_free_bytes()
         if self._free_bytes() < PUNCH_FACTOR * policy.copy_bytes + keep_bytes:
-            # LMDB keeps a freed page for one more commit, and a node that refuses writes may never make one by itself.
+            # LMDB keeps a freed page for one more commit. A node that refuses writes may never commit by itself, so the
+            # compaction asks for checkpoints.
             run.punch_transaction = run.punch_transaction or engine.transaction() + 2
             if self._host.checkpoint.is_running or self.wants_checkpoint:
                 return True

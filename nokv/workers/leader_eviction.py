@@ -90,7 +90,10 @@ class LeaderEviction:
         self._degraded_stores: frozenset[StoreId] = frozenset()
         """Stores whose disks are slow or nearly full, or whose networks lose packets."""
         self._degraded = False
-        """Whether this store is one of them. Another process of the store may have detected the problem first."""
+        """Whether this store is in `_degraded_stores`.
+
+        Another process of the store may have detected the problem first.
+        """
 
         self._flushed = self._durable = 0
         self._sync_ticks = 0
@@ -142,8 +145,9 @@ class LeaderEviction:
     def tick(self, now_ms: int, ticks: int = 1, *, log_full: bool, stuck: bool) -> None:
         """Handle `ticks` passed ticks: transfer the leaderships of regions that other stores can serve better.
 
-        `log_full`: the log could not be written. `stuck`: nothing can be applied, because a checkpoint hangs or the
-        disk has no space for it.
+        Args:
+            log_full: whether the log could not be written.
+            stuck: whether nothing can be applied, because a checkpoint hangs or the disk has no space for it.
         """
         if self._durable < self._flushed:
             # the sync may have begun during the first of these ticks
@@ -173,9 +177,12 @@ class LeaderEviction:
             self._transfer_ticks.clear()
 
     def _others_commit(self, replica: Replica) -> bool:
-        """Whether other replicas have committed a new entry since this disk became blocked. In a region without writes,
-        the leader proposes an empty entry to find out. It waits until the others have committed all earlier entries,
-        and twice as long after a slow sync: if all disks are slow, each such entry would cause the next one."""
+        """Whether other replicas have committed a new entry since this disk became blocked.
+
+        In a region without writes, the leader proposes an empty entry to find out, but only after all earlier entries
+        are committed. After a slow sync, the disk must also be blocked for twice the usual time. Otherwise, if all
+        disks are slow, the sync of each empty entry would cause another empty entry.
+        """
         end = self._last_indexes.setdefault(replica.region_id, replica.log.last_index())
         is_due = not self._slow_syncs or self._sync_ticks == 0 or self._sync_ticks > 2 * self._blocked_ticks
         if is_due and replica.log.last_index() == end == replica.commit:

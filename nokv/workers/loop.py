@@ -4,8 +4,9 @@ The cores make all decisions and perform no I/O. Only the loop uses sockets, fil
 accesses them through an Environment, so that a simulator can run the same loop.
 
 - A pass reads a bounded number of messages, runs the core, writes its log records and sends its messages.
-- The log is written once for each sync, so the records of all regions share both. Records stay in the buffer during a
-  sync, and until the end of a pass whose second half proposes further entries.
+- The log is written once for each sync, so the records of all regions share one write and one sync. Records stay in the
+  buffer while a sync is in progress. If the second half of a pass proposes further entries, the records of the first
+  half stay in the buffer until the pass ends.
 - Sending never blocks. Log syncs and checkpoints run on helper threads.
 - Time is CLOCK_BOOTTIME, which includes suspension.
 """
@@ -45,7 +46,10 @@ DISK_CHECK_MS: Final = 1000
 """Time between two checks of the free disk space."""
 FILL_BYTES_PER_MS: Final = 2 << 20
 EARLY_CHECK_MS_MIN: Final = 10
-"""A worker whose disk could fill up at this rate before the next check makes early checks, at least this far apart."""
+"""If writes at FILL_BYTES_PER_MS could fill the disk before the next regular check, a worker checks earlier.
+
+Early checks are at least EARLY_CHECK_MS_MIN apart.
+"""
 CHECKPOINT_RETRY_MS: Final = 1000
 """Time until the next attempt after a checkpoint failed because the disk was full."""
 COLLECT_PAUSE_FACTOR: Final = 10
@@ -140,8 +144,10 @@ class Core(Protocol):
 
     @property
     def wants_apply(self) -> bool:
-        """Whether the pass needs its second half. Otherwise it has only answered or forwarded requests, and has given
-        no reason for a checkpoint."""
+        """Whether the pass needs its second half.
+
+        A pass that has only answered or forwarded requests needs no second half, and gives no reason for a checkpoint.
+        """
         ...
 
     def apply(self, now_ms: int) -> tuple[Effects, bool]:
@@ -200,7 +206,8 @@ class Loop:
         Args:
             environment: clocks, threads and wake-ups. Simulators provide their own environment.
             publish: called once a second, to write the status file.
-            compactor: returns disk space. The manifest's files stay small, and a simulator has no files.
+                compactor: returns disk space to the file system. It is None for the manifest, whose files stay small,
+                    and in a simulator, which has no files.
         """
         self._core: Final = core
         self._config = self._reloaded = config

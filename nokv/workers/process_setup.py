@@ -35,8 +35,11 @@ storage_log: Final = logging.getLogger("nokv.storage")
 status_log: Final = logging.getLogger("nokv.status")
 
 MANIFEST_RESERVE_BYTES: Final = 1 << 20
-"""Space that the manifest's log allocates in advance. Scans and snapshots need timestamps also on a disk without a free
-byte, and the oracle logs about 0.5 MiB per hour for them."""
+"""Space that the manifest's log allocates in advance.
+
+Scans and snapshots need timestamps even if the disk is completely full, and the oracle logs about 0.5 MiB per hour to
+issue timestamps.
+"""
 
 
 class Opened(Struct):

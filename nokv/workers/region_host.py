@@ -126,8 +126,11 @@ class RegionHost(ReplicaHost):
         return not self.findings.is_damaged and super().begin_snapshot(replica, message)
 
     def read_at_once(self, replica: Replica, read: ReadRequest, began_ms: int) -> object:
-        """See Replica.read_at_once. The replica needs no visit, so most regions of a large cluster have no other work.
-        `began_ms`: the start of the pass."""
+        """Evaluate a read on arrival, or return None if it must wait (see Replica.read_at_once).
+
+        The pass need not visit the replica for such a read. This matters in a large cluster, where most regions have no
+        other work. `began_ms` is the time at which the pass began.
+        """
         now_ms = self._clock_ms()
         if self.checkpoint.blocks_engine or now_ms >= began_ms + READS_PASS_MS:
             return None
@@ -135,8 +138,11 @@ class RegionHost(ReplicaHost):
         return replica.read_at_once(read, now_ms, self._clock_ms, read.ts)
 
     def join(self, key: bytes, ts: Ts) -> Region | None:
-        """See nokv.mvcc.lookup.Leaders. The region must be able to answer a read of its own, and records the read in
-        the same way. No data changes during a lookup, so a pause after the check of the lease does no harm."""
+        """Let a lookup also read the region of `key` (see nokv.mvcc.lookup.Leaders).
+
+        Returns the region, or None if it could not answer a direct read now. The region records the read like a direct
+        read. No data changes during a lookup, so a pause after the check of the lease does no harm.
+        """
         if self._led_changes.changed:
             self._update_led()
         if (route := self._led.lookup(key)) is None:
@@ -237,7 +243,8 @@ class RegionHost(ReplicaHost):
         """See ReplicaHost. For hibernating replicas, all `ticks` count."""
         leader = self.changes.moves.moving_leader
         if leader is not None and leader.state is State.STOPPED:
-            self.hibernation.wake_others(leader)  # this worker's heartbeats would keep them from electing another one
+            # This worker's heartbeats would keep the followers from electing another leader.
+            self.hibernation.wake_others(leader)
         super().tick(now_ms, ticks)
         self.changes.tick(now_ms)
         self._update_led()  # releases the stopped replicas

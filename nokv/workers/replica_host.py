@@ -44,16 +44,22 @@ from nokv.workers.transport.store_ranking import StoreRanking
 READS_PASS_MS: Final = 20
 """Time for reads in one pass. The remaining reads wait for the next pass, so that heartbeats are sent in time."""
 DEFERRING_MAX: Final = 64
-"""Followers that may leave entries unapplied until the next tick. The limit keeps the pass of that tick short."""
+"""Maximum number of followers that leave entries unapplied until the next tick.
+
+The limit keeps the pass of that tick short.
+"""
 
 SLOW_ELECTION_FACTOR: Final = 5
-"""Elections may take this much longer while syncs take a second. Each vote needs two syncs in turn."""
+"""Factor by which elections may take longer while syncs take a second.
+
+Each vote needs two syncs, one after the other.
+"""
 
 _RAFT: Final = Kind.RAFT
 _APP: Final = MessageType.APP
 _APP_RESP: Final = MessageType.APP_RESP
 _TIMEOUT_NOW: Final = MessageType.TIMEOUT_NOW
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class NoNeighbours:
@@ -84,7 +90,7 @@ class ReplicaHost:
         *,
         group_heartbeats: bool = False,
     ) -> None:
-        """`group_heartbeats`: see Effects."""
+        """With `group_heartbeats`, the heartbeats of all Raft groups for one store are sent in one frame."""
         self._group_heartbeats: Final = group_heartbeats
         self.config = config
         self._engine: Final = engine
@@ -92,7 +98,10 @@ class ReplicaHost:
 
         self.replicas: Final[dict[RegionId, Replica]] = {}
         self.compares_logs = False
-        """Whether a replica stops if its committed log differs from the leader's. The remedy needs SCRUB_FORMAT."""
+        """Whether a replica stops if its committed log differs from the leader's.
+
+        The check is off below SCRUB_FORMAT, because the repair of such a replica needs that format.
+        """
         self.meter: Final = Meter()
         self.meter.set_slow_ms(config.log.slow_ms)
         self.ranking: Final = StoreRanking(self.meter, StoreId(config.node.store_id))
@@ -288,7 +297,9 @@ class ReplicaHost:
                         replica.node.report_unreachable(peer.id)
 
     def sent(self, unsent_bytes: Mapping[bytes, int], now_ms: int) -> None:
-        """Take the bytes that wait in each link after a pass, and continue the reads that have waited for space."""
+        """Record how many bytes wait in each link after a pass, and continue the reads that have waited for space for
+        their replies.
+        """
         if self.replies.end_pass(unsent_bytes, now_ms):
             # The region whose first read is due first gets the space, so that each region has its turn.
             waiting = [replica for replica in self.awake.values() if replica.reads]
@@ -487,8 +498,10 @@ class ReplicaHost:
         self._visit_deferred()
 
     def end_checkpoint(self, *, committed: bool) -> bool:
-        """End a checkpoint, and return whether it is complete. `committed` False: the disk is full, and the transaction
-        is still open."""
+        """End a checkpoint, and return whether it is complete, which means that it contains all applied entries.
+
+        `committed` is False if the disk is full. The transaction is then still open.
+        """
         complete = committed and self.checkpoint.phase is not Phase.SYNCING
         self.checkpoint.advance(Progress.DURABLE if committed else Progress.DISK_FULL)
         self.pacer.checkpoint_ended()

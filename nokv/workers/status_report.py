@@ -141,7 +141,11 @@ class WorkerReporter:
         self._locks: Final = LockWatch(engine)
 
     def stats(self) -> WorkerStats:
-        """The metrics for a heartbeat. The maxima begin a new interval, with the operations that have not ended."""
+        """The metrics for a heartbeat.
+
+        The maxima are then reset for the next interval, to the durations of the sync and the checkpoint that are still
+        running.
+        """
         stats = self._stats()
         meter = self._host.meter
         meter.wal_sync_us_max = meter.sync_running_us

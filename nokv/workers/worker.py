@@ -121,7 +121,7 @@ class Worker:
         to another cluster or store (DataDir.claim)."""
         self._config = config
         self._overrides: dict[str, Any] = {}
-        """The values that the settings of the cluster put in the place of those in `_config`."""
+        """The cluster-wide settings, which override the node's own values in `_config`."""
         self._worker_id: Final = worker_id
         self._incarnation: Final = incarnation
         self._pid: Final = pid
@@ -215,8 +215,10 @@ class Worker:
         self.stopped = True
 
     def damage_found(self, error: CorruptionError) -> None:
-        """Handle a failed check of this worker's files, which has changed nothing. May raise `error`, which ends the
-        process."""
+        """Handle damage that a check has found in this worker's files.
+
+        The check has changed nothing. This method may raise `error`, which ends the process.
+        """
         self.findings.found(error)
 
     def hello_to(self, store_id: StoreId) -> bytes:
@@ -269,7 +271,8 @@ class Worker:
             self.host.reserve.is_exhausted = exhausted
             self._next_heartbeat_ms = 0  # leaders on other stores may have to refuse writes
         self.admission.set_disk(free_bytes=free_bytes, full=full, log_full=self.host.log_full)
-        is_unfit = full or self.findings.is_damaged  # damaged files get no leaderships and no copies either
+        # A worker with damaged files accepts no leaderships, snapshots or moved replicas either.
+        is_unfit = full or self.findings.is_damaged
         self.host.leader_eviction.disk_full = is_unfit
         self.host.snapshot_receiver.disk_full = self._changes.moves.disk_full = is_unfit
 
@@ -434,7 +437,7 @@ class Worker:
         return host.take_effects()
 
     def end_checkpoint(self, *, committed: bool) -> None:
-        """End a checkpoint, and continue the work that has waited for a complete one."""
+        """End a checkpoint. If it is complete (base/checkpoint.py), continue the work that has waited for it."""
         if self.host.end_checkpoint(committed=committed):
             self._reports.removed(self._changes.merges.checkpointed())
             self._changes.moves.checkpointed(self.host.effects)
@@ -444,7 +447,7 @@ class Worker:
     # ---- clients -----------------------------------------------------------------------------------------------------
 
     def _client_frame(self, address: bytes, frame: Frame, arrived_ms: int, now_ms: int) -> int:
-        """See arrivals.Handle."""
+        """Handle one request of a client, and return its cost for this pass (see arrivals.Handle)."""
         decoder = REQUEST_DECODERS.get(PLAIN_KINDS.get(frame.kind, frame.kind))
         if decoder is None:
             frame.deadline_ms -= now_ms - arrived_ms
@@ -665,7 +668,8 @@ class Worker:
         self._set_overrides(assign.settings)
         self._follow_access()
         new = prepare_assigned(self.engine, self.wal, assign, self._config.storage.checkpoint_bytes)
-        regions = [region for region in stored_regions(self.engine) if region.state.is_here]  # also split off since
+        # This includes the regions that were split off and that the assignment does not list yet.
+        regions = [region for region in stored_regions(self.engine) if region.state.is_here]
         self._reports.removed(
             self._changes.merges.delete_old_logs(self.wal, {seed.region.id for seed in assign.regions})
         )

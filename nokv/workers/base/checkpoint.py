@@ -23,7 +23,8 @@ admitted.
 A worker's checkpoint usually passes through SYNCING, so that the engine is blocked only briefly. Entries that are
 applied during the sync belong to the next checkpoint. Some work needs a *complete* checkpoint, which contains all
 applied entries when it ends: a new replica, a received snapshot, a move, a drain (`Core.checkpoint_blocks_engine`). A
-complete checkpoint stays in WRITING until it is durable. The manifest's are complete unless its disk is slow.
+complete checkpoint stays in WRITING until it is durable. The manifest's checkpoints are complete unless its disk is
+slow.
 """
 
 from enum import IntEnum
@@ -83,9 +84,13 @@ class Checkpoint:
         self.transaction_full = False
         """Whether the open transaction had reached its largest size when it was last measured."""
         self.divisor = 1
-        """SMALL_CHECKPOINT_DIVISOR while transactions must be small."""
+        """The size limit of a transaction is divided by this value.
 
-        # These values follow from the first two. They are no properties, because each pass reads them several times.
+        It is SMALL_CHECKPOINT_DIVISOR while transactions must be small.
+        """
+
+        # The following values are derived from `phase` and `transaction_full`. They are stored instead of computed by
+        # properties, because each pass reads them several times.
         self.is_running = False
         """Whether the helper thread works on a checkpoint, so that no other checkpoint can begin."""
         self.blocks_engine = False

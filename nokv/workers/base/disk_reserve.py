@@ -1,11 +1,13 @@
-"""Keeps the last space of a disk from the writes that leaders on other stores accept. A worker without any space could
-not even delete data.
+"""Prevents writes that leaders on other stores accept from using up the last space of a follower's disk.
 
-- A follower on an exhausted disk ignores new entries while its region can commit them without it. To Raft, these are
-  lost messages. If the space does not return, the store gives the replica up (nokv.manifest.full_workers).
+A worker without any space could not even delete data. A disk is *exhausted* when only this reserve is left.
+
+- A follower on an exhausted disk ignores new entries as long as the other replicas can commit them. To Raft, the
+  ignored entries look like lost messages. If the disk stays exhausted, the store gives the replica up
+  (nokv.manifest.full_workers).
 - If the region needs that follower, the follower stores all entries, and the leader refuses new data instead.
-- If the disks of all voters are full, neither rule applies: the leader refuses by its own disk, and every replica must
-  get the deletes.
+- If the disks of all voters are full, neither rule applies. The leader then refuses new data because its own disk is
+  full, and every replica must get the deletes.
 """
 
 from collections.abc import Mapping
@@ -33,11 +35,13 @@ class DiskReserve:
     def ignores_entries(self, region: Region, *, lacks_committed: bool) -> bool:
         """Whether a follower on this exhausted disk ignores an append.
 
-        `lacks_committed`: the leader has committed entries that the follower does not have. That never holds for a
-        majority, so of several exhausted followers, those with the least to store continue.
+        `lacks_committed` says that the leader has committed entries that the follower does not have. A majority always
+        has the committed entries. So if several followers are exhausted, the followers with the least to catch up on
+        continue to store entries.
         """
         if not self.stores:
-            # The manifest is about to send the levels. It has already named the disks that were full before.
+            # The manifest has not yet sent how much space each store has. Until then, use its list of degraded disks,
+            # which includes the disks that were full before.
             return is_majority(region, {peer.store_id for peer in region.peers} - {self._store_id, *self.degraded})
         if not self._others(region, Space.ENOUGH):
             return False
@@ -58,6 +62,6 @@ class DiskReserve:
         return {peer.id for peer in region.peers if peer.store_id in store_ids}
 
     def _others(self, region: Region, worst: Space) -> set[StoreId]:
-        """The other running stores with a voter, up to a level."""
+        """The other running stores that have a voter of the region, and whose disks are not fuller than `worst`."""
         voters = {store_id for quorum in region.quorums() for store_id in quorum} - {self._store_id}
         return {store_id for store_id in voters & self.stores.keys() if self.stores[store_id].level <= worst}

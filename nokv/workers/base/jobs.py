@@ -33,7 +33,7 @@ class Job:
 
     @property
     def due_ms(self) -> int:
-        """Time at which the job needs a pass even if no message arrives. 0: at once."""
+        """Time at which the job needs a pass even if no message arrives, or 0 if it needs a pass at once."""
         return NOTHING_DUE_MS
 
     @property
@@ -63,8 +63,10 @@ class Jobs:
             self.active += (job,)
 
     def add_at(self, job: Job, at_ms: int) -> None:
-        """Add a job in the first pass from `at_ms` on. A deadline does not wake the loop, so the next tick may be this
-        pass."""
+        """Add a job in the first pass at or after `at_ms`.
+
+        This deadline does not wake the loop, so the job may have to wait for the next tick.
+        """
         self._deadlines[job] = at_ms
         self.next_ms = min(self._deadlines.values())
 

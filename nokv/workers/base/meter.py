@@ -51,7 +51,10 @@ SLOW_KEPT_MAX: Final = 16
 would make a slow process even slower."""
 NEVER_SLOW_US: Final = 1 << 62
 WAIT_US_PER_BYTE_MAX: Final = 3
-"""12 ms for a page, as on a rotating disk. A longer wait has another cause than reads."""
+"""Longest wait that is attributed to reading one byte from the disk.
+
+This is 12 ms for a page, as on a rotating disk. A longer wait is not caused by reads.
+"""
 SLOW_SYNCS_KEPT_US: Final = 30_000_000
 """Time after which an idle process forgets its slow syncs, because it cannot know whether the disk is still slow."""
 
@@ -143,8 +146,15 @@ class Meter(Registry):
         self.checkpoint_us_max = max(self.checkpoint_us_max, us)
 
     def note_usage(self, now_ms: int, blocked_us: int, read_bytes: int) -> None:
-        """Estimate the wait for disk reads. `blocked_us`: the time of passes since the last call in which the thread
-        neither ran nor waited for a CPU. The kernel's own count (delay accounting) is off by default."""
+        """Estimate how long the loop has waited for disk reads.
+
+        The kernel's own measurement (delay accounting) is off by default, so it is not used.
+
+        Args:
+            blocked_us: the time within passes, since the last call, in which the thread neither ran nor waited for a
+                CPU.
+            read_bytes: the total number of bytes that the thread has read from disks.
+        """
         wait_us = max(min(blocked_us, (read_bytes - self.disk_read_bytes) * WAIT_US_PER_BYTE_MAX), 0)
         self.disk_wait_us += wait_us
         percent = min(wait_us // (10 * max(now_ms - self.cpu_read_ms, 1)), 100)

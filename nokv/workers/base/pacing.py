@@ -38,27 +38,45 @@ SCRUB_SHARE_IDLE: Final = 0.5
 DISK_SHARE: Final = 0.5
 """Share of the time in which checkpoints with copied data may run while the node serves requests."""
 PAUSE_MS_MAX: Final = 250
-"""Longest pause. A step that the machine has held up must not make the other end of a copy repeat its messages."""
+"""Longest pause after a step.
+
+If the machine holds a step up, the pause must not grow so long that the other end of the copy repeats its messages.
+"""
 RUN_RECORDS_MIN: Final = 8
 RUN_RECORDS_MAX: Final = 128
-"""Records that are deleted without a look at the clock. Each may be a large value that is not in memory."""
+"""Limits for the number of records that are deleted between two readings of the clock.
+
+Each record may be a large value that is not in memory.
+"""
 DELETION_MS_MAX: Final = 5
 """A step begins no further run of deletions after this time."""
 
 UNSAVED_BYTES_SERVING: Final = MIB
-"""Copied data that begins a checkpoint in a worker that serves requests. Writing it blocks the engine for 1 to 2 ms."""
+"""A worker that serves requests begins a checkpoint after this much copied data.
+
+Writing the data blocks the engine for 1 to 2 ms.
+"""
 UNSAVED_BYTES_IDLE: Final = 4 * MIB
-"""The same for a worker without requests. Syncing it delays the logs on the same disk for a few milliseconds."""
+"""Replaces UNSAVED_BYTES_SERVING in a worker without requests.
+
+Syncing this much data delays the logs on the same disk for a few milliseconds.
+"""
 
 WINDOW_MS: Final = 500
 """Period over which requests and busy time are measured."""
 SERVING_REQUESTS_MIN: Final = 3
-"""Requests in one period from which on a worker counts as serving. Health checks and idle watches send fewer."""
+"""A worker counts as serving if it gets at least this many requests in one period.
+
+Health checks and idle watches send fewer requests.
+"""
 
 
 class Pacer:
-    """The measurements from which the shares follow, and the checkpoints of copied data. Times are monotonic
-    milliseconds."""
+    """Measures the load, derives the time shares of background work from it, and schedules the checkpoints of copied
+    data.
+
+    Times are monotonic milliseconds.
+    """
 
     def __init__(self, clock_ms: Callable[[], int]) -> None:
         self.clock_ms: Final = clock_ms
@@ -81,12 +99,20 @@ class Pacer:
         self.may_write = True
         """Whether the open transaction takes more copied data."""
         self.checkpoint_due_ms = NOTHING_DUE_MS
-        """Time at which the copied data needs a checkpoint. It is no property, because each pass reads it."""
+        """Time at which the copied data needs a checkpoint.
+
+        The value is stored instead of computed by a property, because each pass reads it.
+        """
 
     # ---- measurements ------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, *, requests: int, busy_us: int) -> None:
-        """Measure the load. `requests` and `busy_us`, the time in which the loop did not sleep, are totals."""
+        """Measure the load.
+
+        Args:
+            requests: the total number of requests so far.
+            busy_us: the total time in which the loop did not sleep.
+        """
         has_requests = requests - self._window_requests >= SERVING_REQUESTS_MIN
         self.serving |= has_requests
         if now_ms - self._window_ms >= WINDOW_MS:
@@ -173,7 +199,10 @@ class Pace:
         self._began_ms = self._pacer.clock_ms()
 
     def runs(self, records: int) -> Iterator[int]:
-        """Divide the deletions of the current step into growing runs, which end early if the step takes long."""
+        """Divide the deletions of the current step into runs of growing size, and yield the sizes.
+
+        No further run begins once the step has taken DELETION_MS_MAX.
+        """
         size = RUN_RECORDS_MIN
         while records > 0:
             yield min(size, records)
@@ -183,13 +212,18 @@ class Pace:
             size = min(2 * size, RUN_RECORDS_MAX)
 
     def earned_ms(self, now_ms: int) -> float:
-        """The share of the time that requests have taken since the last step. After a long pass, it suffices for
-        several steps."""
+        """The time that this work may use now: its share of the time that requests have taken since the last step.
+
+        After a long pass, this time is enough for several steps.
+        """
         return min(now_ms - self._ended_ms, PAUSE_MS_MAX) * min(self._pacer.request_share, 1) * self._share()
 
     def end_step(self) -> None:
-        """Begin the pause after a step. A step that ends in the millisecond in which it began has no pause. On average
-        the measured durations are exact."""
+        """Begin the pause after a step.
+
+        The clock counts whole milliseconds, so a step that ends in the millisecond in which it began gets no pause.
+        These rounding errors cancel out on average.
+        """
         now_ms = self._ended_ms = self._pacer.clock_ms()
         took_ms = now_ms - self._began_ms
         self._pacer.background_ms += took_ms

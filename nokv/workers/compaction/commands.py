@@ -34,7 +34,10 @@ class CompactionCommands:
     def update(
         self, ids: Iterable[int], stage: CompactionStage, size_bytes: int, *, percent: int = 0, reason: str = ""
     ) -> None:
-        """Record the progress of those of these commands that are open. `size_bytes`: see CompactionReport."""
+        """Record the progress of the commands in `ids` that are still open.
+
+        `size_bytes` is the current size of the worker's data file and log.
+        """
         for id in self.open.intersection(ids):
             old = self._reports[id]
             sizes = {"before_bytes": old.before_bytes or size_bytes, "after_bytes": size_bytes}

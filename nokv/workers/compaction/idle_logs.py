@@ -14,10 +14,12 @@ from nokv.workers.replica_host import ReplicaHost
 
 IDLE_MS: Final = 10_000
 IDLE_BYTES: Final = MIB
-"""A log is idle if it has needed more than IDLE_MS to grow by this size. A worker's log below this size is left as it
-is."""
+"""A region's log is idle if it has needed more than IDLE_MS to grow by IDLE_BYTES.
+
+Nothing is truncated while the live records of all regions together are smaller than IDLE_BYTES.
+"""
 PROPOSALS_MAX: Final = 64
-"""Number of regions that one sweep wakes."""
+"""Maximum number of regions for which one sweep proposes a truncation. Each proposal wakes its region."""
 
 
 class IdleLogs:
@@ -27,7 +29,10 @@ class IdleLogs:
         self._host: Final = host
         self._wal: Final = wal
         self._marks: dict[RegionId, tuple[LogIndex, int]] = {}
-        """Region -> a last index of its log, and its time. The log has grown by less than IDLE_BYTES since."""
+        """Region -> (last index of its log at some time, that time).
+
+        The log has grown by less than IDLE_BYTES since then.
+        """
         self._log_bytes = 0
 
     def sweep(self, now_ms: int, *, all_logs: bool) -> None:

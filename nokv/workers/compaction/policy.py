@@ -1,7 +1,8 @@
 """Decides when a worker compacts its file by itself. A compaction costs a copy of all data, so it must return much
 space, and the file must not simply grow again.
 
-All rules need a gain of `gc.compact_bytes_min`. Space that checkpoints of the current size need does not count as gain.
+The *gain* is the space that a compaction would return, less the space that checkpoints of the current size need. Every
+rule requires a gain of at least `gc.compact_bytes_min`.
 
     rule          the file is compacted if
     free pages    `gc.compact_free_share` of it is not used by any record, as after a move or the deletion of a range
@@ -25,7 +26,10 @@ from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE
 RECORD_OVERHEAD_BYTES: Final = 16
 """Space of a record in a page beyond its key and value."""
 RECORD_BYTES_MIN: Final = 32
-"""Assumed size of the key of a long value, which is in a leaf."""
+"""Assumed minimum size of a record in a leaf page.
+
+A long value is stored outside the leaves, but its key is in a leaf.
+"""
 WINDOW_MS: Final = 10_000
 """Period over which the shrinking of the data and the size of checkpoints are observed."""
 SETTLED_SHARE: Final = 0.999
@@ -36,10 +40,12 @@ SMALL_GAIN_SHARE: Final = 0.2
 """Share of the file that a follow-up, or a compaction on a full disk, must return."""
 REST_FACTOR: Final = 4
 REST_MS_MAX: Final = 30_000
-"""A compaction is followed by a pause of REST_FACTOR times its duration, from WINDOW_MS up to this time. A compaction
-that took longer has mostly waited for requests."""
+"""A compaction is followed by a pause of REST_FACTOR times its duration, at least WINDOW_MS and at most REST_MS_MAX.
+
+The pause is limited because a long compaction has spent most of its time yielding to requests.
+"""
 GROWN_SHARE: Final = 1.05
-"""The data is growing if it has reached this share within WINDOW_MS."""
+"""The data counts as growing if its size has risen by this factor within WINDOW_MS."""
 RETRY_MS: Final = 30_000
 RETRY_MS_MAX: Final = 600_000
 """The pause after a failure begins at RETRY_MS, and doubles up to this time."""
@@ -54,7 +60,10 @@ class _Sample(NamedTuple):
 
 
 class _Packed(NamedTuple):
-    """The result of the last compaction. `error_bytes`: by how much its pages exceeded their estimate."""
+    """The result of the last compaction.
+
+    `error_bytes` is the amount by which the used pages of the new file exceeded `estimate_bytes`.
+    """
 
     data_bytes: int
     estimate_bytes: int
@@ -69,13 +78,16 @@ class CompactionPolicy:
         self._samples: Final[deque[_Sample]] = deque()
         self._packed: _Packed | None = None
         self._peak_data_bytes = 0
-        """Since the last compaction."""
+        """The largest size of the data since the last compaction."""
         self._rest_until_ms = self._reserve_bytes = 0
         self._backoff = Backoff(RETRY_MS, RETRY_MS_MAX)
         self.use = FileUse(0, 0, 0, 0, 0, 0)
 
     def observe(self, use: FileUse, data_bytes: int, now_ms: int) -> None:
-        """Record the sizes, about once a second. `data_bytes`: the keys and values of COUNTED_FAMILIES."""
+        """Record the sizes, about once a second.
+
+        `data_bytes` is the size of all keys and values in COUNTED_FAMILIES.
+        """
         self.use = use
         samples = self._samples
         samples.append(_Sample(now_ms, data_bytes, use.work_bytes))
@@ -143,7 +155,7 @@ class CompactionPolicy:
         """Whether deletes must wait for garbage collection. Call it after each observation.
 
         A delete adds a record. If deletes took the last space, no checkpoint could remove the deleted values any more.
-        So they leave as much as their own largest checkpoint has needed since the disk became full.
+        So deletes must leave as much space as the largest checkpoint has needed since the disk became full.
         """
         work_bytes = min(self.use.work_bytes, RESERVE_BYTES_MAX + self.use.file_bytes // FREE_LIST_SHARE)
         self._reserve_bytes = max(self._reserve_bytes, work_bytes) if disk_full else 0
@@ -162,8 +174,11 @@ class CompactionPolicy:
         return leaf_bytes + RECORD_OVERHEAD_BYTES * use.records + use.long_value_bytes + use.other_bytes
 
     def _packed_bytes(self) -> int:
-        """The pages of the records after a compaction. Records of some sizes cannot fill a page, which the last
-        compaction has shown."""
+        """Estimate the size of the used pages after a compaction.
+
+        Records of some sizes cannot fill a page, so the estimate is corrected by the error that it had at the last
+        compaction.
+        """
         size_bytes = self._estimate_bytes()
         packed = self._packed
         if packed is not None and packed.estimate_bytes:

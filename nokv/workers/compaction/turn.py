@@ -30,7 +30,7 @@ class Turn:
         self._borrowed_bytes = 0
 
     def take(self) -> bool:
-        """Take the turn. False: another worker has it."""
+        """Take the turn. Returns False if another worker has it."""
         self._held = self._lock(fcntl.LOCK_EX)
         if self._held:
             self._write()

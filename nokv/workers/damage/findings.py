@@ -5,8 +5,9 @@ process opens the files only if no repair is possible. Then requests that meet t
 work that reads or deletes whole ranges is off.
 
 An entry that meets damage cannot be applied. If this process has proposed the entry for a region without other
-replicas, nobody has seen its effects or those of later entries. So these writes are *abandoned*: the next process
-refuses them, as after a change of the epoch. Any other such entry makes the files unusable.
+replicas, nobody has seen the effects of this entry or of later entries. So their writes are *abandoned*: the next
+process refuses them when it replays the log, as it would after a change of the epoch. In all other cases, an entry that
+meets damage makes the files unusable.
 """
 
 from collections.abc import Callable, Generator, Iterable
@@ -27,21 +28,29 @@ from nokv.storage.engine import CorruptionError, Engine, InconsistentDataError, 
 from nokv.storage.keys import encode_key
 
 CHECK_STEPS: Final = 5
-"""Steps of the repeated check in each tick. A step takes about a millisecond."""
+"""Number of steps that `check_again` takes in each tick. A step takes about a millisecond."""
 RETRY_MS: Final = 200
-"""When a client asks again for data of a damaged leader, which is transferring its leadership."""
+"""Time after which a client should repeat a request that has met damage.
+
+Meanwhile the leader transfers its leadership.
+"""
 
 
 class Findings:
     """The known damage of one worker process."""
 
     def __init__(self, condition: Condition, run: int, save: Callable[[Condition], None]) -> None:
-        """`run`: the number of the node's run. `save` stores the condition durably."""
+        """Begin with the stored condition of the files.
+
+        Args:
+            run: the number of the node's current run, which counts the starts of the node.
+            save: stores a changed condition durably.
+        """
         self._condition = condition if condition.run == run else replace(condition, run=run, ends=0)
         self._save: Final = save
         self.is_damaged = bool(condition.finding)
         self.abandoned: Final = dict(condition.abandoned)
-        """See Condition."""
+        """Incarnation of a replica -> sequence number of its first abandoned entry (see Condition)."""
         self._is_confirmed = False
         """Whether this process has met damage."""
         self._check: Generator[None] | None = None
@@ -57,8 +66,14 @@ class Findings:
         return self._condition.ends < ENDS_MAX
 
     def process_ends(self, error: CorruptionError, order: Action | None) -> int:
-        """Record the error that ends this process, if the files are proven to be damaged. Returns the exit code:
-        EXIT_DATA_DIR stops a node that is starting. `order`: the order with which the process has opened its files."""
+        """Record the error that ends this process, if the files are proven to be damaged.
+
+        Args:
+            order: the manifest's order under which this process has opened its files, or None.
+
+        Returns:
+            The exit code. EXIT_DATA_DIR stops a node that is starting.
+        """
         if isinstance(error, InconsistentDataError) and not self.is_damaged:
             return EXIT_DATA_DIR
         may_recur = self.is_damaged and self.abandoned == self._condition.abandoned
@@ -81,7 +96,10 @@ class Findings:
         self._is_confirmed = True
 
     def refusal(self, error: CorruptionError, region: Region) -> ServerFault | ServerIsBusy:
-        """Like `found`, with the answer for the client. The error itself may name a key of another user."""
+        """Handle damage like `found`, and return the refusal for the client.
+
+        The refusal does not quote `error`, which may name a key of another user.
+        """
         self.found(error)
         text = f"the request needs damaged data of region {region.id}"
         if len(region.peers) > 1:

@@ -35,7 +35,10 @@ def _save(part: Path, condition: datadir.Condition) -> None:
 
 
 def with_repair_hint(finding: str) -> str:
-    """A finding for the log of a worker, whose cluster may make the remedy unnecessary."""
+    """Reword a finding for the log of a worker.
+
+    The cluster may repair the worker by itself, so the manual remedy may be unnecessary.
+    """
     return finding.replace(REJOIN_REMEDY, f"unless nokv-node status shows a repair, {REJOIN_REMEDY}")
 
 
@@ -106,7 +109,10 @@ class AsideFiles:
         self._bytes = aside_bytes(part)
 
     def observe(self, free_bytes: int) -> int:
-        """Handle a measurement of the free space, and return it. A copy of a replica needs twice its size."""
+        """Delete the files if `free_bytes` is too low, and return `free_bytes` unchanged.
+
+        Copying a replica back to this worker needs twice the size of the replica.
+        """
         if self._bytes and free_bytes < self._reserve_bytes + 2 * self._bytes:
             self._bytes = 0
             log.warning("deleting %s, because only %d bytes are free", self._part / ASIDE, free_bytes)

@@ -1,5 +1,7 @@
-"""Limits the work that one pass of the loop begins. A put needs three passes, so it would wait three times for all
-requests of a client that sends thousands at once.
+"""Limits the work that one pass of the loop begins.
+
+A put needs three passes. Without a limit, if another client sends thousands of requests at once, the put would wait for
+these requests in each of the three passes.
 
 Requests are handled as they arrive until the pass has its limit. The others wait in a FairQueue for the next passes,
 which follow at once. So this stage changes the order of requests, but never leaves the worker idle.
@@ -15,7 +17,10 @@ PASS_COST_MAX: Final = 320
 """Work of one pass (costs.py): 64 requests for single keys. They take about 20 times as long as an empty pass."""
 
 Handle = Callable[[bytes, Frame, int, int], int]
-"""Handles (client address, frame, time of its arrival, present time), and returns the cost of the begun work."""
+"""Handles a request, and returns the cost of the work that it has begun.
+
+The arguments are the client address, the frame, the time of arrival and the present time.
+"""
 
 
 class Arrivals:

@@ -16,7 +16,9 @@ BYTES_PER_KEY: Final = 2048
 SMALL_COST_MAX: Final = 256
 """Cost of the largest small request. Clients combine up to this many calls of concurrent tasks."""
 SHORT_PAGE_KEYS: Final = 32
-"""Assumed cost of a page with a higher limit, until its connection turns out to read long pages."""
+"""Assumed cost of a range request whose limit exceeds SMALL_COST_MAX, until replies show that its connection reads long
+pages.
+"""
 
 
 def known_cost(footprint: Footprint, size_bytes: int) -> int:

@@ -5,7 +5,8 @@ The method is start-time fair queueing. Each connection has a virtual time, whic
 requests, and the connection with the lowest time is served next. So a connection that sends little is served first.
 
 - The requests of a connection keep the order in which their calls first arrived.
-- A user may fill as much of the queue as is still free. So there is always room for another user.
+- A user's request is queued only while the user occupies less of the queue than is still free. So there is always space
+  for another user.
 - A request that has waited for half of its time is refused as busy. Its client then knows that nothing was written and
   that the leader is alive. The repeated request gets its former position.
 """
@@ -22,11 +23,14 @@ from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Frame
 
 QUEUE_BYTES_MAX: Final = 128 * MIB
-"""Memory for waiting requests. A worker needs more than a second for so many, so further ones would expire anyway."""
+"""Memory for waiting requests.
+
+A worker needs more than a second to serve this much, so further requests would expire anyway.
+"""
 REQUEST_BYTES_MIN: Final = 4096
 """A request counts as at least this many bytes, which limits their number to 32,768."""
 REFUSED_CALLS_MAX: Final = 256
-"""Refused calls of one connection that keep their position."""
+"""Maximum number of refused calls of one connection whose position in the queue is remembered."""
 FORGET_MS: Final = 2000
 """An idle connection keeps its virtual time for this long: twice the longest pause of a client between attempts."""
 

@@ -1,11 +1,12 @@
-"""Holds large requests back, and admits them one by one. A small request would otherwise wait for all of them, in the
-log of its region or in the queue of its reads.
+"""Holds large requests back, and admits them one by one. Otherwise a small request would wait behind all large
+requests, in the log of its region or in the region's queue of reads.
 
-Order alone is not enough: a worker that is always busy with a large request delays each pass of each small one. So
-while other connections send small requests, a pause follows each large request, and scans get shorter pages.
+Reordering alone is not enough. A small request needs several passes, and if the worker is always busy with a large
+request, each of these passes is delayed. So while other connections send small requests, a pause follows each large
+request, and scans get shorter pages.
 
 - Without such small requests there are no pauses, and enough large requests are in flight to keep the worker busy.
-- A range request is large if it may find many keys, and its connection has lately sent or received many.
+- A range request is large if it may find many keys, and its connection has lately sent or received many keys.
 - A write never passes a waiting write of its connection that has a key in common with it (see nokv.workers.admission).
 - A request that waits for other stores does not keep the worker idle.
 """
@@ -25,7 +26,10 @@ from nokv.workers.fairness.costs import SMALL_COST_MAX, page_cost
 from nokv.workers.fairness.fair_queue import FORGET_MS, FairQueue, Queued, Refuse, UserOf
 
 SHARE: Final = 0.45
-"""Share of the time for large requests beside small ones. Below a half, the median small request finds no large one."""
+"""Share of the time that large requests get while there are small requests too.
+
+The share is below one half, so that the median small request does not wait for a large request.
+"""
 PAUSE_MS_MAX: Final = 1000
 """Longest pause. A pass that the machine has held up must not stop large requests for even longer."""
 
@@ -42,19 +46,28 @@ have the full effect, and a health check costs a bulk load little."""
 
 IN_FLIGHT_COST_MAX: Final = 8192
 YIELDING_IN_FLIGHT_COST_MAX: Final = 1000
-"""No request is admitted while this much work is in flight: about 150 ms of writes, or 20 ms beside small requests."""
+"""No large request is admitted while this much work is in flight.
+
+The first limit is about 150 ms of writes. The second limit, about 20 ms, applies while there are small requests too.
+"""
 IDLE_MS_MAX: Final = 50
 """A request no longer counts as in flight when the worker has been idle for this long since its admission."""
 PAGE_COST_MAX: Final = 10_000
-"""Highest assumed cost of a page, whose limit is not validated yet."""
+"""Highest assumed cost of a page. The limit in the request is not validated yet, so it may have any value."""
 YIELDING_PAGE_KEYS: Final = 334
-"""Pairs in a page of a scan beside small requests: a third of the client's default, and about a millisecond."""
+"""Maximum number of pairs in a page of a scan while there are small requests too.
+
+This is a third of the client's default, and takes about a millisecond.
+"""
 
 _BACKGROUND_KINDS: Final = frozenset({int(Kind.KV_CHANGES), int(Kind.KV_TXN_HEARTBEAT), int(Kind.KV_CHECK_TXN_STATUS)})
 """Requests that clients repeat while they wait. Large requests do not yield to them."""
 
 Admit = Callable[[bytes, Frame, Footprint, int, int], None]
-"""Admits (client address, frame, its request, time of its arrival, present time)."""
+"""Admits a request.
+
+The arguments are the client address, the frame, the footprint of the request, the time of arrival and the present time.
+"""
 
 
 class _Held(Queued):
@@ -107,7 +120,10 @@ class LargeRequests:
     def holds(
         self, address: bytes, frame: Frame, footprint: Footprint, cost: int, arrived_ms: int, now_ms: int
     ) -> bool:
-        """Queue a request if it is large. Otherwise the caller admits it. `cost`: see costs.known_cost."""
+        """Queue a request if it is large, and return whether it was queued.
+
+        The caller admits a request that was not queued. `cost` is the result of costs.known_cost.
+        """
         limit = footprint.page
         small_max = LOW_PRIORITY_SMALL_COST_MAX if frame.has_low_priority else SMALL_COST_MAX
         is_bulk = frame.has_low_priority or address in self._bulk
@@ -172,7 +188,8 @@ class LargeRequests:
         for answered in [request for request in self._in_flight if request not in effects.pending]:
             self._pass_share = min(self._pass_share, self._in_flight.pop(answered).share)
         if self._pass_share < 1:
-            # Time that nobody else wanted is not repaid. But a small request may have arrived during this pass.
+            # Earlier pauses add up only while small requests arrive. But this pass always earns a pause, because a
+            # small request may have arrived during it.
             since_ms = max(self._pause_until_ms, began_ms) if began_ms < self._yield_until_ms else began_ms
             self._pause_until_ms = min(since_ms + round((now_ms - began_ms) / self._pass_share), now_ms + PAUSE_MS_MAX)
             self._pass_share = 1.0

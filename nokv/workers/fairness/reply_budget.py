@@ -15,9 +15,14 @@ from nokv.proto.replication.memory import UnreadReplies
 from nokv.workers.fairness.fair_queue import FORGET_MS
 
 LINKS_BYTES: Final = 2 * MIB
-"""Large replies in all links of a worker. They keep the routers busy; more would only delay the replies behind them."""
+"""Limit for the large replies that wait in all links of a worker.
+
+This much keeps the routers busy. More would only delay the replies that follow.
+"""
 REPORTS_MISSED_MAX: Final = 3
-"""The state of a router ends if it is not repeated, because the router may have restarted."""
+"""A router's report about unread replies expires after this many report intervals without a repetition, because the
+router may have restarted.
+"""
 
 
 class Allowance(Enum):
@@ -43,7 +48,11 @@ class ReplyBudget:
         """If false, the allowance of every client is ANYTHING."""
 
     def allowance(self, address: bytes) -> Allowance:
-        """The allowance of a client. Clients with large replies fill only half of the link, so that others pass."""
+        """How large the next reply to a client may be.
+
+        Clients that have lately got a large reply may fill the link only half as far as other clients, so that the
+        replies to those others still get through.
+        """
         link = _link_of(address)
         if self._unsent.get(link, 0) >= self._link_bytes_max * (1 if address in self._served else 2):
             return Allowance.SMALL
@@ -62,14 +71,14 @@ class ReplyBudget:
         self.is_used = True
 
     def add_report(self, report: UnreadReplies, now_ms: int) -> None:
-        """Use the state of a router."""
+        """Record a router's report about the replies that its clients have not read."""
         life_ms = self._report_life_ms if report.behind or report.is_full else 0
         self._reports[router_link(report.router)] = report, now_ms + life_ms
         self._has_news = True
         self.is_used = True
 
     def end_pass(self, unsent: Mapping[bytes, int], now_ms: int) -> bool:
-        """Take the bytes that still wait in each link. Returns whether a waiting read may fit now."""
+        """Record how many bytes still wait in each link. Returns whether the reply to a waiting read may fit now."""
         if now_ms >= self._forget_served_ms:
             self._forget_served_ms = now_ms + FORGET_MS
             self._served.clear()

@@ -1,7 +1,7 @@
 """Limits the bytes of the large writes that a worker has received and not answered, in all its queues and regions.
 
-A user may take as much of the budget as is still free, as in a FairQueue. The last write may exceed the budget, so the
-largest request always fits.
+As in a FairQueue, a user's write is accepted only while the user occupies less of the budget than is still free. The
+last accepted write may exceed the budget, so even the largest request can be accepted.
 """
 
 from collections import Counter
@@ -27,7 +27,7 @@ class WriteBudget:
         self._free_bytes = bytes_max
         self._user_bytes: Final = Counter[bytes]()
         self.writes: Final[dict[bytes, dict[int, _Write]]] = {}
-        """By client address and request id."""
+        """Client address -> request id -> unanswered large write."""
 
     def admits(self, address: bytes, frame: Frame, now_ms: int) -> bool:
         """Whether a large request may continue. A write then counts until its reply."""

@@ -17,12 +17,14 @@ heartbeats. The leader of each region takes three steps::
 Step 3 must wait for all regions: the commit record of a primary key can be the only proof that a lock in another region
 belongs to a committed transaction.
 
-A busy region adopts S with the log entry GcRequest(S, limit 0). An idle region stays asleep: its leader *promises* S,
-once a quorum has confirmed its leadership after it learned S. Step 2 is then like a snapshot read at S:
+A busy region adopts S with the log entry GcRequest(S, limit 0). An idle region keeps hibernating and writes no entry.
+Instead its leader *promises* in memory that no write commits below S. The leader may promise this once a quorum has
+confirmed its leadership after it learned S. Step 2 is then safe for the same reasons as a snapshot read at S:
 
-- This leader proposes S ahead of any older write (`Replica.promise_safe_point`).
-- A later leader, of any version, may accept an older lock before it learns S. Its timestamp floor is above S, so the
-  transaction cannot commit below S, and collection at S keeps its commit record. The next step 2 finds the lock.
+- If a write with a start_ts below S arrives, this leader first proposes S (`Replica.promise_safe_point`).
+- A later leader, of any program version, may accept a lock with a start_ts below S before it learns S. But the
+  timestamp floor of that leader is above S. So the transaction cannot commit below S, and collection at S keeps its
+  commit record. The next step 2 finds the lock.
 
 Independently of the safe point, the leader also looks for locks whose time to live has passed, because their client has
 probably failed. Readers resolve locks on the keys that they read, so this search is for locks on keys that no client

@@ -1,9 +1,11 @@
-"""Clears the regions that this worker leads, and removes their garbage in small steps, as far as group 0 allows.
+"""Collects garbage in the regions that this worker leads: resolves their old locks, and removes old versions in small
+steps, as far as group 0 allows.
 
 - Regions with garbage take turns, so the load of collection does not grow with the number of regions.
 - A step is proposed to the log, so all replicas remove the same records. A repeated step has no further effect.
-- While garbage is due, it is removed CATCH_UP_FACTOR times as fast as writes produce new garbage, or faster. A step is
-  larger than the settings say only in proportion to the writes since the last step.
+- While garbage is due, it is removed at least CATCH_UP_FACTOR times as fast as writes produce new garbage. For this,
+  writes earn *credit*, a number of records that collection may remove. A step exceeds the size in the settings only as
+  far as the credit allows.
 - No records are read while a checkpoint is written.
 """
 
@@ -32,24 +34,36 @@ from nokv.workers.state.state_machine import RegionStateMachine
 CHECKS_MAX: Final = 128
 """Number of hibernating regions that one tick visits after a decision of group 0."""
 CONFIRMATION_MS: Final = 5000
-"""Time for which an unchanged region waits for group heartbeats to confirm its leader, before it uses its log. The time
-is at most half of `gc.lifetime_ms`."""
+"""Time for which an unchanged region waits for group heartbeats to confirm its leader, so that the leader can promise
+the safe point.
+
+After this time, the region adopts the safe point with a log entry. The wait is at most half of `gc.lifetime_ms`.
+"""
 
 STEPS_PER_TURN: Final = 4
 """The `gc.keys_per_turn` of one `gc.turn_ms` are divided into this many steps."""
 IDLE_SPEEDUP: Final = 4
 """Factor by which steps are more frequent while the node serves no requests."""
 RUN_SPEEDUP: Final = 16
-"""A record in a run of deleted keys is collected about this many times as fast as a single key. So a step in a run
-waits for this many times the credit, and takes as long as other steps."""
+"""A record in a run of deleted keys is collected about this many times as fast as a single key.
+
+So within a run, it takes this many times the usual credit to begin a step before its pause has ended. The step is then
+larger, and takes as long as other steps.
+"""
 CATCH_UP_FACTOR: Final = 2
 CREDIT_MAX: Final = 16_384
-"""Most records of a step that keeps up with writes. This is about what the writes of two passes can produce."""
+"""Maximum credit, in records, which limits a step that keeps up with writes.
+
+The writes of two passes can produce about this much.
+"""
 
 FREE_BYTES_PER_KEY: Final = 128 << 10
 FULL_DISK_KEYS_MIN: Final = 256
-"""While the disk is nearly full, a step has one key for each FREE_BYTES_PER_KEY, or this many. A checkpoint contains
-whole steps, and if the disk has no space for it, nothing can be collected any more."""
+"""While the disk is nearly full, a step has at most one key for each FREE_BYTES_PER_KEY of free space, but may always
+have FULL_DISK_KEYS_MIN keys.
+
+A checkpoint contains whole steps. If the disk has no space for the checkpoint, nothing can be collected any more.
+"""
 
 SNAPSHOT_PAUSE_MS_MAX: Final = 600_000
 """Longest time for which collection waits while this worker sends snapshots. A snapshot keeps all pages that
@@ -102,7 +116,10 @@ class GarbageCollector(Job):
         self._next_step_ms = 0
         self._speedup = 1  # of the last step
         self._paid = 0
-        """The part of CATCH_UP_FACTOR times the produced garbage for which steps were made."""
+        """The credit that steps have used so far, in records.
+
+        The earned credit is CATCH_UP_FACTOR times the produced garbage.
+        """
         self._sending_since_ms: int | None = None
         self.steps = 0
         """Number of steps that were proposed since the start of the worker."""

@@ -56,8 +56,10 @@ GRACE_MS: Final = 1000
 need. Readers resolve expired locks at once."""
 
 NEW_LEADER_MS: Final = 5000
-"""Time in which a new leader lets no large commit expire. Its client could send no heartbeat during the election, and
-may still wait for the old leader."""
+"""Time in which a new leader does not let the locks of a large transaction expire.
+
+The transaction's client could not send heartbeats during the election, and may still wait for the old leader.
+"""
 
 REPLY_ADDRESS: Final = Layout(">cQQQ")
 """The reply address of a CheckTxnStatus request from another region, instead of a client's address: b"G", store,
@@ -77,7 +79,11 @@ def propose_command(
 def sparing_large_commits(
     request: CheckTxnStatusRequest, replica: Replica, undecided: UndecidedTxns, now_ms: int
 ) -> CheckTxnStatusRequest:
-    """The request that a leader proposes. See NEW_LEADER_MS."""
+    """Return the status check that the leader proposes for `request`.
+
+    Within NEW_LEADER_MS, the check of a large transaction gets no `current_ts`, so that it cannot find the lock
+    expired.
+    """
     is_spared = now_ms < replica.timestamp_floor.received_ms + NEW_LEADER_MS and undecided.may_be_large(request.primary)
     return msgspec.structs.replace(request, current_ts=NO_TS) if is_spared else request
 
@@ -211,7 +217,7 @@ class LockCleanup:
             return
         scans.drop_expired_queries(now_ms)
         if any(len(query.locks) >= RESOLVED_MAX for query in scans.queries.values()):
-            return  # the scan would pass further locks of this transaction
+            return  # the query is full, so the scan would skip further locks of its transaction
         scans.next_expired_scan_ms = now_ms + EXPIRED_SCAN_MS
         locks_max = max(self.config.locks_per_turn, RESOLVED_MAX * scans.has_backlog)
         scans.has_backlog = False

@@ -20,7 +20,7 @@ LARGE_BYTES: Final = 4096
 NOTED_BYTES: Final = 32 << 20
 """A key with fewer bytes of old versions is neither reported nor refused."""
 KEYS_MAX: Final = 1024
-"""The keys that were written last are remembered."""
+"""Maximum number of remembered keys. The key that was written longest ago is forgotten first."""
 REPORTED_MAX: Final = 4
 PERIOD_MS: Final = 30_000
 
@@ -31,7 +31,7 @@ class OldVersions:
     def __init__(self) -> None:
         self._sizes: Final = OrderedDict[bytes, int]()
         self._names: Final = OrderedDict[bytes, tuple[RegionId, Counter[int]]]()
-        """For each name, the bytes that were overwritten in each period."""
+        """Key or name of a Redis collection -> its region, and the bytes that were overwritten in each PERIOD_MS."""
         self._first_period = 0
 
     def add(self, pairs: Sequence[tuple[bytes, bytes]], region_id: RegionId, ts: Ts) -> None:

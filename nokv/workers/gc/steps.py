@@ -20,7 +20,7 @@ from nokv.workers.state.garbage_map import GarbageMap
 SURVEY_COST: Final = 32
 """A survey takes about as long as the collection of this many keys."""
 RUN_RECORDS_MAX: Final = 2048
-"""Most records of one request. `gc` would not complete twice as many (ApplyLimits)."""
+"""Maximum number of records of one request. With twice as many, `gc` would stop at its ApplyLimits before the end."""
 DISTANCE_MAX: Final = 4
 """A request is extended by up to this many keys to reach the next due key, which is cheaper than another request."""
 
@@ -34,8 +34,13 @@ class StepLimits(NamedTuple):
 
 
 class Step(NamedTuple):
-    """`cursor`: where the next step continues; b"" is the start of the region. `records`: about how many the requests
-    remove, and SURVEY_COST for each survey. `is_run`: it ends in a run of deleted keys."""
+    """A planned step of collection.
+
+    Attributes:
+        cursor: the encoded key at which the next step continues, or b"" for the start of the region.
+        records: about how many records the requests remove, plus SURVEY_COST for each survey.
+        is_run: whether the step ends in a run of deleted keys.
+    """
 
     requests: list[GcRequest]
     cursor: bytes
@@ -100,8 +105,12 @@ def plan_step(
 
 
 def _old_run(engine: Engine, low: bytes, high: bytes, collect_ts: Ts, keys_max: int, records_max: int) -> list[bytes]:
-    """If a range begins with deleted keys: the key of each commit record, up to the first key that has a record at or
-    above `collect_ts`. Only the first keys are checked, because `gc` keeps the keys with a value anyway."""
+    """Find the run of deleted keys at the beginning of a range.
+
+    Returns the key of each commit record, up to the first key that has a record at or above `collect_ts`. The list is
+    empty if the range does not begin with deleted keys. Only the first keys are checked for being deleted, because `gc`
+    keeps a key that has a value anyway.
+    """
     records_max = min(records_max, RUN_RECORDS_MAX)
     if len(dead_run(engine, low, high, collect_ts, min(keys_max, RUN_KEYS_MIN), records_max)[0]) < RUN_KEYS_MIN:
         return []

@@ -74,15 +74,19 @@ IN_USE_TICKS: Final = 10
 ticks."""
 
 ANNOUNCE_TICKS: Final = 10
-"""Longest time for which a hibernating leader keeps its commit index from its followers. To announce it after each
-write takes a fifth of the workers' time in `python -m ops.bench.many_regions`."""
+"""Longest time for which a hibernating leader postpones sending its commit index to its followers.
+
+Sending the index after each write takes a fifth of the workers' time in `python -m ops.bench.many_regions`.
+"""
 MANY_REGIONS: Final = 32
-"""Number of recently used replicas from which a worker postpones these announcements."""
+"""A worker postpones commit indexes only if it has at least this many recently used replicas."""
 
 STEADY_TICKS: Final = 5
 """A steady leader gets one in this many ticks, and is no longer steady after this many ticks without a write."""
 STEADY_REGIONS_MIN: Final = 4
-"""Number of awake replicas from which a worker skips ticks (`python -m ops.bench.scaling.replicated`)."""
+"""A worker skips the ticks of steady leaders only if at least this many replicas are awake (`python -m
+ops.bench.scaling.replicated`).
+"""
 
 ACCEPTED_HIBERNATING: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP})
 """Messages of the leader that do not wake a hibernating follower."""
@@ -92,7 +96,7 @@ _PRE_VOTE: Final = MessageType.PRE_VOTE
 _READ_INDEX: Final = MessageType.READ_INDEX
 _VOTE: Final = MessageType.VOTE
 _RUNNING: Final = State.RUNNING
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 @dataclass(slots=True, eq=False)
@@ -553,8 +557,10 @@ class Hibernation:
         return True
 
     def _is_steady(self, replica: Replica, group: LedGroup, sent_index: LogIndex) -> bool:
-        """Whether a leader is being written, and nothing waits for its ticks. `sent_index`: the end of the log at the
-        worker's previous tick."""
+        """Whether a leader is steady: its region gets writes, and nothing waits for its ticks.
+
+        `sent_index` is the end of the log at the worker's previous tick.
+        """
         return (
             len(self.awake) >= STEADY_REGIONS_MIN
             and self._ticks - group.written_at < STEADY_TICKS

@@ -141,7 +141,7 @@ class StoreHeartbeats:
         return any(one.address[0] == store_id and one.echoed_ms > since_ms for one in self._remotes.values())
 
     def receive(self, heartbeats: GroupHeartbeats, now_ms: int) -> bool:
-        """Handle heartbeats of another store's worker. False: a WAKE message was lost."""
+        """Handle heartbeats of another store's worker. Returns False if a WAKE message of that worker is missing."""
         address = heartbeats.store_id, heartbeats.worker_id
         self.stalls.receive(heartbeats, now_ms)
         if heartbeats.store_id not in self._alive:

@@ -1,10 +1,10 @@
 """KeySamples keeps a sample of the keys that a region's requests have named in the last seconds. It finds the key at
 which a split divides the load, or the reason why there is none.
 
-A split helps only if both parts keep their share of the requests. So the key must divide the oldest samples as well as
-the newest ones. With keys that only grow, such as timestamps or counters, no key does.
+A split helps only if both parts keep their share of the requests. So the split key must divide the oldest samples as
+well as the newest samples. If the requested keys only grow, such as timestamps or counters, there is no such key.
 
-The key avoids the inside of a table, a partition, a queue or a lock (nokv.region.structures).
+If possible, the split key does not lie inside a table, a partition, a queue or a lock (nokv.region.structures).
 """
 
 from bisect import bisect_left, bisect_right
@@ -57,7 +57,10 @@ class KeySamples:
         self._current: deque[_Sample] = deque(maxlen=PERIOD_SAMPLES_MAX)
 
     def add(self, key: bytes, *, is_write: bool, weight: float = 1.0) -> None:
-        """Add a key of a request. `weight`: the keys of the request, divided by the number that are added."""
+        """Add a key of a request.
+
+        `weight` is the number of keys in the request, divided by the number of its keys that are sampled.
+        """
         self._current.append((key, is_write, weight))
 
     def end_period(self) -> None:
@@ -67,7 +70,10 @@ class KeySamples:
             self._current = deque(maxlen=PERIOD_SAMPLES_MAX)
 
     def division(self) -> tuple[bytes, Skew]:
-        """The key at which a split divides the requests. Without such a key, b"" and the reason if it is known."""
+        """Return the key at which a split divides the requests, and Skew.NONE.
+
+        If there is no such key, return b"" and the reason, if the reason is known.
+        """
         periods = self._periods
         samples = sorted(chain.from_iterable(periods), key=_key_of)
         if len(samples) < SAMPLES_MIN or len(periods) < PERIODS_MIN:
@@ -101,7 +107,9 @@ class KeySamples:
         first = bisect_right(samples, partition.start, key=_key_of)  # the first key is a record without a partition
         inside = samples[first : bisect_left(samples, partition.end, key=_key_of)]
         if 4 * _weight(inside) < _weight(samples):
-            return b"", 0.0, 0.0  # saves the search for definitions, of which each request has at most one
+            # Skip the search for table definitions. A request names at most one definition, so leaving the
+            # definitions out could not make the partition hot.
+            return b"", 0.0, 0.0
         total = _weight(inside) + _weight([one for one in samples[:first] if not defines_table(one[0])])
         total += _weight(samples[first + len(inside) :])
         share = _weight(inside) / total
@@ -174,7 +182,11 @@ class CallSamples(Struct, gc=False):
 
 
 def _committed_keys(footprint: Footprint) -> int:
-    """The keys of the transaction that a request decides. A count of transactions would fall if calls share them."""
+    """The number of keys of the transaction that a request decides.
+
+    Keys are counted instead of transactions, because the number of transactions falls when several calls share a
+    transaction.
+    """
     request = footprint.request
     if isinstance(request, kv.PrewriteRequest):
         return request.txn_size if request.primary in footprint.keys else 0

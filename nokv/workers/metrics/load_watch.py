@@ -53,13 +53,18 @@ COPY_LINGERS_MS: Final = 5000
 """Time after a copy in which its CPU time is still being measured, or the old replica is being deleted."""
 
 WORK_US: Final = 50.0
-"""CPU time of a read that arrives alone. A worker assumes it until it has measured its own."""
+"""CPU time of a unit of work, which is a read that arrives alone.
+
+A worker assumes this value until it has measured the actual time.
+"""
 WRITE_WORK: Final = 2.0
 MUTATION_WORK: Final = 2.0
 ENTRY_WORK: Final = 8.0
 BYTE_WORK: Final = 0.001
-"""The work of a proposed write, an applied mutation, a log entry, and a byte of a request or reply, in reads. An entry
-counts twice for the leader."""
+"""The work of a proposed write, an applied mutation, a log entry, and a byte of a request or reply.
+
+The unit is the work of one read. An entry counts twice for the leader.
+"""
 
 
 class _Counts(NamedTuple):
@@ -130,7 +135,9 @@ class LoadWatch:
         self._changed_status: Final = host.tracker.subscribe(Change.STATUS)
 
         self.countdown = self._distance = self._mean_distance = 1
-        """Requests until the next sample, from the last one to the next one, and between two samples on average."""
+        """Numbers of requests: `countdown` until the next sample, `_distance` from the last sample to the next, and
+        `_mean_distance` between two samples on average.
+        """
         self._requests = 0
         """Requests since the last measurement."""
         self._known: dict[RegionId, _Known] = {}
@@ -189,7 +196,7 @@ class LoadWatch:
         return tuple((id_, skew) for _rate, id_ in self._busiest() if (skew := self._known[id_].skew))
 
     def _busiest(self) -> list[tuple[float, RegionId]]:
-        """The regions with the most requests, each after its requests per second."""
+        """(requests per second, region id) for the regions with the most requests."""
         known = ((self._known.get(region_id), region_id) for region_id in self._load_changed)
         rates = ((one.reads_per_s + one.writes_per_s, region_id) for one, region_id in known if one is not None)
         return nlargest(HOT_REGIONS_MAX, (rate for rate in rates if rate[0]))
@@ -268,7 +275,8 @@ class LoadWatch:
     def _measure_worker(self, work_per_s: float, passed_ms: int) -> None:
         """Update the CPU time of a unit of work, and the distance between samples.
 
-        Copying a replica needs CPU time too, but is no load of any region. Meanwhile a unit of work gets no dearer.
+        Copying a replica needs CPU time too, but this time is not the load of any region. So during a copy, the CPU
+        time of a unit of work is capped at its value from before the copy.
         """
         meter = self._meter
         if meter.cpu_read_ms != self._cpu_read_ms:

@@ -1,7 +1,8 @@
 """Measures the bytes that each replica has under the prefixes of the roles with a limit of bytes.
 
-A region can have the keys of many roles, and each border inside it may cost a short scan. So the parts of a changed
-region are measured in turn, from the budget of SizeWatch. Followers measure too, so that a new leader knows the sizes.
+A *part* is a range of keys that one role may write in one region. A region can have many parts, and measuring each of
+their borders may cost a short scan. So the parts of a changed region are measured in turn, within the budget of
+SizeWatch. Followers measure too, so that a new leader knows the sizes.
 
 Old versions do not count if they remain only because of the snapshots of other users (SafePoints.of_roles). A scan
 finds these *retained* bytes, and is repeated whenever a safe point moves until garbage collection has removed them.
@@ -145,7 +146,10 @@ class RoleSizes:
         return found
 
     def of(self, region: Region) -> tuple[tuple[str, int], ...]:
-        """See RegionLoad.role_bytes. A part that a split has divided counts again when it is measured."""
+        """The bytes of each role in a region (see RegionLoad.role_bytes).
+
+        A part that a split has divided counts as 0 until it is measured again.
+        """
         sizes = self._sizes.get(region.id)
         if sizes is None:
             return ()

@@ -6,8 +6,8 @@ work, short scans, a limited share of the worker's time:
 - A replica is visited after it has applied entries, and while its size is an estimate. Idle replicas cost nothing.
 - Steps take at most a tenth of the time, also if they wait for the disk, and usually 1 to 2 ms each.
 - A size that is needed now, as after a split, is found at once from a separate budget.
-- The middle key avoids the inside of a table, a partition, a queue or a lock (nokv.region.structures). If it cannot,
-  the leader also reports the size without old versions (LiveSize).
+- If possible, the middle key does not lie inside a table, a partition, a queue or a lock (nokv.region.structures). If
+  it has to, the leader also reports the size without old versions (LiveSize).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -31,11 +31,14 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.replica_host import ReplicaHost
 
 STEP_COST: Final = SCAN_COST_MAX
-"""Budget of a step for visits, and smallest budget for large buckets."""
+"""Budget of one step for visiting replicas. A step has at least the same budget again for cutting large buckets."""
 LATE_COST_PER_MS: Final = 150
 LATE_COST_MAX: Final = BUCKET_RECORDS_MAX
-"""Further budget for large buckets for each millisecond that a step is late, and its limit. Passes are long while data
-is loaded, and the scans must keep up with the writes."""
+"""For each millisecond that a step is late, its budget for cutting large buckets grows by LATE_COST_PER_MS, up to
+LATE_COST_MAX.
+
+Passes are long during a bulk load, and the scans must keep up with the writes.
+"""
 REPORT_COST: Final = 2 * BUCKET_RECORDS_MAX
 """Budget of `size_of` between two steps. It suffices for the new border and the middle keys of a split."""
 VISIT_COST: Final = 32
@@ -47,13 +50,19 @@ PAUSE_FACTOR: Final = 10
 SEARCH_INTERVAL_MS: Final = 1000
 """Time between two searches for replicas that have changed."""
 REVISITS_MAX: Final = 64
-"""Replicas that one search chooses only because they have applied entries. The others take turns in later searches."""
+"""Maximum number of replicas that one search chooses only because they have applied entries.
+
+Further such replicas take turns in later searches.
+"""
 
 ESTIMATE_INTERVAL_MS: Final = 5000
 """Shortest time between two estimates of a region. An estimate takes about 2 ms for each GiB."""
 PARTS_MIN: Final = 16
 PART_BYTES_MAX: Final = 32 << 20
-"""An estimate may be wrong by about one part or one bucket where the live keys begin."""
+"""The minimum number and the maximum size of the parts into which LiveSize divides a region.
+
+At the place where the live keys begin, an estimate may be wrong by about one part or one bucket.
+"""
 PROBE_RECORDS: Final = 32
 
 
@@ -117,9 +126,11 @@ class LiveSize:
 
 
 def probe(engine: Engine, low: bytes, high: bytes, ts: Ts) -> tuple[float, float, int]:
-    """The shares of the bytes and of the keys that are live at the beginning of a range of stored keys, and the cost.
+    """Sample the first records of a range of stored keys.
 
-    Long values take most of the bytes. So the probe begins at the first of them, whose length stands for all.
+    Returns the share of the bytes that are live, the share of the keys that are live, and the cost of the probe. Long
+    values take most of the bytes. So the probe begins at the first long value, and assumes that all long values have
+    the same length.
     """
     first = engine.seek_key(ColumnFamily.DEFAULT, low)
     low = max(low, first[:-TS_BYTES]) if first is not None and (not high or first < high) else low

@@ -2,8 +2,8 @@
 
 A region has at most one request of each kind at a time. WAITS_FOR says which other changes hold a request back:
 
-- A change of members waits for a split, whose ids are counted for the present members; for a merge, which needs both
-  regions on the same stores; and for a move, which copies the present members.
+- A change of members waits for a split, a merge or a move. A split has requested ids for the present members, a merge
+  needs both regions on the same stores, and a move copies the present members.
 - A move neither begins nor stops its replica during a split, a merge or a change of members, because their requests
   exist only in the memory of this worker. The move fails with a temporary reason, and can be repeated. The exception
   is a move that brings the two regions of a merge together.
@@ -115,7 +115,7 @@ class RegionChanges:
         return self._host.snapshot_sender.copied_bytes() + self.moves.copied_bytes()
 
     def obstacle(self, operation: Operation, replica: Replica) -> str:
-        """The change of the replica's region for which `operation` must wait. "": there is none."""
+        """Describe the change of the replica's region for which `operation` must wait. Returns "" if there is none."""
         for other in WAITS_FOR[operation]:
             is_busy, description = self._in_progress[other]
             if is_busy(replica):

@@ -130,7 +130,7 @@ class MembershipChanges:
         touch: Callable[[Replica], None],
         reserve: DiskReserve,
     ) -> None:
-        """Create it.
+        """Begin without any pending changes.
 
         Args:
             obstacle: describes another pending change of the region, or returns "" if there is none.
@@ -272,7 +272,8 @@ class MembershipChanges:
         progress = replica.node.status().progress
         answering = {replica.peer_id, *(id for id, one in progress.items() if one.recent_active)}
         behind = {id for id, one in progress.items() if one.match < replica.commit and id != replica.peer_id}
-        answering -= behind & self._reserve.exhausted_peers(after)  # they would ignore the change
+        # lagging replicas on exhausted disks would ignore the change
+        answering -= behind & self._reserve.exhausted_peers(after)
         fault = self._learner_fault(replica, pending, ticked=ticked) or quorum_fault(after, answering)
         if fault is not None:
             return fault

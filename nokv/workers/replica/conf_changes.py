@@ -66,13 +66,20 @@ def apply_change(entry: Entry, region: Region, peer_id: PeerId, node: RawNode, e
 
 
 def removes(after: Region, peer_id: PeerId) -> bool:
-    """Whether a replica must not apply the change that leads to `after`. A replica of group 0 does apply its own
-    removal, because its store knows the cluster only through it."""
+    """Whether the change that leads to `after` removes this replica, so that the replica must not apply it.
+
+    A replica of group 0 does apply its own removal, because this replica is its store's only source of information
+    about the cluster.
+    """
     return after.id != GROUP_ZERO and after.peer(peer_id) is None
 
 
 def region_after(region: Region, change: ConfChangeV2) -> Region:
-    """The region after a committed change of its members. Raises EntryError, msgspec.DecodeError: it is invalid."""
+    """The region after a committed change of its members.
+
+    Raises:
+        EntryError, msgspec.DecodeError: the change is invalid.
+    """
     if region.state is RegionState.MERGING:
         raise EntryError(f"region {region.id} is frozen for a merge, which relies on its present members")
     if change.leaves_joint:

@@ -14,7 +14,7 @@ class RangeChanged(NamedTuple):
     split_off: tuple[Region, ...]
     """New regions. The engine contains their replicas, which do not run yet."""
     absorbed: RegionId
-    """The region that was merged into this one, whose replica must stop. 0: none."""
+    """The region that was merged into this region and whose replica must stop, or 0 if there was no merge."""
 
 
 class MembersChanged(NamedTuple):

@@ -31,7 +31,7 @@ class Freshness:
 
     def __init__(self) -> None:
         self.confirmed_ms = NEVER_MS
-        """The newest confirmed round."""
+        """Time at which the newest confirmed round began."""
         self._index = LogIndex(0)
         self._applied_ms = NEVER_MS  # an earlier round still counts while the replica catches up with the newest one
 

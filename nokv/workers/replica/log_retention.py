@@ -10,10 +10,11 @@ the disks of other stores.
 - The newest `log_retain_entries` applied entries are kept, up to `log_retain_bytes`. With many regions, each
   region keeps a share of RETAINED_ENTRIES and RETAINED_BYTES, because all logs are read when the process
   starts.
-- An idle log keeps only BYTES_MIN of the entries that all replicas have (compaction/idle_logs.py).
-- A replica that gets a snapshot needs all later entries, or it needs another snapshot. Until it has caught up, the
-  leader keeps CATCH_UP_FACTOR times as much for it as for other lagging replicas. The limit grows with a snapshot that
-  exceeds the usual size of a region, so the write rate that a copy survives does not depend on the size.
+- Of the entries that all replicas have, an idle log keeps only BYTES_MIN bytes (compaction/idle_logs.py).
+- A replica that gets a snapshot needs all later entries, or it needs another snapshot. Until this replica has caught
+  up, the leader keeps CATCH_UP_FACTOR times as much log for it as for other lagging replicas. If the snapshot exceeds
+  the usual size of a region, this limit grows in proportion. So a large region can be copied under the same write rate
+  as a region of the usual size.
 """
 
 from collections.abc import Mapping, Sized
@@ -52,7 +53,7 @@ class LogRetention:
         self._catching_up: dict[PeerId, LogIndex] = {}
         """Replica that gets a snapshot or catches up after it -> the last entry that it does not need."""
         self._snapshot_bytes = 0
-        """The most that one of these replicas has got in its snapshot."""
+        """The largest number of snapshot bytes that were sent to any replica in `_catching_up`."""
 
     @property
     def _retained(self) -> tuple[int, int]:
@@ -75,8 +76,13 @@ class LogRetention:
         self._snapshot_bytes = max(self._snapshot_bytes, size_bytes)
 
     def compact(self, checkpointed: LogIndex, snapshots: Mapping[PeerId, LogIndex]) -> None:
-        """Remove unneeded entries. A durable checkpoint has all entries up to `checkpointed`. `snapshots`: see
-        `wanted_floor`. A snapshot is read from a checkpoint, so it may be older than the floor."""
+        """Remove unneeded entries.
+
+        Args:
+            checkpointed: the last entry that a durable checkpoint contains.
+            snapshots: last index of the snapshots that are being sent, by replica. A snapshot is read from a
+                checkpoint, so its index may be below `floor`.
+        """
         if self.paused:
             return
         end = self._last_unneeded(checkpointed, snapshots)

@@ -1,13 +1,16 @@
 """Gathers the writes to one region in a pass, and proposes them to Raft in as few log entries as possible.
 
 This module also chooses the commit timestamps of one-phase writes, because the leader knows which reads it has
-answered.
+answered. The oracle's timestamps are TS_STEP apart. The values from one such timestamp up to the next form a *step*,
+and the leader chooses commit timestamps from these values.
 
 - A commit timestamp is above every snapshot read that this leader or a leader before it has answered, and below
   every timestamp that the oracle will issue from now on (`ts_limit`).
-- A write that refreshes reads counts as a read in the step of `ts_limit`, so no later write commits in an earlier step.
-- A prefetched write commits in the step of its own timestamp, and the writes of an entry are in the order of these
-  timestamps. So its reads and conditions count as a read only for the following entries.
+- A write that refreshes the reads of a serializable transaction counts as a read in the newest known step, which ends
+  at `ts_limit`. So no later write commits in an earlier step.
+- A prefetched write commits in the step of the new timestamp that the leader gets for it. The writes of an entry are
+  sorted by these timestamps, so their order already protects the reads and conditions of such a write. Only for the
+  following entries does the write count as a read.
 - A new leader proposes nothing before it has a timestamp floor (timestamp_floor.py).
 - A prefetched write is gathered only when it has a new timestamp (nokv.workers.timestamps.write_timestamps). It counts
   towards the limits while it waits.
@@ -135,7 +138,9 @@ class Proposals:
         """Highest timestamp that the oracle is known to have issued."""
         self.untimed_reads = 0
         """Number of lookups that were answered without a timestamp."""
-        self._untimed_asked = self._untimed_passed = 0  # that number at the last request, and at that of the last grant
+        # The values of `untimed_reads` when the last request to the oracle was sent, and when the last granted request
+        # was sent.
+        self._untimed_asked = self._untimed_passed = 0
 
     def __len__(self) -> int:
         return len(self._gathered) + len(self._unasked) + len(self._asked)
@@ -228,7 +233,9 @@ class Proposals:
 
     @property
     def must_stamp(self) -> bool:
-        """Whether every commit needs a new timestamp, because it must follow a lookup that had none."""
+        """Whether every commit needs a new timestamp, so that it is ordered after a lookup that was answered without a
+        timestamp.
+        """
         return self._untimed_passed < self.untimed_reads
 
     @property
@@ -237,7 +244,10 @@ class Proposals:
         return any(write.complete is not None for write in self._stamped)
 
     def ask_for_timestamps(self) -> int:
-        """Assign the prefetched writes that have arrived to a request that is sent now. Returns their number."""
+        """Assign the waiting prefetched writes to the oracle request that is sent now.
+
+        Returns the number of these writes.
+        """
         assert not self._asked, "one request is in flight at a time"
         self._asked = self._unasked
         self._unasked = []
@@ -245,7 +255,10 @@ class Proposals:
         return len(self._asked)
 
     def receive_timestamps(self, timestamps: Iterator[int]) -> list[PendingWrite]:
-        """Gather the writes of the answered request. Returns those whose start_ts this oracle has not issued."""
+        """Give the oracle's timestamps to the writes that asked for them, and gather these writes.
+
+        Returns the writes that must be refused, because this oracle cannot have issued their start_ts.
+        """
         asked = self._asked
         self._asked = []
         unissued: list[PendingWrite] = []
@@ -329,7 +342,11 @@ class Proposals:
         return self._propose_one(command.CONTROL, body, (waiter,) if waiter else ())
 
     def propose_handover(self, body: bytes) -> bool:
-        """Like `propose_control`, but also if the pipeline is full: a leader cannot propose after its handover."""
+        """Propose a control command before a leadership transfer.
+
+        Unlike `propose_control`, this method ignores a full pipeline, because the leader cannot propose the command
+        after the transfer.
+        """
         sequence = self.pipeline.next_sequence()
         origin = command.Origin(command.CONTROL, self.incarnation, sequence, NO_EPOCH.version, NO_EPOCH.conf_ver, Ts(0))
         return self._append(sequence, command.encode_origin(origin) + body, ())

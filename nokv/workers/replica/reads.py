@@ -115,7 +115,7 @@ class ReadQueue:
         return self._waiting[0].deadline_ms if self._waiting else 0
 
     def ask_for_timestamps(self) -> int:
-        """Assign the lookups that have arrived to a request that is sent now. Returns their number."""
+        """Assign the waiting lookups to the oracle request that is sent now. Returns the number of these lookups."""
         self._asked = self.unasked
         self.unasked = []
         return len(self._asked)

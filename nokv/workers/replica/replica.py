@@ -101,9 +101,11 @@ SILENT_RETRY_MS: Final = 100
 few ticks."""
 
 DEFERRED_BYTES_MAX: Final = 2048
-"""Bytes of committed entries that a follower may leave unapplied until its next tick: about ten single puts. Applying
-them together takes less CPU time (`./run bench --compare etcd`, puts of one client), and delays no acknowledgement for
-long."""
+"""Bytes of committed entries that a follower may leave unapplied until its next tick: about ten single puts.
+
+Applying the entries together takes less CPU time (`./run bench --compare etcd`, puts of one client). The limit is
+small, so that applying them does not delay an acknowledgement for long.
+"""
 
 SPLIT_OFF_MAX: Final = 64
 """Number of regions that a replica remembers as split off from its region. Clients find regions that were split off
@@ -118,7 +120,7 @@ _MERGING: Final = RegionState.MERGING
 _AWAITING_MERGE: Final = State.AWAITING_MERGE
 _RESTORING: Final = State.RESTORING
 _RUNNING: Final = State.RUNNING
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class Host(Protocol):
@@ -194,16 +196,19 @@ class Replica:
         self.applied_term = applied_term
         self.checkpointed = applied
         self.checkpoint_written = applied
-        """The applied index in the last checkpoint that could be read before it was durable."""
+        """The applied index of the last checkpoint that became readable while it was still being synced."""
         self.pending_sync: Final = PendingSync(peer_id, log)
         self.difference = stored_difference(engine, self.region_id)
         self.has_log_conflict = self.difference is not None and self.difference.in_log
-        """Whether the replica only keeps its data, and takes no part in its group (log_conflict.py). It is no property,
-        because each message reads it."""
+        """Whether the leader's log contradicts the committed entries of this replica (log_conflict.py).
+
+        The replica then only keeps its data, and takes no part in its group. The value is stored instead of computed by
+        a property, because it is read for each message.
+        """
 
         # state that exists only in memory
         self.before_entry: Callable[[], None] | None = None
-        """Called before each entry is applied, while a comparison waits for an index."""
+        """Called before each entry is applied, while a comparison of replicas (scrub/) waits for a certain index."""
         self.state = _RUNNING
         self.activity = activity
         self._blocked_by: CommitMerge | Region | None = None
@@ -214,7 +219,11 @@ class Replica:
         self.leads = False
         self.commit = applied
         self.awaited_commit = applied
-        """Followers must learn soon that this index is committed, for a read or because its entry has no writes."""
+        """An index whose commit the followers must learn soon.
+
+        Either a read waits for the index, or its entry contains something other than writes of clients, such as a
+        change of the region.
+        """
         self._to_apply: list[Message] = []
         self.sender: Final = RaftSender(
             peer_id,
@@ -414,15 +423,21 @@ class Replica:
         return self.proposals.add(write)
 
     def promise_safe_point(self, ts: Ts) -> bool:
-        """Promise that no further write of this leader commits below `ts`. False: writes are in progress."""
+        """Promise that no further write of this leader commits below `ts`.
+
+        Returns False if the leader cannot promise this now, for example because writes are in progress.
+        """
         if not self.is_quiet or not self.accepts_requests or self.applied < self.log.last_index():
             return False
         self._promised_safe_point = max(self._promised_safe_point, ts)
         return True
 
     def _keep_promise(self, deadline_ms: int) -> None:
-        """Propose the promised safe point ahead of an older write, which it then refuses. If this proposal is lost, the
-        write still cannot commit below the safe point."""
+        """Propose the promised safe point ahead of a write whose start_ts is below it.
+
+        The safe point is applied first, so the state machine refuses the write. Even if this proposal is lost, the
+        write cannot commit below the safe point, because the promise is also recorded as a read.
+        """
         self.proposals.note_read(Ts(self._promised_safe_point - 1))
         body = encode_body(GcRequest(self.region.epoch, self._promised_safe_point, b"", 0))
         self.proposals.add(PendingWrite(b"", 0, deadline_ms, encode(Kind.KV_GC, 0, self.region_id, body)))
@@ -450,13 +465,20 @@ class Replica:
         return self.commit if self.leads else LogIndex(0)
 
     def begin_leased_read(self, ts: Ts, now_ms: int) -> bool:
-        """Begin a read at `ts` under the lease. False: it has to wait, or the lease needs a renewal."""
+        """Begin a read at `ts` under the lease.
+
+        Returns False if the read has to wait, or if the lease needs a renewal.
+        """
         if not self.serves_reads or not self.accepts_requests or self.lease.wants_renewal(self.term, now_ms):
             return False
         return self.applied >= self._begin_read(ts)
 
     def read_at_once(self, request: object, now_ms: int, clock_ms: Callable[[], int], ts: Ts = LATEST) -> object:
-        """Evaluate a read at `ts`. None: it must be offered. As in reads.py, the lease is checked again afterwards."""
+        """Evaluate a read at `ts` under the lease.
+
+        Returns None if the read must be queued with `offer_read` instead. As in reads.py, the lease is checked again
+        after the evaluation.
+        """
         if not self.begin_leased_read(ts, now_ms):
             return None
         outcome = self.machine.read(request)
@@ -473,14 +495,20 @@ class Replica:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether the state is readable, and every write that has arrived is applied. The state is then that of a
-        timestamp which the oracle would issue now, provided that all later writes get their timestamps later."""
+        """Whether the state is readable, and every write that has arrived is applied.
+
+        The state then equals a snapshot at a timestamp that the oracle would issue now, provided that all later writes
+        get their timestamps later.
+        """
         proposals = self.proposals
         is_busy = len(proposals) or len(self.pipeline) or self._host.checkpoint.blocks_engine
         return proposals.has_timestamp_floor and not is_busy
 
     def offer_stale_read(self, read: StaleRead, now_ms: int) -> errors.ErrorDetail | None:
-        """As `offer_read`. A replica whose state is recent enough for the read needs no leader."""
+        """Queue a read with `max_staleness`, or return why it is refused.
+
+        A replica whose state is recent enough for the read needs no leader.
+        """
         if not self.leader and not self.reads.is_fresh_for(read, self.applied, now_ms):
             return self.not_leader()
         if not self.accepts_requests:
@@ -494,12 +522,17 @@ class Replica:
             self.timestamp_floor.received(ts, now_ms, version)
 
     def ask_for_timestamps(self) -> int:
-        """Assign the waiting lookups and writes to a request that is sent now. Returns their number."""
+        """Assign the waiting lookups and writes to the oracle request that is sent now.
+
+        Returns how many timestamps they need.
+        """
         return self.reads.ask_for_timestamps() + self.proposals.ask_for_timestamps()
 
     def receive_write_timestamps(self, timestamps: Iterator[int], effects: Effects, now_ms: int) -> None:
-        """Handle the timestamps of that request (nokv.workers.timestamps.write_timestamps). The lookups get the lower
-        ones, so that each write can commit in its own step."""
+        """Handle the timestamps for the request of `ask_for_timestamps` (nokv.workers.timestamps.write_timestamps).
+
+        The lookups get the lower timestamps, so that each write can commit directly above its own timestamp.
+        """
         for read in self.reads.take_asked():
             assert isinstance(read.request, LookupRequest)
             read.request = replace(read.request, ts=(ts := Ts(next(timestamps))))
@@ -550,9 +583,9 @@ class Replica:
     def resume_leadership(self, led_term: Term) -> None:
         """Campaign at once if this replica was stopped as the leader of its present term.
 
-        The voters do not wait for their election timeout, as in a transfer of the leadership. They have promised to
-        wait only for the lease of `led_term`, which has ended with the stop. The campaign is for the following term, so
-        it cannot depose a leader that was elected since.
+        As in a transfer of the leadership, the voters vote without waiting for their election timeout. That wait only
+        protects the lease of `led_term`, and this lease ended when the replica stopped. The campaign is for the
+        following term, so it cannot depose a leader that was elected since.
         """
         if self.term == led_term and len(self.region.peers) > 1:
             self.node.campaign_as_successor()
@@ -566,7 +599,7 @@ class Replica:
         """The store of the best successor: a replica that responds, has not declined before, and lacks the fewest log
         entries.
 
-        None: there is no other voter.
+        Returns None if there is no other voter.
         """
         node = self.node
         matches = self.node.match_indexes()
@@ -602,7 +635,11 @@ class Replica:
         return True
 
     def _finds_log_conflict(self, append: Message) -> bool:
-        """Compare an append with the committed entries. Group 0 is exempt: a node cannot work without its replica."""
+        """Whether an append contradicts the committed entries.
+
+        A conflict is recorded, and takes the replica out of its group. Group 0 is not checked, because a node cannot
+        work without its replica of group 0.
+        """
         if append.term < self.term or self.state is _RESTORING or not self._host.compares_logs:
             return False
         index = conflicting_index(self.log, self.commit, append)
@@ -623,8 +660,11 @@ class Replica:
         return True
 
     def tick(self, effects: Effects, now_ms: int, *, holds_election: bool = False) -> None:
-        """Advance the Raft clock by one tick, and answer the requests that have timed out. `holds_election`: the clock
-        of a replica without a leader stands still."""
+        """Advance the Raft clock by one tick, and answer the requests that have timed out.
+
+        With `holds_election`, the clock of a replica without a leader does not advance, which delays its election
+        timeout.
+        """
         holds_election |= self.has_log_conflict
         if not holds_election or self.leads or self.node.has_leader:
             self.node.tick()
@@ -705,7 +745,11 @@ class Replica:
         return logged
 
     def _handle_ready(self, ready: Ready, effects: Effects) -> bool:
-        """This gives the node no further work, so one Ready is enough for each visit."""
+        """Process one Ready of the Raft node.
+
+        Returns whether records or messages now wait for a sync. Processing a Ready gives the node no further work, so
+        one Ready is enough for each visit.
+        """
         hard_state = ready.hard_state
         if ready.soft_state is not None or (hard_state is not None and hard_state.term != self.term):
             self._update_status(effects)
@@ -730,8 +774,11 @@ class Replica:
         return logged
 
     def may_defer_apply(self) -> bool:
-        """Whether this follower can apply its committed entries later, together with the next ones: they are few writes
-        of clients, and the leader has already sent more."""
+        """Whether this follower can apply its committed entries later, together with the next entries.
+
+        It can if the entries are small and contain only writes of clients, and if the leader has already sent further
+        entries.
+        """
         if self.before_entry is not None:
             return False
         waiting = self._to_apply
@@ -939,7 +986,8 @@ class Replica:
         self.machine.split_off = ()
         absorbed = self.machine.merged_region
         self.machine.merged_region = RegionId(0)
-        # before any record of the new regions, so that a restarted replica applies the split first
+        # Log the commit index before any record of the new regions, so that a restarted replica applies the split
+        # first.
         commit_up_to(self.log, index)
         self.note_status_change()
         self._host.events.append(RangeChanged(self.region_id, parts, absorbed))

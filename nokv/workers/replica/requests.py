@@ -1,4 +1,4 @@
-"""Checks and refuses the requests that do not pass the admission, such as waits and changes of regions."""
+"""Checks and refuses the requests that do not go through Admission, such as waits and changes of regions."""
 
 from collections.abc import Callable
 from typing import TypeVar

@@ -13,8 +13,8 @@
     (1) Unless the region is frozen for a merge. That is a replicated state of the region (RegionState.MERGING), which
         ends when the merge is committed or rolled back.
 
-A replica can stop in every state. A snapshot also ends AWAITING_MERGE, and a snapshot or an entry that must wait also
-ends LEAVING.
+A replica can stop in every state. In addition to the table, AWAITING_MERGE ends when Raft accepts a snapshot. LEAVING
+also ends when Raft accepts a snapshot, or when the next entry must wait.
 
 - LEAVING: the leader of a region is about to move to another worker. A follower stays RUNNING until it stops
   (region_changes/moves).

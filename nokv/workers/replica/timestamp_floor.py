@@ -71,7 +71,7 @@ class TimestampFloor:
 
         self.future_check: Final = FutureTimestampCheck()
         self.received_ms = 0.0
-        """When this leader has got its floor from the oracle. Infinite while it waits for that."""
+        """Time at which this leader got its floor from the oracle. Infinite while the leader waits for the floor."""
         self._wait_ticks = 0
         self._unanswered = 0  # number of requests since the last reply
         self._parent: Proposals | None = None

@@ -20,8 +20,10 @@ class PendingWrite(Waiter, gc=False):
 
     frame: bytes
     start_ts: Ts = Ts(0)
-    """Start timestamp of the transaction. 0: the request has none. For a prefetched write, the leader replaces it with
-    a new timestamp; the frame keeps the original."""
+    """Start timestamp of the transaction, or 0 if the request has none.
+
+    For a prefetched write, the leader replaces this value with a new timestamp. The frame keeps the original timestamp.
+    """
     assign_ts: bool = False
     """Whether the leader chooses the commit timestamp."""
     observes: bool = False
@@ -31,10 +33,16 @@ class PendingWrite(Waiter, gc=False):
     prefetched: bool = False
     """Whether the write waits for a new timestamp (nokv.workers.admission)."""
     keys: tuple[bytes, ...] = ()
-    """The keys of a prefetched write that is blind, which a later write of its connection must not overtake."""
+    """The keys of a blind prefetched write.
+
+    A later write of the same connection to one of these keys must not overtake this write.
+    """
     complete: Callable[[Ts, dict[bytes, bytes]], bytes] | None = None
-    """Returns the frame of a prefetched write that depends on the data, such as a claim of the items that are free at a
-    timestamp. The dict has the last name that the claims of this entry have taken from each sequence."""
+    """Builds the final frame of a prefetched write that depends on the data, just before the write is proposed.
+
+    For example, a claim must name the items that are free. The arguments are the timestamp at which to read, and a dict
+    that maps each sequence to the last name that earlier claims of the same entry have taken.
+    """
     preceding: bytes = b""
     """The frame of a command without a client that `complete` puts directly before this write, in the same entry."""
     work_bytes: int = 0
@@ -44,4 +52,4 @@ class PendingWrite(Waiter, gc=False):
     is_awaited: bool = False
     """Whether other calls may wait for this write: it ends a transaction, or its call has queued for its keys."""
     on_success: Callable[[bytes], object] | None = None
-    """Gets the body of the reply if the write is applied and not refused."""
+    """Called with the body of the reply if the write is applied and not refused."""

@@ -5,9 +5,10 @@
     participant    the part of each replica: hashes pages, and keeps the result
     replica_hash   the hash of a page, also for commands
 
-Each page is hashed at one log index, at which all replicas must have the same records, whatever the region does. The
-leader names the last index of its log. Its request travels ahead of all later entries, so no replica has passed this
-index, and each hashes the page when it gets there. A comparison writes no entry and wakes no region.
+Each page is hashed at one log index. At the same index, all replicas must have the same records, even while the region
+is written. The leader chooses the last index of its log, and sends its request before any later entry. So no replica
+has passed this index, and each replica hashes the page when it has applied the index. A comparison writes no entry and
+wakes no region.
 
 - A failed check of a worker's own files proves damage, and goes to `Worker.damage_found`.
 - A difference does not say which replica is right. It is stored and reported, and nothing repairs it automatically.

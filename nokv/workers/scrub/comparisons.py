@@ -1,7 +1,7 @@
 """The leader's part in a comparison: it asks all replicas for one page after the other, and announces the result.
 
-A worker compares one region at a time. It abandons a comparison if the region or its leader changes, because the
-replicas repeat their wish until they have a result.
+A worker compares one region at a time. It abandons a comparison if the region or its leader changes. This is safe,
+because the replicas keep asking for a comparison until they have a result.
 """
 
 from hashlib import sha256
@@ -19,7 +19,10 @@ PAGE_RECORDS: Final = 256
 PAGE_BYTES: Final = 256 << 10
 """Limits of a page. Hashing it delays requests by about half a millisecond."""
 OUTRUN_FACTOR: Final = 2
-"""A page grows by this multiple of the writes since the last one, so that the comparison overtakes appended keys."""
+"""The limits of a page grow by this multiple of the writes since the previous page.
+
+So the comparison reaches the end of the region even while clients append keys.
+"""
 TIMEOUTS_MS: Final = (500, 1500, 4000)
 """Time for each attempt at a page. After the last one, the comparison continues without the missing replicas."""
 

@@ -17,7 +17,7 @@ from nokv.workers.replica.states import State
 from nokv.workers.scrub.replica_hash import hash_records
 
 Send = Callable[[StoreId, Replica, ScrubMessage], None]
-"""Sends a message to a store's replica of the same region. The store may be the own one."""
+"""Sends a message to a store's replica of the same region. The store may be this worker's own store."""
 
 
 class Participation(NamedTuple):

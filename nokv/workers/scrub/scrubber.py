@@ -1,8 +1,9 @@
 """Decides when a worker is scrubbed, and runs the scrub: first the check of its files, and then a comparison of each
 of its replicas.
 
-A scrub begins on request, when the oldest check is about `schedule.scrub_interval_s` old, and soon after a crash. It
-ends when each replica that the worker has by then was compared, so no split, merge or election lets keys escape.
+A scrub begins on request, when the oldest check is about `schedule.scrub_interval_s` old, and soon after a crash. The
+scrub ends only when all replicas that the worker has at that time were compared. So a split, a merge or an election
+cannot leave keys unchecked.
 """
 
 import logging
@@ -42,12 +43,14 @@ START_DELAY_MS: Final = 60_000
 EARLY_PERCENT_MAX: Final = 10
 """A scrub is early by a random part of the interval, so that workers do not all read their files at once."""
 SHARED_PERCENT: Final = 20
-"""A periodic scrub accepts comparisons from this last part of the interval, which other stores have wanted."""
+"""A periodic scrub reuses comparisons that other stores have requested, if their age is at most this percentage of the
+scrub interval.
+"""
 WISH_EVERY_MS: Final = 500
 WISHES_MAX: Final = 64
-"""Replicas that ask for their comparison at a time."""
+"""Maximum number of replicas that ask their leaders for a comparison in each WISH_EVERY_MS."""
 REQUESTS_MAX: Final = 8
-"""Requests whose ids a worker remembers. Each heartbeat contains them."""
+"""Number of operators' scrub requests whose ids a worker remembers. Each heartbeat contains these ids."""
 
 log = logging.getLogger("nokv.worker")
 
@@ -56,10 +59,13 @@ class ScrubRecord(Struct, array_like=True, frozen=True):
     """What a worker stores about its scrubs."""
 
     wall_ms: int
-    """Time of the oldest check. Without `is_checked`, the time since which the worker can be scrubbed."""
+    """Time of the oldest check of the last scrub.
+
+    If `is_checked` is False, there was no scrub yet, and this is the time since which scrubs are possible.
+    """
     is_checked: bool = False
     is_due_at_start: bool = True
-    """Only an orderly stop clears this field."""
+    """Whether a scrub is due after the next start. Only an orderly stop clears this field, so it reveals a crash."""
 
 
 class Scrub:
@@ -69,7 +75,7 @@ class Scrub:
         self.began_ms: Final = began_ms
         self.since_ms: Final = since_ms
         self.file_check: Generator[None] | None = file_check
-        """None when the files have passed."""
+        """The running check of the files, or None after the files have passed it."""
 
 
 class Scrubber(Job):
@@ -99,7 +105,7 @@ class Scrubber(Job):
         stored = engine.get(ColumnFamily.META, SCRUB_KEY)
         self._stored = None if stored is None else decode_stored(stored, ScrubRecord, "record of the scrub")
         self._record = self._stored
-        """None until the cluster has the format for scrubs."""
+        """The current record, or None until the cluster has the data format for scrubs."""
         self._has_crashed = self._stored is not None and self._stored.is_due_at_start
         self._scrub: Scrub | None = None
         self._running: Final[deque[int]] = deque(maxlen=REQUESTS_MAX)
@@ -110,7 +116,7 @@ class Scrubber(Job):
         self._file_steps = 0
 
     def status(self) -> ScrubStatus | None:
-        """The state for the manifest. None: the worker cannot be scrubbed yet, and has nothing to report."""
+        """The state for the manifest, or None if the worker cannot be scrubbed yet and has nothing to report."""
         if self._record is None and not self._differences and not self._host.findings.is_damaged:
             return None
         meter = self._host.meter
@@ -127,13 +133,19 @@ class Scrubber(Job):
     # ---- beginning and end -------------------------------------------------------------------------------------------
 
     def request(self, request_id: int, now_ms: int) -> None:
-        """Begin a scrub for an operator. A scrub in progress begins again, because its checks are older."""
+        """Begin a scrub for an operator.
+
+        A scrub in progress begins again, because its checks are older than the request.
+        """
         if self._record is not None and request_id not in self._running and request_id not in self._finished:
             self._running.append(request_id)
             self._begin(now_ms, now_ms)
 
     def tick(self, now_ms: int, wall_ms: int, *, has_format: bool) -> None:
-        """Begin and end scrubs, and store what has changed. `has_format`: all nodes understand the scrub."""
+        """Begin and end scrubs, and store what has changed.
+
+        `has_format` says whether the cluster has SCRUB_FORMAT, so that all nodes understand the messages of a scrub.
+        """
         if self._host.checkpoint.blocks_engine or self._host.findings.is_damaged:
             return
         if self._changes.changed:

@@ -348,8 +348,9 @@ class SnapshotReceiver(Job):
         """Before the first chunk for a replica without a state, delete what failed transfers have left in its range, so
         that the chunks are installed at once. Returns whether records may be left.
 
-        A snapshot that exceeds the replica's range or ends other replicas is staged, because nothing would delete its
-        records after a failure. The manifest reads the records of group 0 at any time.
+        A snapshot that exceeds the replica's range or ends other replicas is staged instead, because nothing would
+        delete its records after a failure. A snapshot of group 0 is staged too, because the manifest reads the records
+        of group 0 at any time.
         """
         replica = snapshot.replica
         staged = snapshot.staged

@@ -13,9 +13,16 @@ from nokv.proto.kv import GcRequest
 from nokv.proto.replication.command import COMMANDS, EntryError, commands_of
 
 VISITED_KEY_BYTES: Final = 32
-"""Cost of a key that garbage collection or a range delete visits. 2,048 of them fill a default turn."""
+"""Cost of a key that garbage collection or a range delete visits.
+
+2,048 such keys reach the default of `limits.apply_turn_bytes`.
+"""
 PARSED_BYTES_MAX: Final = 8 * APPLY_ENTRY_BYTES_MIN
-"""A larger entry counts by its size. Few of them fit into a turn, and looking at their commands would slow writes."""
+"""Largest entry whose commands are inspected.
+
+The cost of a larger entry is its size. Few large entries fit into a pass anyway, and inspecting their commands would
+slow writes down.
+"""
 
 _GC: Final = int(Kind.KV_GC)
 _DELETE_RANGE: Final = int(Kind.KV_DELETE_RANGE)

@@ -1,5 +1,8 @@
-"""Keeps the latest replies to claims, so that a repeated request gets its items again. Clients repeat requests when the
-leader is overloaded. Without the reply, they must search for their marks and undo them, which adds to the overload.
+"""Keeps the latest replies to claims, so that a repeated request gets its items again.
+
+A claim takes free items of a sequence, such as the jobs of a queue, by writing *marks* for them. Clients repeat
+requests when the leader is overloaded. Without the first reply, a client must search for its marks and undo them, which
+adds to the overload.
 
 The replies exist only in the leader's memory, and no stored data depends on them.
 """
@@ -11,21 +14,27 @@ from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import SequenceReply, SequenceRequest
 
 BYTES_MAX: Final = 2 << 20
-"""For one region. This suffices for a thousand concurrent claims of small items."""
+"""Memory for the kept replies of one region. It is enough for a thousand concurrent claims of small items."""
 OVERHEAD_BYTES: Final = 1024
-"""About the memory of a request, and at least that of an item without its value."""
+"""Memory that is counted for each request and each item, besides their values.
+
+A request needs about this much, and an item at most this much.
+"""
 
 
 class _Kept(NamedTuple):
     request: SequenceRequest
     reply: SequenceReply
     until_ms: int
-    """Half the lifetime of the marks has passed then. A later reply would leave little time to renew them."""
+    """Time at which the reply expires, after half the lifetime of the marks.
+
+    A later reply would leave the client little time to renew the marks.
+    """
     size_bytes: int
 
 
 class ClaimReplies:
-    """The replies of one region, by their receipts."""
+    """The kept replies of one region, by the `receipt` that identifies their request."""
 
     def __init__(self) -> None:
         self._kept: Final = OrderedDict[bytes, _Kept]()

@@ -1,16 +1,20 @@
 """Records which keys of an engine have garbage, and from which safe point on it is due (nokv.mvcc.garbage). With this
 map, garbage collection visits only those keys.
 
-The keys are divided into *sections*. A section lists the keys that are due first, and has one timestamp, `rest`, for
-all its other keys. A section whose list is full is narrowed to one size bucket before it uses `rest`. When `rest` is
-due, a *survey* reads the section and lists keys again. So scattered garbage is found without a scan, a scan is made
-only where it finds a full list of garbage, and the map needs a few bytes of memory per stored key at worst.
+The keys are divided into *sections*. A section lists the keys that become due first, each with its timestamp. For all
+its other keys, the section has a single timestamp, `rest`. When the list is full, the section is first narrowed to one
+size bucket, and only then are further keys left to `rest`. When `rest` is due, a *survey* reads the section and builds
+a new list.
+
+So scattered garbage is found without a scan, and a scan is made only where there is enough garbage to fill a list. At
+worst, the map needs a few bytes of memory per stored key.
 
 - No key is due before the timestamp that the map has for it. The timestamp may be too low.
 - The engine reports each new record, so splits, merges, snapshots and moves need no code for the map.
 - The map is in no log, snapshot or hash, and two replicas have different maps.
-- Each checkpoint stores the changed sections, under the stamp of the size buckets. If a program without the map has
-  changed the data, all keys count as due until they are surveyed.
+- Each checkpoint stores the changed sections. The stamp that shows whether the stored size buckets match the data also
+  covers the sections. If a program version without the map has changed the data, all keys count as due until they are
+  surveyed.
 
 Format in META (keys.py): for each section, the MessagePack array [rest, {encoded key: due timestamp}].
 """
@@ -31,7 +35,10 @@ class MapLimits(NamedTuple):
     """Granularity of the map."""
 
     listed_max: int = 32
-    """Keys that a section lists, at about 130 bytes each. A survey lists more if they are due already."""
+    """Maximum number of keys that a section lists, at about 130 bytes each.
+
+    A survey lists more keys if they are already due.
+    """
     survey_keys: int = 1024
     """Keys that one survey reads, in 1 to 3 ms."""
 
@@ -40,7 +47,10 @@ MAP_LIMITS: Final = MapLimits()
 UNKNOWN: Final = Ts(1)
 """The `rest` of data that was not tracked."""
 EMPTY_CHECKS: Final = 8
-"""Sections that each checkpoint checks for records. Nobody surveys the range of a replica that has left."""
+"""Number of sections that each checkpoint checks, to clear those without any records.
+
+No survey would clear the sections of a replica that has left this worker.
+"""
 
 _META: Final = ColumnFamily.META
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -54,11 +64,14 @@ class _Section:
         self.rest = rest
         self.listed: Final = listed
         self.due = UNKNOWN
-        """At most the lowest timestamp of the section."""
+        """A lower bound for all due timestamps of the section."""
 
 
 class Due(NamedTuple):
-    """The work in one section: a survey from `start` on if `keys` is empty, or else these keys."""
+    """The work in one section.
+
+    `keys` are the keys to collect. If there are none, the section needs a survey from `start` on.
+    """
 
     start: bytes
     keys: list[bytes]
@@ -71,7 +84,11 @@ def garbage_map_of(engine: Engine) -> "GarbageMap":
 
 
 class GarbageMap:
-    """The garbage of one engine, and its Tracker. Keys are encoded; ranges are low <= key < high (b"": unbounded)."""
+    """The garbage map of one engine.
+
+    As the engine's Tracker, the map is told about each new record. Keys are encoded. A range contains low <= key <
+    high, and an empty `high` means that it has no upper bound.
+    """
 
     def __init__(self, engine: Engine, limits: MapLimits = MAP_LIMITS) -> None:
         self._engine: Final = engine
@@ -87,7 +104,7 @@ class GarbageMap:
         engine.track(self)
 
     def first_due(self, low: bytes, high: bytes, safe_point: Ts) -> Due | None:
-        """The first work in a range. None: the range has nothing to collect at this safe point."""
+        """The first work in a range, or None if the range has nothing to collect at this safe point."""
         for at in range(self._index(low), self._index_above(high)):
             section = self._sections[at]
             if section.due > safe_point:
@@ -138,8 +155,12 @@ class GarbageMap:
         self._store(low)  # an idle worker makes a checkpoint only after a write, and a restart must keep the result
 
     def _recent_deletions(self, low: bytes, high: bytes) -> tuple[Ts, bytes]:
-        """If a range begins with deleted keys: the oldest timestamp of its first records, before which none of their
-        keys is due, and the end of these keys. Otherwise UNKNOWN. This is much cheaper than reading the records."""
+        """Find out when the deleted keys at the beginning of a range can be due, without a survey.
+
+        Returns the oldest timestamp of the first records, and the key at which these records end. None of their keys is
+        due before that timestamp. The timestamp is UNKNOWN if the range does not begin with deleted keys. This check is
+        much cheaper than reading the records.
+        """
         engine = self._engine
         count = self._limits.listed_max
         if len(dead_run(engine, low, high, NEVER, count, 4 * count)[0]) < count:
@@ -233,7 +254,10 @@ class GarbageMap:
             self._engine.delete(_META, GARBAGE_PREFIX + start)
 
     def _load(self) -> list[_Section]:
-        """The stored sections if they match the data. Otherwise the next checkpoint replaces them."""
+        """Load the stored sections.
+
+        If they do not match the data, begin with a single section, which replaces them at the next checkpoint.
+        """
         records = self._engine.scan(_META, *prefix_bounds(GARBAGE_PREFIX))
         stored = {key.removeprefix(GARBAGE_PREFIX): raw for key, raw in records}
         if b"" not in stored or not was_tracked(self._engine):

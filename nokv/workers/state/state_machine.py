@@ -142,7 +142,10 @@ class StateMachine(Protocol):
 
 
 class CheckedScan(ScanRequest, frozen=True):
-    """A scan that has arrived with low priority, as those of backups do. It has the time to check its pages."""
+    """A scan that has arrived with low priority, such as the scan of a backup.
+
+    Such a scan is not urgent, so the engine checks the pages that it reads for damage.
+    """
 
 
 class RegionStateMachine:
@@ -161,7 +164,7 @@ class RegionStateMachine:
         findings: Findings | None = None,
         proposer: Incarnation | None = None,
     ) -> None:
-        """`proposer`: the incarnation of the replica that runs this state machine."""
+        """`proposer` is the incarnation of the replica that runs this state machine."""
         self._findings: Final = findings or Findings.unrecorded()
         self._proposer: Final = proposer
         self._leaders: Final = leaders
@@ -175,8 +178,9 @@ class RegionStateMachine:
         self.recent: RecentChanges | None = None
         """The recent changes, while clients watch keys of the region (change_waits.py)."""
         self.decided: Final[dict[Ts, ResolveLockRequest]] = {}
-        """The locks of committed transactions that wait for a log entry, by start_ts
-        (nokv.workers.transactions.secondaries)."""
+        """start_ts -> the request that resolves the locks of a committed transaction, until a log entry has applied it
+        (nokv.workers.transactions.secondaries).
+        """
 
         self.region = region
         self.gc_state = read_gc_state(engine, region.id)
@@ -196,7 +200,10 @@ class RegionStateMachine:
         self.refused = 0
         self._txns: Final = txns
         self.issued_ts = Ts(0)
-        """A recent timestamp below all that the oracle will issue. Values that have expired by then stay expired."""
+        """A recent timestamp that is below all future timestamps of the oracle.
+
+        A value that has expired at this timestamp stays expired.
+        """
 
     def apply(self, origin: Origin, data: bytes, *, answer: bool) -> list[Result]:
         """See StateMachine. An entry that was proposed at another epoch has no effect."""
@@ -234,7 +241,7 @@ class RegionStateMachine:
 
     @property
     def safe_point(self) -> Ts:
-        """The lowest timestamp of a read."""
+        """The lowest timestamp at which reads are allowed."""
         return max(self.gc_state.safe_point, self.promised_safe_point)
 
     @property
@@ -358,7 +365,11 @@ class RegionStateMachine:
         self.record_changes(None)
 
     def read(self, request: object, allowance: Allowance = _ANYTHING) -> msgspec.Struct | None:
-        """See StateMachine. Only a lookup at LATEST, or a read beyond its allowance, may have no result."""
+        """See StateMachine.
+
+        The result can be None only for a lookup at LATEST, or for a read that needs more memory than `allowance`
+        permits.
+        """
         assert isinstance(request, ReadRequest)
         try:
             if type(request) is CheckedScan:
@@ -393,7 +404,10 @@ class RegionStateMachine:
 
     @contextmanager
     def _after(self, commits: Iterable[ResolveLockRequest]) -> Iterator[Reader]:
-        """The data as it will be after these commits. The range index describes it during the block."""
+        """Yield a view of the data as it will be after these commits.
+
+        Inside the `with` block, the range index is valid for this view.
+        """
         overlay = OverlayEngine(self._engine)
         for request in commits:
             evaluate(overlay, request)
@@ -420,8 +434,12 @@ class RegionStateMachine:
         )
 
     def with_free_items(self, request: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]) -> SequenceRequest:
-        """The claim with the names of the items that are free at `ts`. `taken`: see PendingWrite.complete."""
-        if self._claim_replies.has(request):  # it must not keep items from the next claims
+        """Return the claim with the names of the items that are free at `ts`.
+
+        `taken` maps each sequence to the last name that earlier claims of the same entry have taken. This method
+        updates it.
+        """
+        if self._claim_replies.has(request):  # a repeated claim takes nothing, so leave the items to later claims
             return msgspec.structs.replace(request, names=())
         after = taken.get(request.prefix, b"")
         end = self.region.end

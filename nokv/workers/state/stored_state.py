@@ -26,13 +26,13 @@ _decode_region: Final = msgspec.msgpack.Decoder(Region).decode
 
 
 def stored_region(reader: Reader, region_id: RegionId) -> Region | None:
-    """The stored description of a region, or None if this worker has no replica of the region."""
+    """The stored description of a region, which may be a tombstone. None if this worker has no description of it."""
     found = reader.get(ColumnFamily.META, keys.region_state_key(region_id))
     return None if found is None else _decode_region(found)
 
 
 def stored_regions(reader: Reader) -> list[Region]:
-    """All regions with a replica in this worker, ordered by id."""
+    """All stored descriptions of regions in this worker, including tombstones, ordered by id."""
     bounds = keys.prefix_bounds(keys.REGION_STATE_PREFIX)
     return [_decode_region(value) for _key, value in reader.scan(ColumnFamily.META, *bounds)]
 
@@ -61,7 +61,7 @@ def write_applied(engine: Engine, region_id: RegionId, index: LogIndex, term: Te
 
 
 def stored_difference(reader: Reader, region_id: RegionId) -> Difference | None:
-    """The difference that a replica knows of, or None."""
+    """The recorded difference between the replicas of a region, or None if this replica knows of none."""
     found = reader.get(ColumnFamily.META, keys.difference_key(region_id))
     return None if found is None else decode_stored(found, Difference, f"difference of region {region_id}")
 

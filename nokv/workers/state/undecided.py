@@ -1,8 +1,10 @@
-"""Lets reads pass the locks of a long commit. Only the lock on a transaction's primary can promise a lowest commit
-timestamp, so without this a read of any other key would wait until the whole commit has ended.
+"""Lets reads pass the locks of a long commit. Only the lock on a transaction's primary key can promise a lowest commit
+timestamp (min_commit_ts). Without this module, a read of any other key of the transaction would wait until the whole
+commit has ended.
 
-A read that meets such a lock is refused, and its client repeats it. Meanwhile the leader has the primary's
-min_commit_ts raised above the read (gc/lock_cleanup.py), and then applies it to all locks of the transaction.
+A read that meets such a lock is refused, and its client repeats it. Meanwhile the leader sends an *inquiry* to the
+primary's region, which raises min_commit_ts above the timestamp of the read (gc/lock_cleanup.py). The leader then
+treats all locks of the transaction as if they had this min_commit_ts.
 
 - A min_commit_ts never falls, and the primary enforces it. So it stays true for all regions, terms and later reads.
 - Nothing is stored or replicated. A worker that has forgotten a transaction asks again.
@@ -19,8 +21,11 @@ from nokv.proto.kv import SECONDARIES_MAX
 from nokv.storage.engine import ColumnFamily, Reader
 
 OVERDUE_MS: Final = 500
-"""Age from which a live lock that blocks a reader causes an inquiry, which takes a log entry. The announcement of its
-commit may be lost (nokv.workers.transactions.secondaries)."""
+"""If a live lock of at least this age blocks a reader, the leader sends an inquiry, which costs a log entry.
+
+The transaction may have committed, and the announcement of the commit may be lost
+(nokv.workers.transactions.secondaries).
+"""
 TXNS_MAX: Final = 256
 """Transactions that a worker remembers."""
 
@@ -28,10 +33,13 @@ _LOCK: Final = ColumnFamily.LOCK
 
 
 class UndecidedTxns:
-    """What a worker knows about long commits. It is also a Reader of its engine, in which their locks say so."""
+    """The min_commit_ts values that a worker has learned for long commits.
+
+    The class is also a Reader of the engine, which returns the locks of these transactions with the learned values.
+    """
 
     def __init__(self, reader: Reader, is_blocked: Callable[[], bool] = bool) -> None:
-        """`is_blocked`: whether a checkpoint has the engine, so that it must not be read."""
+        """`is_blocked` returns whether a checkpoint blocks the engine, so that the engine must not be read."""
         self._reader: Final = reader
         self._is_blocked: Final = is_blocked
         self.seek = reader.seek
@@ -46,7 +54,10 @@ class UndecidedTxns:
         return ts < self._min_commit_ts.get((lock.start_ts, lock.primary), 0)
 
     def note_blocked(self, region_id: RegionId, lock: KeyIsLocked, ts: Ts, recent_ts: Ts) -> None:
-        """Record that a lock has refused a read at `ts`. A small and new transaction ends sooner than an inquiry."""
+        """Record that a lock has blocked a read at `ts`, so that an inquiry is sent.
+
+        A small and new transaction is not recorded, because it ends before an inquiry would be answered.
+        """
         is_overdue = physical_ms(max(ts, recent_ts)) - physical_ms(lock.start_ts) > OVERDUE_MS
         if ts != LATEST and (is_overdue or lock.txn_size > SECONDARIES_MAX):
             self.blocked.append((region_id, lock, ts))
@@ -59,7 +70,10 @@ class UndecidedTxns:
             del known[next(iter(known))]
 
     def may_be_pushed(self, primary: bytes, start_ts: Ts) -> bool:
-        """Whether readers are known to be able to pass the locks of a transaction whose primary is here."""
+        """Whether this worker has the primary lock of a transaction, and readers may raise its min_commit_ts.
+
+        Returns False while the engine cannot be read.
+        """
         lock = None if self._is_blocked() else read_key_state(self._reader, primary, start_ts).lock
         return lock is not None and (lock.start_ts, lock.primary) == (start_ts, primary) and lock.may_be_pushed
 

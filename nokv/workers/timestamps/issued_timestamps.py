@@ -1,7 +1,8 @@
-"""Knows up to which timestamp the oracle has come, and refuses requests that read at a later one. After a read in the
-future, all writes of the region would commit in the future, where no snapshot sees them.
+"""Tracks the highest timestamp that the oracle has issued, and refuses requests that read at a later timestamp. After a
+read in the future, all writes of the region would commit in the future, where no snapshot sees them.
 
-No clock and no timestamp of a client is part of the check. A worker usually knows a timestamp before a client names it:
+The check trusts neither a clock nor the timestamps of clients. A worker usually learns of a timestamp before a client
+uses it:
 
 - from the oracle's grants to this worker, which include the timestamps of transactions that began here,
 - from its router, which sends the last timestamp of its clients along with their requests,
@@ -26,12 +27,19 @@ from nokv.workers.timestamps.write_timestamps import REPEAT_MS, SILENCE_MS
 
 WAITING_BYTES_MAX: Final = 64 << 20
 REQUEST_BYTES: Final = 4096
-"""Bytes of all waiting requests. Each counts for this much besides its frame, so that there are at most 16,384."""
+"""The memory limit for all waiting requests, and the size that each request counts for besides its frame.
+
+So at most 16,384 requests wait.
+"""
 UNCONFIRMED: Final = ServerIsBusy("the oracle has not confirmed the timestamp of the request yet")
 
 
 class _Waiting(NamedTuple):
-    """A request. `question`: the number of the first question that can refute its timestamp."""
+    """A waiting request.
+
+    `question` is the number of the first question to the oracle whose answer can prove that the request's timestamp is
+    in the future.
+    """
 
     address: bytes
     user: str
@@ -47,7 +55,10 @@ class _Waiting(NamedTuple):
 
 
 class IssuedTimestamps:
-    """The knowledge of one worker, and the requests that wait for it. Times are monotonic milliseconds."""
+    """What one worker knows about issued timestamps, and the requests that wait for a confirmation.
+
+    Times are monotonic milliseconds.
+    """
 
     def __init__(self, store_id: StoreId, incarnation: Incarnation) -> None:
         self._store_id: Final = store_id
@@ -61,7 +72,11 @@ class IssuedTimestamps:
         self._sent_ms = self._unanswered = 0
 
     def passed_ts(self) -> Ts:
-        """A timestamp that the oracle has passed. Most commits of the last step lie below it, and more fit above it."""
+        """A timestamp that the oracle has passed.
+
+        It lies in the middle of the last known step (TS_STEP). So most commits of that step lie below it, and further
+        commits still fit above it.
+        """
         return Ts(max(0, self.limit_ts - TS_STEP // 2))
 
     def wait(

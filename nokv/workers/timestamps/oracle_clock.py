@@ -12,7 +12,10 @@ from nokv.proto.ids import Ts, physical_ms
 TOLERANCE_MS: Final = 50
 """How far a timestamp may be ahead of the estimate, so that ordinary differences between clocks delay no request."""
 EXTRAPOLATED_MS_MAX: Final = 1000
-"""How long the time of a granted timestamp is continued. An oracle that is ahead of the clocks runs at half speed."""
+"""Longest time by which the estimate advances beyond the last granted timestamp.
+
+The limit is needed because an oracle that is ahead of the clocks runs at half speed.
+"""
 
 
 class OracleClock:

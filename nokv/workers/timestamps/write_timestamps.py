@@ -1,5 +1,8 @@
-"""Requests the timestamps above which writes commit, and those at which lookups read. A commit just above its start_ts
-could precede a write that another region has already acknowledged, or a snapshot that a client has already taken.
+"""Requests timestamps from the oracle for prefetched writes, which commit above them, and for lookups, which read at
+them.
+
+The client of a prefetched write has fetched its start_ts in advance. A commit just above this start_ts could precede a
+write that another region has already acknowledged, or a snapshot that a client has already taken.
 
 - Each write gets its own timestamp from a request that was first sent after the write had arrived. From then on the
   leader treats the write like one whose client has asked the oracle.
@@ -31,7 +34,10 @@ from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
 
 NO_TERM: Final = Term(0)
-"""The term in these requests and their grants. No leader has it, so they differ from those for a timestamp floor."""
+"""The term in the requests of this module and in their grants.
+
+No leader has this term, so these grants cannot be mistaken for the grant of a timestamp floor.
+"""
 
 REPEAT_MS: Final = 100
 """Shortest time between two repetitions of a request."""
@@ -59,7 +65,7 @@ class WriteTimestamps:
         replicas: Mapping[RegionId, Replica],
         touch: Callable[[Replica], None],
     ) -> None:
-        """`touch`: see ReplicaHost.touch."""
+        """`touch` includes a replica in the coming pass."""
         self._store_id: Final = store_id
         self._address: Final = oracle_address(worker_id)
         self._replicas: Final = replicas
@@ -120,7 +126,7 @@ class WriteTimestamps:
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
         for region_id, replica in asked.items():
             if self._replicas.get(region_id) is replica:
-                if is_shared:  # the timestamp of a lookup may identify a transaction
+                if is_shared:  # lookups cannot share a timestamp, because it may identify a transaction
                     replica.refuse_reads(replica.reads.take_asked(), SILENT, effects)
                 replica.receive_write_timestamps(timestamps, effects, now_ms)
                 self._touch(replica)

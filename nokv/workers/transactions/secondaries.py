@@ -1,7 +1,11 @@
-"""Commits the secondaries of transactions without further requests and log entries of their own. The request that
-decides a transaction names its locks in other regions, and its leader sends the commit timestamp to their leaders.
+"""Commits the secondary locks of transactions without further client requests, and usually without separate log
+entries.
 
-- The commit of the locks joins the next log entry of their region, ahead of its writes. So no later write meets them.
+The request that decides a transaction lists the transaction's locks in other regions. The leader that applies this
+request sends the commit timestamp to the leaders of those regions.
+
+- The commit of the locks joins the next log entry of their region, ahead of the writes in that entry. So no later write
+  meets these locks.
 - Until then, the leader answers reads as if the locks were committed (`RegionStateMachine.decided`).
 - The commit gets an entry of its own if a client watches the region or waits for a lock, and else at the next tick.
 - Nothing here is durable or repeated. If a message is lost, the locks are resolved like those of a client that died.
@@ -37,7 +41,7 @@ class Secondaries:
         self._wait_queues: Final = wait_queues
         self._clock_ms: Final = clock_ms
         self.deferred: Final[dict[RegionId, Replica]] = {}
-        """The leaders that have got such locks since the last tick."""
+        """The leaders that have deferred the commit of secondary locks since the last tick."""
 
     def announce(self, request: DecidingRequest, reply: bytes) -> None:
         """Pass on the commit timestamp in the reply to a deciding request."""

@@ -2,13 +2,14 @@
 
 - Heartbeats keep a lock only until LOCK_LIFE_MS_MAX after the transaction's first prewrite in this worker. Then the
   lock expires, and the transaction is rolled back unless it commits first. A new leader begins to count again.
-- So does a heartbeat that reports further locked keys, as long as readers can pass the locks. A false report therefore
-  delays no backup, and garbage collection only as a hold could.
-- The lock of an old transaction gets a min_commit_ts above all reads so far, so that it blocks none of them. Otherwise
-  ever new locks with old start timestamps would block one snapshot without end. A client takes its commit timestamp
-  after the prewrite, so it is high enough.
+- The time also begins again with a heartbeat that reports further locked keys, provided that readers can pass the
+  locks. So a false report delays no backup. It delays garbage collection only as much as the user could with a hold on
+  the safe point.
+- The lock of an old transaction gets a min_commit_ts above all reads so far, so that it blocks none of these reads.
+  Otherwise a user could block one snapshot for ever, by writing new locks with old start timestamps. A client takes its
+  commit timestamp after the prewrite, so the commit timestamp is high enough.
 
-Neither rule affects isolation. Times are milliseconds on the oracle's clock.
+None of these rules affects isolation. Times are milliseconds on the oracle's clock.
 """
 
 from typing import Final
@@ -25,8 +26,11 @@ LOCK_LIFE_MS_MAX: Final = 25_000
 """Longest time from a prewrite to the expiry of its lock while access rights are enabled. Clients ask for at most 20 s,
 and a backup waits 30 s."""
 OLD_MS: Final = 10_000
-"""Age from which a transaction is old: its default timeout. Readers can push the min_commit_ts of a lock, after which a
-serializable transaction must check its reads again. So younger transactions keep their choice."""
+"""Age from which a transaction counts as old, which is the default timeout of transactions.
+
+If a lock has a min_commit_ts, readers can raise it, and a serializable transaction must then check its reads again. So
+the locks of younger transactions stay as their clients have requested them.
+"""
 
 
 class UserLocks:
@@ -35,7 +39,9 @@ class UserLocks:
     def __init__(self, undecided: UndecidedTxns) -> None:
         self._undecided: Final = undecided
         self._since: dict[tuple[Ts, bytes], tuple[int, int]] = {}
-        """For each transaction, the time from which its life counts, and its locked keys then."""
+        """(start_ts, primary) -> the time from which the life of the locks counts, and the number of locked keys at
+        that time.
+        """
         self._older_since: dict[tuple[Ts, bytes], tuple[int, int]] = {}
         self._forget_ms = 0
 
@@ -59,7 +65,11 @@ class UserLocks:
 
 
 def above_earlier_reads(frame: Frame, request: PrewriteRequest, limit_ts: Ts, oracle_ms: int) -> bytes:
-    """The frame for the log of a user's prewrite. `limit_ts`: see IssuedTimestamps."""
+    """Return the frame to propose for a user's prewrite.
+
+    An old transaction gets a min_commit_ts above `limit_ts`, the highest timestamp that the oracle is known to have
+    passed (IssuedTimestamps).
+    """
     is_assigned = type(request) is PrewriteRequest and request.assign_min_commit_ts
     if is_assigned or oracle_ms - physical_ms(request.start_ts) < OLD_MS:
         return frame.whole

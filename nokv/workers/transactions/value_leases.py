@@ -1,11 +1,13 @@
-"""Leases on the definitions of tables. Every call of a table depends on its definition, so the definition's worker
-would take part in all of them. With a lease, the worker that has the records of a call knows the definition too.
+"""Leases on the definitions of tables. Every call of a table depends on the table's definition, so the worker that
+stores the definition would have to take part in every call. With a lease, the worker that has the records of a call
+knows the definition too.
 
-A worker holds a lease for all its clients, so it does not matter how seldom each of them calls. It asks the leader of
-the definition's region, and asks again while the lease is in use and half of it has passed.
+A worker holds one lease for all its clients, so even clients that seldom call benefit from it. The worker requests the
+lease from the leader of the definition's region. While the lease is in use, the worker requests the next lease when
+half of the time has passed.
 
 - A lease is a lock that changes nothing and commits no key. Writers of all versions wait until it has expired.
-- The lock is removed early only by the log entry that writes its successor, which ends no sooner.
+- The lock is removed before its expiry only by the log entry that writes the next lease, which does not end earlier.
 - The end of a lease is a timestamp. A lookup that relies on the lease has a lower timestamp, and so has a commit
   (`commit_before`). Clocks only decide when to ask, and whether a commit is worth a try.
 - No lease is renewed while a writer waits for the key, so the writer waits for at most one lease.
@@ -56,14 +58,23 @@ LEASE_MS: Final = 1000
 """The usual duration of a lease. Clients of versions 0.4 and 0.5 share only locks of this duration."""
 LEASE_MS_MAX: Final = 3000
 ROUND_TRIPS: Final = 5
-"""Between saturated workers, a lease lasts this many times as long as the request for it, so that the next lease comes
-in time. It never delays a writer for longer than the lock of a dead client does."""
+"""If workers are saturated, a lease lasts this many times as long as the last request for a lease took, so that the
+next lease arrives in time.
+
+With LEASE_MS_MAX, a lease never delays a writer for longer than the lock of a dead client does.
+"""
 READS_MIN: Final = 3
-"""Lookups within LEASE_MS that make a lease worth its log entry. A single write does, because it saves two phases."""
+"""Number of lookups within LEASE_MS that justify the log entry of a lease.
+
+A single write justifies it too, because the lease saves the write a two-phase commit.
+"""
 DECLINED_MS: Final = 250
 """Time until a worker asks again for a lease that it has not got."""
 KEYS_MAX: Final = 4096
-"""Definitions that a worker holds or grants leases on. Calls of further tables check their definitions."""
+"""Maximum number of definitions on which a worker holds or grants leases.
+
+Calls of further tables check their definitions without a lease.
+"""
 WAITING_BYTES_MAX: Final = 64 << 20
 """Memory for the writes that wait for a lease."""
 
@@ -103,7 +114,9 @@ class HeldLeases:
     """The leases that one worker relies on. Times are monotonic milliseconds."""
 
     def __init__(self, host: RegionHost, users: LimitedUsers, admit: Admit, refuse: Refuse, first_number: int) -> None:
-        """`first_number` tells the requests of this process from those of others."""
+        """Requests for leases are numbered from `first_number` on, which distinguishes them from the requests of other
+        processes.
+        """
         self._host: Final = host
         self._users: Final = users
         self._admit: Final = admit
@@ -115,9 +128,14 @@ class HeldLeases:
         """The number of writes that wait for a lease."""
 
     def for_lookup(self, replica: Replica, lookup: LookupRequest, now_ms: int) -> LookupRequest:
-        """Count a lookup with a stable key. The returned request has a timestamp taken if it can rely on a lease."""
+        """Count a lookup that depends on a definition (`lookup.stable`), and renew the lease if it is due.
+
+        Returns the lookup to evaluate. If a lookup at LATEST can rely on a lease, it is changed so that the leader
+        takes a timestamp for it, because the end of a lease is a timestamp.
+        """
         key = lookup.stable
-        # This worker can read its own definitions. But the lease saves a transaction a request of its commit.
+        # A lookup at LATEST needs no lease if this worker leads the definition's region, because it can read the
+        # definition. The lookup of a transaction still uses a lease, which saves one request at the commit.
         is_useless = not replica.leads or (lookup.ts == LATEST and self._host.leads_key(key))
         if is_useless or (holding := self._holding(key, now_ms)) is None:
             return lookup
@@ -313,7 +331,7 @@ class GrantedLeases:
         return
 
     def note_write(self, write: PendingWrite, footprint: Footprint, now_ms: int) -> None:
-        """Let the leases on the keys of a client's write end. They continue as soon as the write has committed."""
+        """Stop renewing the leases on the keys of a client's write. Renewals resume when the write has committed."""
         request = footprint.request
         if type(request) is PrewriteRequest and not request.txn_size:
             return  # a client of version 0.4 or 0.5 takes a lease itself

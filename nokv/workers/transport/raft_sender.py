@@ -44,7 +44,7 @@ UNKNOWN_PEERS_MAX: Final = 64
 _RAFT: Final = Kind.RAFT
 _APP: Final = MessageType.APP
 _SNAP: Final = MessageType.SNAP
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class RaftSender:
@@ -127,7 +127,7 @@ class RaftSender:
         self.batcher.choose_delayed(voters, matches, last_index)
 
     def send_now(self, message: Message, region: Region, effects: Effects) -> None:
-        """Send a message past the delayed ones."""
+        """Send a message at once, ahead of any delayed messages."""
         store_id = self.store_of(message.to, region)
         if store_id is None:
             return

@@ -2,9 +2,10 @@
 disks. Leaders send entries at once to the first stores of this order, so that a commit waits for the fastest majority.
 
 - All regions of a process share one order, so their entries share messages and syncs.
-- At most one append to each store is timed in a tick, from when it is sent. So delayed followers are measured too, and
-  the cost does not depend on the number of regions.
-- At first each store prefers the stores with the next ids. A preferred store has more work, so they all share it.
+- In each tick, at most one append to each store is timed, so the cost does not depend on the number of regions. The
+  time counts from when the append is actually sent, so followers whose appends are delayed are measured too.
+- At first, each store prefers the stores whose ids follow its own id. A preferred store has more work, and this rule
+  spreads that work over all stores.
 - A store loses its place only to a store that is clearly faster.
 """
 
@@ -24,7 +25,7 @@ MARGIN_FACTOR: Final = 1.25
 MARGIN_US: Final = 300
 """A store is clearly slower than another store if it takes MARGIN_FACTOR times as long, plus this time."""
 UNANSWERED_US: Final = 1_000_000
-"""The round trip of an append that is not acknowledged within this time."""
+"""An append that is not acknowledged within this time counts as a round trip of this length."""
 
 
 class TimedAppend(NamedTuple):
@@ -65,7 +66,10 @@ class StoreRanking:
         self._ranks: dict[StoreId, int] = {}
 
         self.timed: Final[dict[StoreId, TimedAppend | None]] = {}
-        """The stores for which no further append is timed now. None: the append was acknowledged in this tick."""
+        """Store -> the append that is being timed, or None if it was acknowledged in this tick.
+
+        No further append is timed for these stores.
+        """
 
     def rank(self, peer: Peer) -> int:
         """The sort key of a replica. Stores that were never timed come last."""

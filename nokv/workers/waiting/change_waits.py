@@ -8,8 +8,9 @@ be transferred to another leader.
   RECORD_IDLE_MS after the last request, or when the replica loses the leadership or gets the data of another region.
 - If the leadership or the region changes, all waiting requests are answered. The clients find the new leaders when they
   read.
-- A request with a turn is not answered at each change. The leader decides whether its client must wake, and otherwise
-  lets the request wait for the keys that matter next (nokv.mvcc.watch.turns).
+- A request with a `turn` comes from a client that waits in line for items of a sequence. Such a request is not answered
+  at each change. The leader decides whether the client must wake up, and otherwise lets the request wait for the keys
+  that matter next (nokv.mvcc.watch.turns).
 - Waiting requests do not keep a replica awake. They bypass admission, so the latency metrics do not include them.
 """
 
@@ -51,9 +52,15 @@ RECORD_IDLE_MS: Final = 30_000
 """How long a record is kept without requests. If a client needs longer to process changes, its next read must search
 the engine."""
 SWEEP_MS: Final = 1000
-"""Time between two searches for such records. Other passes look only at the replicas that they have visited."""
+"""Time between two searches for idle records in all regions.
+
+Other passes look only at the replicas that they have visited.
+"""
 TURNS_PER_PASS: Final = 64
-"""Turns that one pass decides, so that they delay other requests little. Further clients read their lines."""
+"""Maximum number of turns that one pass decides, so that other requests are hardly delayed.
+
+Further clients are woken, and read the keys of their waiting line themselves.
+"""
 
 _UNCHANGED: Final = AwaitChangeReply(changed=False)
 
@@ -192,7 +199,10 @@ class ChangeWaits:
     # ---- each pass ---------------------------------------------------------------------------------------------------
 
     def step(self, effects: Effects, now_ms: int, *, may_read: bool) -> None:
-        """Answer the requests whose range has changed or whose time has passed. `may_read`: the engine is free."""
+        """Answer the requests whose range has changed or whose time has passed.
+
+        `may_read` is False while a checkpoint blocks the engine.
+        """
         region_ids = tuple(self._used.changed)
         self._used.changed.clear()
         if now_ms >= self.next_sweep_ms:

@@ -4,20 +4,24 @@ abort each other again and again, and a client that waits for a lock has to poll
 A call that has lost a conflict *reserves* its keys before the next attempt. The priority of a reservation is the first
 timestamp of the call, so all regions serve the calls in the same order, and no calls wait for each other in a cycle.
 
-- A reservation is granted when it is the oldest on all its keys, and the keys have no locks or the request or decision
-  that removes them has arrived. An older reservation goes ahead of a granted one (wound-wait).
-- A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too.
-  The start_ts of a prefetched write does not say when it began. Its age is the priority with which it has waited.
-- Older clients and transactions with a single attempt do not queue, but repeat the refused write. The repeated write is
-  admitted, and so are further writes of a connection that never queues. Otherwise a queue that never empties would
-  exclude them. These writes cannot stop the queue: after a granted attempt has failed, the reservation is `strict`.
-- A strict reservation is not granted while an earlier prewrite is unanswered. Its holder would meet that lock, whose
-  owner may have to write a reserved key in another region first.
+- A reservation is granted when it is the oldest on all its keys, and none of these keys is locked. A lock does not
+  count if the request or the commit decision that removes it has arrived. An older reservation goes ahead of a granted
+  reservation (wound-wait).
+- A write that began after the oldest reservation of one of its keys is refused, so that its caller queues too. The
+  start_ts of a prefetched write does not say when the write began, so the priority with which its call has queued is
+  used instead.
+- Clients of older versions and transactions with a single attempt do not queue, but repeat the refused write. The
+  repeated write is admitted, and so are further writes of a connection that never queues. Otherwise a queue that never
+  empties would exclude these clients. Their writes cannot starve the queue either: after a granted attempt has failed,
+  its reservation becomes `strict`, and a strict reservation refuses these writes too.
+- A strict reservation is not granted while an earlier prewrite is unanswered. The holder of the reservation would meet
+  the lock of that prewrite, and the lock's owner may first have to write a reserved key in another region.
 - A serializable transaction also reserves the ranges that it reads. While its reservation is granted, younger writes of
-  these ranges are refused, and their reservations wait. After a prewrite it lasts until the release, because the
-  transaction has yet to refresh its reads.
-- Clients choose priorities and start timestamps. So a request replaces or releases only a reservation that was made
-  with the same CURVE key, and announces only the end of locks on the keys that it names.
+  these ranges are refused, and their reservations wait. A prewrite does not end the transaction's reservation, because
+  the transaction has yet to refresh its reads. The reservation lasts until the client releases it.
+- Clients choose priorities and start timestamps, so these values do not prove who has sent a request. Therefore a
+  request replaces or releases only a reservation that was made with the same CURVE key. Likewise, a commit or rollback
+  counts only for the locks on the keys that it names.
 - The queues exist only in the leader's memory and are dropped when the leadership or the region changes. Isolation
   depends only on the checks of nokv.mvcc.
 """
@@ -107,12 +111,15 @@ class _Reservation:
     """Number of its keys that have an older reservation."""
     contended: tuple[bytes, ...] = ()
     request: _Request | None = None
-    """None after the reply."""
+    """The request that waits for the grant, or None after it was answered."""
     hold_ms: int = 0
     strict: bool = False
     outlasts_writes: bool = False
     earlier: list[tuple[bytes, int]] = field(default_factory=list)
-    """Prewrites that were unanswered when a strict reservation arrived. It waits for their locks to appear."""
+    """Prewrites that were unanswered when a strict reservation arrived.
+
+    The reservation waits for their locks to appear.
+    """
     earlier_until_ms: int = 0
     expires_ms: int = 0
     """Before the reply: the end of the wait. After the reply: the end of the reservation."""
@@ -236,11 +243,14 @@ class _RegionQueues:
         return key in self._queues
 
     def priority_of(self, address: bytes, frame: Frame) -> Ts:
-        """The priority with which the call of a write has queued. Every reservation is older than other calls."""
+        """The priority with which the call of a write has queued.
+
+        A call that has not queued gets LATEST, so that every reservation is older.
+        """
         return self._priorities.get((address, frame.trace), LATEST)
 
     def blocked_key(self, address: bytes, frame: Frame, keys: tuple[bytes, ...], start_ts: Ts, now_ms: int) -> bytes:
-        """The key for which a write must be refused. b"": the write is admitted."""
+        """The reserved key because of which a write must be refused, or b"" if the write is admitted."""
         own: _Reservation | None = None
         is_repeated = (keys[:1], len(keys)) in self._refused.get((address, frame.trace), ())
         is_exempt = is_repeated or now_ms < self._exempt_until_ms.get(address, 0)
@@ -255,7 +265,8 @@ class _RegionQueues:
                 self._note_refusal(address, frame.trace, keys)
                 return key
             elif own is None and (address, frame.trace) in self._priorities:
-                # An older reservation has gone ahead. The write still ends its own, which would delay the others.
+                # An older reservation has gone ahead. The write must still end the reservation of its own call, which
+                # would otherwise delay other calls.
                 reservations = (self._reservations[place] for place in queue)
                 own = next((one for one in reservations if one.trace == frame.trace), None)
         began_ts = min(start_ts, self.priority_of(address, frame))  # a younger reader may have been granted too
@@ -361,7 +372,10 @@ class _RegionQueues:
             self._reply(request, AwaitUnlockReply(False), effects)
 
     def _lock_of(self, reservation: _Reservation) -> errors.KeyIsLocked | None:
-        """A lock that is not being removed. The key that was locked before comes first, because it usually still is."""
+        """Find a lock on the reservation's keys that is not being removed.
+
+        The key that was locked last time is checked first, because it is usually still locked.
+        """
         awaited = reservation.keys if reservation.lock is None else (reservation.lock[0], *reservation.keys)
         for key in awaited:
             lock = read_lock(self._engine, key)
@@ -478,7 +492,7 @@ class WaitQueues:
         return None
 
     def is_reserved(self, region_id: RegionId, key: bytes) -> bool:
-        """Whether a call has reserved a key, or waits for that."""
+        """Whether a call has reserved a key, or waits for a reservation of it."""
         return region_id in self.regions and self.regions[region_id].is_reserved(key)
 
     def has_queued(self, address: bytes, frame: Frame) -> bool:

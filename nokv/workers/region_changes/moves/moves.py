@@ -65,9 +65,12 @@ DISK_FULL: Final = "the disk is nearly full"
 BUSY: Final = "the region is being split or merged, or its members are being changed"
 SENDS_SNAPSHOT: Final = "the replica sends a snapshot to another store"
 SNAPSHOT_WAIT_MS_MAX: Final = 60_000
-"""A move ends the snapshots that the replica sends, so the move waits for them. It waits for as long as the snapshots
-advance that began before it, and this long for others. Snapshots may follow each other without end, for example if the
-worker is overloaded and needs the move."""
+"""Limits how long a move waits for the snapshots that its replica sends, which the move would abort.
+
+The move waits for snapshots that began before it was requested, as long as they make progress. For later snapshots it
+waits at most this long, because snapshots may follow each other without end. This can happen if the worker is
+overloaded and needs the move.
+"""
 SNAPSHOT_WAIT_EXPIRY_MS: Final = 600_000
 """Time after which a further request to move the same replica counts as a new move, which waits again."""
 
@@ -101,7 +104,7 @@ class WorkerMoves(Job):
         obstacle: Callable[[Replica], str],
         start_replica: Callable[[RegionId, int], Replica],
     ) -> None:
-        """Create it.
+        """Begin without any moves.
 
         Args:
             obstacle: describes another change that needs the replica in this worker, or returns "".
@@ -157,7 +160,7 @@ class WorkerMoves(Job):
 
     @property
     def due_ms(self) -> int:
-        """Time at which moves have work for a pass. 0: at once."""
+        """Time at which moves have work for a pass, or 0 if they have work now."""
         due_ms = NOTHING_DUE_MS if self._outgoing is None else self._outgoing.due_ms
         if self._host.checkpoint.blocks_engine:
             return due_ms
@@ -542,8 +545,10 @@ class WorkerMoves(Job):
                 return
 
     def _delete_run(self, records: int) -> bool:
-        """Delete up to `records` records, and return whether there were as many. A deletion that only waits for its log
-        does not use up the limit."""
+        """Delete up to `records` records, and return whether this limit was reached.
+
+        A deletion that only waits for its log does not use up the limit.
+        """
         for region_id, deletion in tuple(self._deletions.items()):
             if deletion.data.step(records, log_deleted=deletion.log_position <= self._host.durable_position):
                 del self._deletions[region_id]

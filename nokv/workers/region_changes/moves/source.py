@@ -7,8 +7,8 @@ target, a leader refuses new requests and waits for its last proposals. Then the
 last entries with term, vote and members. The source reads term and vote after the replica has stopped, so the copy
 contains every vote and acknowledgement that the replica has given.
 
-A leader takes its leadership along (Replica.resume_leadership). So its load reaches the other worker, and the move does
-not depend on another replica that is able to lead.
+A leader resumes its leadership in the target worker (Replica.resume_leadership). So its load moves to that worker too,
+and the move does not depend on another replica that is able to lead.
 
 - Only the manifest's decision starts a stopped replica again, or deletes it.
 - Until the stop, entries are sent only after they are applied, and only while the region is unchanged.
@@ -37,10 +37,14 @@ from nokv.workers.state.stored_state import stored_applied, stored_region
 
 WINDOW: Final = 8
 """Maximum number of chunks without an acknowledgement. The source keeps chunks in memory until they
-are acknowledged. A chunk has about as many entries as the source applies in a pass, so the window must last for the
-passes of a round trip."""
+are acknowledged. A chunk has about as many entries as the source applies in a pass. So the window needs a chunk for
+each pass that runs during a round trip.
+"""
 RECORDS_WINDOW: Final = 32
-"""The window while records are sent in chunks of the usual size. It lasts while the target writes a checkpoint."""
+"""Replaces WINDOW while records are sent in chunks of the usual size.
+
+It is large enough for the source to keep sending while the target writes a checkpoint.
+"""
 RESEND_MS: Final = 500
 """Chunks are sent again if none was acknowledged for this time. A checkpoint or a pause of the target may take nearly
 this long."""
@@ -129,7 +133,7 @@ class OutgoingCopy:
 
     @property
     def led_term(self) -> Term:
-        """The term in which the replica leads, or in which it led when it stopped. 0: it is not the leader."""
+        """The term in which the replica leads, or in which it led when it stopped. It is 0 for any other replica."""
         return self.replica.term if self.replica.leads else Term(0)
 
     @property

@@ -6,8 +6,8 @@ from contextvars import ContextVar, Token
 from copy import copy
 from typing import Final
 
-from nokv.client.errors import NokvError
-from nokv.client.hooks import NO_JOB, Call, Observer, in_background
+from nokv.client.errors import NokvError, is_no_job
+from nokv.client.hooks import Call, Observer, in_background
 
 try:
     from opentelemetry import trace as otel
@@ -58,7 +58,7 @@ class Tracing(Observer):
         _end(begun, error, trace)
 
     def call_end(self, call: Call, elapsed_s: float, error: BaseException | None) -> None:
-        self.end(call.method, elapsed_s, None if error is not None and error.args == (NO_JOB,) else error, "")
+        self.end(call.method, elapsed_s, None if is_no_job(error) else error, "")
 
     @contextmanager
     def around_transaction(self) -> Iterator[None]:

@@ -87,6 +87,18 @@ def is_disk_full(error: NokvError) -> bool:
     return getattr(error.__cause__ or error, "code", "") == "disk_full"
 
 
+def no_job_error() -> "TimeoutError":
+    """The usual result of polling an empty queue. Programs see a plain TimeoutError, with its usual code."""
+    error = TimeoutError("the queue had no free job within the timeout")
+    error._is_no_job = True
+    return error
+
+
+def is_no_job(error: BaseException | None) -> bool:
+    """Whether an error comes from `no_job_error`."""
+    return isinstance(error, TimeoutError) and error._is_no_job
+
+
 def _rebuild(kind: type[E], args: tuple[object, ...], fields: Mapping[str, object]) -> E:
     error = kind.__new__(kind, *args)
     error.args = args
@@ -244,6 +256,7 @@ class TimeoutError(UnreachableError, builtins.TimeoutError):
     """The deadline of the call has passed. `__cause__` is the last failure, if there was one."""
 
     default_code = "timeout"
+    _is_no_job = False
 
 
 class UnavailableError(UnreachableError):

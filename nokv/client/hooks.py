@@ -22,8 +22,6 @@ from nokv.proto.key_text import escaped
 
 _log: Final = logging.getLogger("nokv.net")
 in_background: Final = ContextVar("nokv_background", default=False)
-NO_JOB: Final = "the queue had no free job within the timeout"
-"""The text of the TimeoutError that is the usual result of a worker's poll."""
 
 C = TypeVar("C", bound=type)
 Describe = Callable[[Any, str], tuple[Any, ...]]
@@ -185,7 +183,10 @@ def observed(target: str, describe: Describe, **names: str | None) -> Callable[[
 
 
 def _wrapped(method: Callable[..., Any], target: str, describe: Describe, name: str) -> object:
-    """A method that reports its calls to the observers. A program's test double may lack the target or its hooks."""
+    """Wrap a method, so that it reports each call to the observers of the object in the attribute `target`.
+
+    A program's test may use a mock that lacks this attribute or has no hooks. The method then runs without a report.
+    """
 
     def blocking(self: object, /, *args: object, **kwargs: object) -> object:
         if not (hooks := getattr(getattr(self, target, None), "_hooks", None)):

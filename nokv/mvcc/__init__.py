@@ -87,8 +87,8 @@ timestamp when it proposes the entry:
     commit_ts > every read timestamp   so no answered read changes. A footprint names the timestamp at which a request
                                        reads, for writes too. A new leader does not know the reads of its predecessors,
                                        so it begins with a fresh timestamp from the oracle
-    commit_ts < every future           so a transaction that starts after the reply sees the write, and no other
-    timestamp of the oracle            start_ts or commit_ts can be equal to it (proto.ids.TS_STEP)
+    commit_ts < every future           so a transaction that starts after the reply sees the write, and no
+    timestamp of the oracle            timestamp of the oracle can be equal to it (proto.ids.TS_STEP)
 
 The start_ts of a write may be seconds old, so the leader also commits the write above a timestamp that it has requested
 after the write arrived (nokv.workers.timestamps.write_timestamps).
@@ -128,6 +128,18 @@ The client must not prewrite the keys before this request.
 Atomic operations (atomic.py) follow the same rules. An operation without effect (a failed comparison, a value of the
 wrong type) leaves a record that names the version it read, so that a repetition gets the same answer.
 
+A repeated commit
+-----------------
+A refusal may roll back a transaction whose reads are still valid, for example if a lease has ended or an assumed value
+was wrong. The client then repeats the commit with start_ts - 1 (proto.ids.repeated_start_ts). This start_ts does not
+come from the oracle, so another transaction may have committed at exactly this timestamp. That is safe:
+
+- No other transaction has the same id, because the oracle has issued the original start_ts only to this transaction.
+- The snapshot is the same, because nothing commits at the original start_ts. After a further repetition, a commit
+  between the new and the original start_ts counts as newer. This can add a conflict, but cannot hide one.
+- A commit at the new start_ts belongs to the snapshot. Invariants 1 and 2 concern only the commits above start_ts.
+- The transaction's records in DEFAULT cannot overwrite that commit (invariant 3).
+
 Serializable transactions, and why a refresh is enough
 ------------------------------------------------------
 A transaction reads at start_ts and writes at commit_ts. If nothing that it has read differs between the two, it might
@@ -143,8 +155,8 @@ as well have run at commit_ts. The *refresh* (refresh.py) confirms this, in one 
 The serial order is that of the steps. Within a step, the two-phase commit at its first timestamp comes first, and then
 the one-phase commits in the order in which their deciding entries were applied. Every dependency follows this order:
 
-- B reads what A has written. B's start_ts is a timestamp of the oracle, so B commits in a later step than a one-phase
-  commit that it sees.
+- B reads what A has written. B takes its snapshot at a timestamp of the oracle, so B commits in a later step than a
+  one-phase commit that it sees.
 - B overwrites or updates what A has written. B commits above A, and is decided after A.
 - B overwrites what A has read. A's refresh has found neither B's commit nor a lock with which B could commit in A's
   step or earlier. So B is in a later step, or has reached the key after A was decided, and is in no earlier step.

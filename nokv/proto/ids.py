@@ -35,7 +35,8 @@ U64_MAX: Final = (1 << 64) - 1
 TS_LOGICAL_BITS: Final = 18
 TS_STEP: Final = 16
 """Distance between two timestamps of the oracle. A region leader may assign the timestamps between them to one-phase
-writes, so such a commit timestamp is never equal to another transaction's start timestamp."""
+writes, so such a commit timestamp is never equal to a timestamp of the oracle. It may be equal to the start timestamp
+of a repeated commit, see `repeated_start_ts`."""
 LATEST: Final = Ts(U64_MAX)
 """Timestamp of a linearizable read of a single key: the read returns the newest committed version, whatever its
 timestamp."""
@@ -55,6 +56,15 @@ def start_of_step(ts: Ts) -> Ts:
 def end_of_step(ts: Ts) -> Ts:
     """The last timestamp in the step of `ts`."""
     return Ts(ts - ts % TS_STEP + TS_STEP - 1)
+
+
+def repeated_start_ts(start_ts: Ts) -> Ts:
+    """The start timestamp with which a transaction repeats its commit, after a refusal has rolled back `start_ts`.
+
+    The transaction needs a new id but must keep its reads. The preceding timestamp is such an id, because the oracle
+    never issues it. nokv.mvcc explains why this is safe. A blind write has no snapshot, so 0 stays 0.
+    """
+    return Ts(max(0, start_ts - 1))
 
 
 def physical_ms(ts: Ts) -> int:

@@ -27,8 +27,11 @@ class DeclinedError(Exception):
     """The `Gate` of a call has ended that call."""
 
 
-class WrongHandler(SystemExit):
-    """A handler does not fit its kind of worker. Like any exit, this ends the worker and uses no attempt of the job."""
+class WrongHandler(BaseException):
+    """A handler does not fit its kind of worker. This ends the worker, and uses no attempt of the job.
+
+    It is not an `Exception`, because the worker treats those as failures of the job.
+    """
 
 
 def overdue(timeout_s: float) -> builtins.TimeoutError:

@@ -16,6 +16,7 @@ from functools import partial
 from nokv.client._async.protected_timestamps import ProtectedTimestamps
 from nokv.client._async.reads import Reads
 from nokv.client._async.transactions.txn_view import TxnView
+from nokv.client.base.sole_user import SoleUser
 from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.async_net import current_owner
 from nokv.client.errors import WrongThreadError
@@ -59,8 +60,8 @@ class AsyncScan(AsyncIterator[KV]):
         self._cursor = Cursor(wanted, reverse=reverse)
         self._buffer: deque[KV] = deque()
         self._pid = 0
-        self._fetching: dict[None, object] = {}
-        """Has the task or thread that waits for a page. `setdefault` is atomic."""
+        self._fetching = SoleUser()
+        """The task or thread that waits for a page."""
 
     async def __anext__(self) -> KV:
         if self._pid != (pid := os.getpid()):
@@ -68,14 +69,14 @@ class AsyncScan(AsyncIterator[KV]):
                 raise WrongThreadError("this scan was begun before the fork: start a separate scan")
             self._pid = pid
         while not self._buffer:
-            if self._fetching.setdefault(None, owner := current_owner()) is not owner:
+            if not self._fetching.enter(current_owner()):
                 raise WrongThreadError("another task or thread uses this scan at the same time: start a separate scan")
             try:
                 if self._cursor.done or self._left == 0:
                     raise StopAsyncIteration
                 await self._fetch()
             finally:
-                self._fetching.clear()
+                self._fetching.leave()
         return self._buffer.popleft()
 
     async def _fetch(self) -> None:

@@ -916,5 +916,6 @@ class Client:
     def _begin_until(self, name: str, until: float) -> CallContext:
         """Begin a call of a transaction that must end at `until`. Raises as `_begin`."""
         ctx = self._begin(name, None, until)
+        ctx.is_in_transaction = True
         ctx.weight = TRANSACTION_WEIGHT
         return ctx

@@ -210,7 +210,8 @@ class Lookups:
             nonlocal requested, has_keys
             first = query.keys[: min(BATCH_KEYS, limits.batch_keys_max)]
             keys = tuple(first if is_wide else filter(region.covers, first))
-            requested, has_keys = query.range if cursor.done else cursor.clip(region), len(keys) == len(query.keys)
+            requested = query.range if cursor.done else cursor.clip(region)
+            has_keys = len(keys) == len(query.keys)
             is_whole = has_keys and requested == query.range and query.limit <= limits.scan_page_keys_max
             at = ctx.read_ts or (ts if is_whole else NEW)
             stable = query.stable if query.stable < region.start or b"" < region.end <= query.stable else b""

@@ -19,6 +19,7 @@ from functools import partial
 from nokv.client._sync.protected_timestamps import ProtectedTimestamps
 from nokv.client._sync.reads import Reads
 from nokv.client._sync.transactions.txn_view import TxnView
+from nokv.client.base.sole_user import SoleUser
 from nokv.client.calls.call_context import CallContext
 from nokv.client.connections.blocking_net import current_owner
 from nokv.client.errors import WrongThreadError
@@ -62,8 +63,8 @@ class Scan(Iterator[KV]):
         self._cursor = Cursor(wanted, reverse=reverse)
         self._buffer: deque[KV] = deque()
         self._pid = 0
-        self._fetching: dict[None, object] = {}
-        """Has the task or thread that waits for a page. `setdefault` is atomic."""
+        self._fetching = SoleUser()
+        """The task or thread that waits for a page."""
 
     def __next__(self) -> KV:
         if self._pid != (pid := os.getpid()):
@@ -71,14 +72,14 @@ class Scan(Iterator[KV]):
                 raise WrongThreadError("this scan was begun before the fork: start a separate scan")
             self._pid = pid
         while not self._buffer:
-            if self._fetching.setdefault(None, owner := current_owner()) is not owner:
+            if not self._fetching.enter(current_owner()):
                 raise WrongThreadError("another task or thread uses this scan at the same time: start a separate scan")
             try:
                 if self._cursor.done or self._left == 0:
                     raise StopIteration
                 self._fetch()
             finally:
-                self._fetching.clear()
+                self._fetching.leave()
         return self._buffer.popleft()
 
     def _fetch(self) -> None:

@@ -62,7 +62,8 @@ class _BatchCommit(OnePhaseCommit):
     def _build(self, region: Region) -> bytes:
         last = {}  # an earlier write of a key shares the outcome of the write that replaces it
         for write in self._pending():
-            last[write.mutations[0].key], write.progress.start_ts = write.mutations[0], self._progress.start_ts
+            last[write.mutations[0].key] = write.mutations[0]
+            write.progress.start_ts = self._progress.start_ts
         self._write = replace(self._write, mutations=list(last.values()))
         return super()._build(region)
 

@@ -40,7 +40,7 @@ EXPIRY_TICKS: Final = 64
 in between. The number per tick grows with the queue, so errors keep pace with any rate of new calls."""
 
 _LOADS: Final = (type(None), BusyError)
-"""The last failures of calls that load the cluster, and wait for nothing else."""
+"""A call loads the cluster if its last failure has one of these types. After other failures, it mostly waits."""
 _enclosing: Final[ContextVar["ref[Enclosing] | None"]] = ContextVar("nokv_transaction", default=None)
 
 
@@ -73,7 +73,7 @@ class AsyncAdmission(Forkable):
         self._deadlines: list[_Waiter] = []
         """A heap of the waiting and the late calls. An ended waiter stays until it comes first."""
         self._failure: NokvError | None = None
-        """Why most begun calls have made no progress at some time since the first call began to wait."""
+        """The failure that has last blocked most of the begun calls. The errors of refused calls name it."""
         self._congestion = Congestion()
         self._reset_window(0.0)
 
@@ -183,7 +183,8 @@ class AsyncAdmission(Forkable):
         if self._window.is_restarted and self._congestion.is_slow:
             return sum([call.weight for call in calls if not _has_met_lock(call)])
         stuck_s = now - max(ATTEMPT_S, self._last_timeout_s / 4)
-        return sum([call.weight for call in calls if call.admitted_s > stuck_s and isinstance(call.last, _LOADS)])
+        recent = [call for call in calls if call.admitted_s > stuck_s and not call.has_queued_for_keys]
+        return sum([call.weight for call in recent if isinstance(call.last, _LOADS)])
 
     def _admit(self, places: float, now: float) -> int:
         """Begin the first calls, and skip the late ones. Returns the places that were taken."""
@@ -234,7 +235,7 @@ def _is_in_transaction() -> bool:
 
 def _has_met_lock(call: CallContext) -> bool:
     """Whether the call has waited for another transaction, so that its duration says nothing about the load."""
-    return call.admitted_s == -math.inf or isinstance(call.last, LockedError)
+    return call.has_queued_for_keys or isinstance(call.last, LockedError)
 
 
 def admission_of(net: AsyncNet, config: ClientConfig) -> AsyncAdmission | None:

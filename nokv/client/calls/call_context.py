@@ -184,7 +184,7 @@ class RegionAttempts:
 class CallContext:
     """The state of one call. As a context manager, it completes errors and reports to the hooks.
 
-    A new call uses `async with`, which first waits for its admission. A step of begun work uses `with`.
+    A new call uses `async with`, which first waits for its admission. A later step of a call uses `with`.
     """
 
     __slots__ = (
@@ -203,6 +203,8 @@ class CallContext:
         "attempts",
         "before_cleanup",
         "deadline",
+        "has_queued_for_keys",
+        "is_in_transaction",
         "last",
         "maybe_applied",
         "met_leader",
@@ -260,8 +262,12 @@ class CallContext:
         """None until an attempt fails, which is the usual case."""
         self.reservation: Reservation | None = None
         """None until the call has met a conflict, a lock or a reserved key."""
+        self.has_queued_for_keys = False
+        """Whether it has asked for a reservation. It then waits for other writers, and holds no place in the window."""
+        self.is_in_transaction = False
+        """A call of a transaction needs no admission, because the transaction was admitted as a whole."""
         self.weight = 1
-        """Its places in the window. A call of a transaction has more, and was admitted with the transaction."""
+        """The places that it takes in the window."""
         self.before_cleanup: Callable[[], None] | None = None
         """See `Txn.before_cleanup`."""
         self._variables: Context | None = None
@@ -295,7 +301,7 @@ class CallContext:
             hook.end(self.name, self._last_now - self.started, error, trace_text(self.trace))
 
     async def __aenter__(self) -> "CallContext":
-        if self._admission is not None and self.weight == 1 and not self._admission.is_open(self.started, 1):
+        if self._admission is not None and not self.is_in_transaction and not self._admission.is_open(self.started, 1):
             try:
                 self.admitted_s = await self._admission.wait(self.deadline, 1)
             except TimeoutError:
@@ -386,7 +392,8 @@ class CallContext:
         """Add the history of a shared call that this one waited for, so that its error has the real cause."""
         self.attempts += other.attempts
         if other.last is not None:
-            self.last, self.region = other.last, other.region
+            self.last = other.last
+            self.region = other.region
         self.met_leader = self.met_leader or other.met_leader
         self.nodes_seen.update(other.nodes_seen)
 

@@ -188,8 +188,7 @@ class AsyncNet(Forkable):
             if is_full or link is None or link.state is not _READY:
                 if not await self._wait_for_handshake(endpoint, min(due + self.now() - began, slot_due)):
                     return UNSENT, NOT_YET
-                if renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
-                    await renew_timestamp()
+                await self._renew_if_old(renew_timestamp, began)
                 due = min(due + self.now() - began, slot_due)
             body = build(region)
             if kind not in VALUE_KINDS or len(body) < LARGE_BYTES:
@@ -201,8 +200,8 @@ class AsyncNet(Forkable):
             if (refusal := await window.enter(write, slot_due)) is not None:
                 return refusal
             try:
-                if not body and renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
-                    await renew_timestamp()
+                if not body:
+                    await self._renew_if_old(renew_timestamp, began)
                 due = min(self.now() + attempt_s, slot_due)
                 answer = await self._exchange_one((endpoint, kind, region.id, body or build(region), due, trace))
                 window.note_answer(region.id, answer)
@@ -243,16 +242,18 @@ class AsyncNet(Forkable):
                 self._write_windows[request[0].address].note_answer(request[2], answer)
             return answers
 
+    async def _renew_if_old(self, renew_timestamp: RenewTimestamp | None, began: float) -> None:
+        if renew_timestamp is not None and self.now() > began + EXPIRY_TS_AGE_S_MAX:
+            await renew_timestamp()
+
     async def _exchange_one(self, request: Request) -> Answer:
-        """`_exchange` without its collections: case `find` of the benchmarks."""
+        """A faster `_exchange` for one request. The case `find` of the benchmarks measures it."""
         self._check_not_closed()
         loop = self.loop
         waiter: asyncio.Future[Answer] = loop.create_future()
         link, request_id = self._links.start(request, partial(settle, waiter), loop.time())
         self._wake_at(request[4])
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            loop.call_soon(self._flush)
+        self._flush_soon(loop)
         try:
             return await waiter
         except asyncio.CancelledError:
@@ -267,9 +268,7 @@ class AsyncNet(Forkable):
             waiter: asyncio.Future[Answer] = loop.create_future()
             started[waiter] = self._links.start(request, partial(settle, waiter), loop.time())
             self._wake_at(request[4])
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            loop.call_soon(self._flush)
+        self._flush_soon(loop)
         try:
             return [await waiter for waiter in started]
         except asyncio.CancelledError:
@@ -327,6 +326,11 @@ class AsyncNet(Forkable):
         self._inflight -= 1
 
     # ---- callbacks of the loop --------------------------------------------------------------------------------------
+
+    def _flush_soon(self, loop: asyncio.AbstractEventLoop) -> None:
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         self._flush_scheduled = False

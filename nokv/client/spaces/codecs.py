@@ -459,7 +459,8 @@ def check_reads_sums(codec: Codec[Any], n: int, low: int | None, high: int | Non
     """
     if type(codec) is Counter:
         return
-    low, high = -_SIGN if low is None else low, _SIGN - 1 if high is None else high
+    low = -_SIGN if low is None else low
+    high = _SIGN - 1 if high is None else high
     for number in (n, low if n < 0 else high, 10):
         if low <= number <= high:
             text = b"%d" % number

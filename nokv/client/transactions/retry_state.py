@@ -121,7 +121,8 @@ class RetryState:
         self._announce_retry(wrong_guess, 0.0)
 
     def _announce_retry(self, error: NokvError, delay_s: float) -> None:
-        self._delay_s, self._is_conflict = delay_s, isinstance(error, ConflictError | LockedError)
+        self._delay_s = delay_s
+        self._is_conflict = isinstance(error, ConflictError | LockedError)
         self._continues = True
         txn_log.debug(
             "attempt %d failed: %s/%s; next in %.3f s", self._count, type(error).__name__, error.code, delay_s

@@ -17,12 +17,12 @@ from nokv.recipes._async.jobs.job_writes import fail_job, give_back_job, move_jo
 from nokv.recipes._async.leases.lease import AsyncLease, remove_lease
 from nokv.recipes._async.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
-from nokv.recipes.errors import error_text
+from nokv.recipes.errors import WrongHandler, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
 from nokv.recipes.queue_layout import TS_DIGITS, Due, QueueKeys, RetryPolicy
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
-SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError)
+SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError, WrongHandler)
 """Exceptions that stop a worker and say nothing about its job."""
 
 V = TypeVar("V")
@@ -253,7 +253,8 @@ class AsyncJobs(list[AsyncJob[V]]):
     _error_fails_all = True
 
     async def __aenter__(self) -> Self:
-        self._entered_pid, self._entered_jobs = os.getpid(), len(self)
+        self._entered_pid = os.getpid()
+        self._entered_jobs = len(self)
         return self
 
     async def __aexit__(

@@ -318,7 +318,9 @@ class _FreeLock:
         if terms.marker or not self._is_first_try:
             return None
         write = Write(keys.acquisition(terms), (Condition(keys.lock), Condition(keys.markers, None, keys.end)))
-        self._is_first_try, self.tried, since = False, TriedLease(terms, write), db.expiry_clock().now()
+        since = db.expiry_clock().now()
+        self.tried = TriedLease(terms, write)
+        self._is_first_try = False
         if await commit_if(db, write):
             return self.tried, Written(since, write.progress.commit_ts)
         self.tried = None

@@ -13,8 +13,7 @@ from typing import Final, Generic, TypeVar, cast, get_args
 
 from nokv.client.background.async_helper import CANCEL_S, AsyncHelper
 from nokv.client.deadline import deadline
-from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError
-from nokv.client.hooks import NO_JOB
+from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError, is_no_job
 from nokv.client.limits import checked_seconds
 from nokv.proto.region import printable
 from nokv.recipes._async.job import AsyncJob, AsyncJobs
@@ -225,7 +224,7 @@ class Worker(Generic[V]):
         except CodecError as error:
             log.warning("%s", error)
         except TimeoutError as error:
-            if error.args != (NO_JOB,):
+            if not is_no_job(error):
                 raise
             if self._until_idle and runner.may_take:
                 runner.note_empty()

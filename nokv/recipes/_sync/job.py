@@ -20,12 +20,12 @@ from nokv.recipes._sync.jobs.job_writes import fail_job, give_back_job, move_job
 from nokv.recipes._sync.leases.lease import Lease, remove_lease
 from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
-from nokv.recipes.errors import error_text
+from nokv.recipes.errors import WrongHandler, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
 from nokv.recipes.queue_layout import TS_DIGITS, Due, QueueKeys, RetryPolicy
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
-SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError)
+SHUTDOWNS: Final = (KeyboardInterrupt, SystemExit, CancelledError, WrongHandler)
 """Exceptions that stop a worker and say nothing about its job."""
 
 V = TypeVar("V")
@@ -256,7 +256,8 @@ class Jobs(list[Job[V]]):
     _error_fails_all = True
 
     def __enter__(self) -> Self:
-        self._entered_pid, self._entered_jobs = os.getpid(), len(self)
+        self._entered_pid = os.getpid()
+        self._entered_jobs = len(self)
         return self
 
     def __exit__(

@@ -14,8 +14,8 @@ from typing import Final, Self, TypeVar
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, TimeoutError, UnreachableError, UsageError
-from nokv.client.hooks import NO_JOB, observed
+from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, UnreachableError, UsageError, no_job_error
+from nokv.client.hooks import observed
 from nokv.client.limits import BytesLike, as_bytes, frozen
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
@@ -328,7 +328,7 @@ class Queue(Iterator[Job[V]]):
         try:
             return self._get(1, timeout, raises_if_lost=False, gate=gate)
         except DeclinedError:
-            raise TimeoutError(NO_JOB) from None
+            raise no_job_error() from None
 
     def _get(
         self, limit: int, timeout: float | None, *, raises_if_lost: bool, gate: Gate | None = None
@@ -357,7 +357,7 @@ class Queue(Iterator[Job[V]]):
         self._hints.met_repeated = wanted.met_repeated
         if result is None:
             self._hints.last_call = LastCall.TIMED_OUT
-            raise TimeoutError(NO_JOB)
+            raise no_job_error()
         self._hints.last_call = LastCall.WAITED if wanted.was_empty else LastCall.FOUND_JOB
         taken, written = result
         jobs = Jobs[V]()

@@ -16,8 +16,7 @@ from typing import Final, Generic, TypeVar, cast, get_args
 
 from nokv.client.background.blocking_helper import CANCEL_S, BlockingHelper
 from nokv.client.deadline import deadline
-from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError
-from nokv.client.hooks import NO_JOB
+from nokv.client.errors import CodecError, NokvError, TimeoutError, UsageError, is_no_job
 from nokv.client.limits import checked_seconds
 from nokv.proto.region import printable
 from nokv.recipes._sync.job import Job, Jobs
@@ -228,7 +227,7 @@ class Worker(Generic[V]):
         except CodecError as error:
             log.warning("%s", error)
         except TimeoutError as error:
-            if error.args != (NO_JOB,):
+            if not is_no_job(error):
                 raise
             if self._until_idle and runner.may_take:
                 runner.note_empty()

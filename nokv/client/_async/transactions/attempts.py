@@ -82,7 +82,8 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
         elif self._delay_s and self._reservation is None:
             await self._net.sleep(self._delay_s)
         self._count += 1
-        self._continues, self._limits = False, self._parts.sender.session.limits
+        self._continues = False
+        self._limits = self._parts.sender.session.limits
         self._last = AsyncAttempt(
             self._parts, self, deadline=self._deadline, isolation=self._isolation, attempt=self._count
         )
@@ -142,7 +143,8 @@ class AsyncAttempts(RetryState, AsyncIterator["AsyncAttempt"]):
             return False
         if self._parts.admission is not None:
             await admit(self._parts.admission, self._net.now(), self._deadline)
-        self._count, write = 1, Write(sorted(mutations, key=attrgetter("key")), conditions, stable=stable)
+        self._count = 1
+        write = Write(sorted(mutations, key=attrgetter("key")), conditions, stable=stable)
         try:
             await self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)
         except ConditionError as error:

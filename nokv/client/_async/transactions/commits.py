@@ -77,7 +77,7 @@ from nokv.client.transactions.write import (
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, OutcomeUnknown
 from nokv.proto.formats import CONDITIONS_FORMAT, EXPIRY_FORMAT, SECONDARIES_FORMAT
 from nokv.proto.frame import Kind
-from nokv.proto.ids import RegionId, Ts, physical_ms, ts_of
+from nokv.proto.ids import RegionId, Ts, physical_ms, repeated_start_ts, ts_of
 from nokv.proto.kv import SECONDARIES_MAX, Condition, OnePhaseReply, OnePhaseRequest, PrewriteUpdatesRequest, Until
 from nokv.proto.region import Region
 
@@ -131,8 +131,7 @@ class Commits:
         try:
             await self._send(ctx, await self._with_leases(ctx, write) if write.stable else write)
         except LateCommitError:
-            # The timestamp before the one that is rolled back shows the same snapshot, and the oracle never issues it.
-            write = replace(write, snapshot_ts=max(0, write.snapshot_ts - 1))
+            write = replace(write, snapshot_ts=repeated_start_ts(write.snapshot_ts))
             if write.fence is None:
                 await self._send(ctx, write)
             else:
@@ -227,7 +226,9 @@ class Commits:
         if self._sender.session.limits.data_format >= EXPIRY_FORMAT:
             return await self.commit(ctx, write)
         ts = await self._parts.oracle.get_timestamp(ctx)
-        write.progress.ttl_ts, write.progress.start_ts, now_ms = ts, write.snapshot_ts or ts, physical_ms(ts)
+        write.progress.ttl_ts = ts
+        write.progress.start_ts = write.snapshot_ts or ts
+        now_ms = physical_ms(ts)
         mutations = [
             replace(one, ttl_ms=max(1, one.ttl_ms.expire_ms - now_ms)) if isinstance(one.ttl_ms, Until) else one
             for one in write.mutations
@@ -263,17 +264,20 @@ class Commits:
     async def _send(self, ctx: CallContext, write: Write) -> None:
         result: object = Declined.TOO_LARGE
         limits = self._sender.session.limits
-        attempts = ctx.attempts
+        was_split = False
         fits_request = len(write.mutations) <= limits.txn_keys_max and write.size_bytes <= limits.txn_bytes_max
         try:
             # Plain puts may fill a whole request, because locks would cost them more than a large entry.
             if fits_request and (not (write.snapshot_ts or write.conditions) or write.fits_entry):
-                result = await OnePhaseCommit(self._parts, ctx, write).run()
+                request = OnePhaseCommit(self._parts, ctx, write)
+                result = await request.run()
+                was_split = request.began_in_one_region and result is Declined.MANY_REGIONS
         finally:
             if write.snapshot_ts and write.progress.outcome is Outcome.BLOCKED:
-                (machine := CommitMachine(write, None, limits)).give_up()  # the rollback stops duplicate requests
+                machine = CommitMachine(write, None, limits)
+                machine.give_up()  # the rollback stops duplicate requests
                 self._background.clean_up(machine, ctx.trace)
-        if result is Declined.MANY_REGIONS and write.stable and ctx.attempts > attempts and not write.snapshot_ts:
+        if was_split and write.stable and not write.snapshot_ts:
             # A split may have cut off only the stable keys. Two phases would add to the load that has caused the split.
             write = await self._with_leases(ctx, write)
             if not write.stable:
@@ -283,7 +287,6 @@ class Commits:
             general = self._commit_generally if write.snapshot_ts else self._commit_blindly
             lacks_lease = result is Declined.NOT_STAMPED and bool(write.leased)
             await general(ctx, write, two_phases=result is Declined.TOO_LARGE or lacks_lease)
-        return
 
     # ---- the general protocol ---------------------------------------------------------------------------------------
 
@@ -301,7 +304,8 @@ class Commits:
             while not progress.commit_ts:
                 if not await self._reserve(ctx) and delay_s:
                     await self._sender.pause(ctx, delay_s)
-                begun_s, yields = self._now(), reservations.can_queue(ctx.deadline - ctx.started)
+                begun_s = self._now()
+                yields = reservations.can_queue(ctx.deadline - ctx.started)
                 try:
                     await self._commit_generally(ctx, replace(write, yields=yields), two_phases=two_phases)
                 except (ConflictError, LockedError) as conflict:
@@ -328,7 +332,7 @@ class Commits:
         except NokvError as error:
             if error.outcome != "unknown" or write.progress.outcome is Outcome.UNKNOWN:
                 raise
-            ctx.maybe_applied = False  # the open outcome is that of other writes
+            ctx.maybe_applied = False  # only other writes of the batch have an unknown outcome
 
     async def _try_alone(self, ctx: CallContext, write: Write) -> None:
         region = (await self._sender.route_of(ctx, write.mutations[0].key)).region
@@ -345,7 +349,7 @@ class Commits:
         so its status shows the outcome as that of a primary does."""
         keys = [write.mutations[0].key for write in pending()]
         region = (await self._sender.route_of(ctx, keys[0])).region
-        (begun_s, ts) = await self._recent_snapshot(ctx)
+        begun_s, ts = await self._recent_snapshot(ctx)
         whole, members = joined(pending(), region)
         for write in members:
             write.progress.start_ts = ts
@@ -356,7 +360,8 @@ class Commits:
                 await self._run_machine(ctx, whole, region, is_read=False)
         finally:
             for write in members:
-                write.progress.outcome, write.progress.commit_ts = whole.progress.outcome, whole.progress.commit_ts
+                write.progress.outcome = whole.progress.outcome
+                write.progress.commit_ts = whole.progress.commit_ts
         return dict.fromkeys(keys)
 
     async def _recent_snapshot(self, ctx: CallContext) -> tuple[float, Ts]:
@@ -399,7 +404,8 @@ class Commits:
         """Steps b to d. `is_read` False: step a was left out, so the commit cannot change to two phases."""
         write.progress.start_ts = write.snapshot_ts
         write.progress.outcome = Outcome.NOT_APPLIED
-        delegates = (limits := self._sender.session.limits).data_format >= SECONDARIES_FORMAT
+        limits = self._sender.session.limits
+        delegates = limits.data_format >= SECONDARIES_FORMAT
         machine = CommitMachine(write, last_region, limits, delegates=delegates)
         error = None
         is_queued = False
@@ -408,7 +414,7 @@ class Commits:
             if machine.commit_ts and delegates and machine.phase is Phase.DONE:
                 # The next call may reach a lock before the message of the primary's leader does.
                 self._parts.resolver.remember((write.snapshot_ts, machine.primary), machine.commit_ts)
-            # Others wait for the locks, or the next read would have to resolve very many of them.
+            # Remove the locks now if other calls wait for them, or if the next read would meet very many locks.
             if machine.commit_ts and (
                 (ctx.reservation and ctx.reservation.contended) or len(write.mutations) > limits.txn_keys_max
             ):
@@ -436,7 +442,7 @@ class Commits:
 
     async def _decide(self, ctx: CallContext, machine: CommitMachine, *, is_read: bool) -> None:
         """Drive the machine until the outcome is decided."""
-        # A commit that is slow without reads does not begin again, because that would add to the load that delays it.
+        # A slow commit changes to two phases. Without step a it would have to begin again and add load, so it waits.
         until_s = self._now() + HEARTBEAT_MS / 1000 if is_read else math.inf
         precedence = Precedence(machine.write, machine.locked)
         while machine.is_open:
@@ -444,7 +450,8 @@ class Commits:
                 machine.write.fence(is_late=False)
             if machine.phase is Phase.ONE_PHASE:
                 last = machine.last_write(await self._sender.group_by_region(ctx, machine.keys()))
-                result = await (request := OnePhaseCommit(self._parts, ctx, last, precedence)).run(until_s)
+                request = OnePhaseCommit(self._parts, ctx, last, precedence)
+                result = await request.run(until_s)
                 if isinstance(result, Declined):
                     machine.delayed()
                 else:

@@ -69,6 +69,8 @@ class OnePhaseCommit:
         self._until_s: float | None = None
         self._region: Region | None = None
         """The last region that was found to have all keys."""
+        self.began_in_one_region = False
+        """Whether the cache had one region for all keys at the beginning, so that the request was tried."""
 
     @property
     def was_stamped(self) -> bool:
@@ -103,7 +105,7 @@ class OnePhaseCommit:
             progress.outcome = Outcome.UNKNOWN if ctx.maybe_applied else self._refused_outcome
             if isinstance(error, UnreachableError):
                 self._parts.oracle.write_ids.drop()  # if the oracle is down, later calls fail before they send a write
-            error.outcome = "not_applied"  # that of an inner request does not count
+            error.outcome = "not_applied"  # the outcome of an inner request does not count
             ctx.failed(error)
             raise
 
@@ -132,6 +134,7 @@ class OnePhaseCommit:
         self._region = (await sender.route_of(self._ctx, write.mutations[0].key)).region
         if not write.lies_in(self._region):
             return Declined.MANY_REGIONS
+        self.began_in_one_region = True
         progress.start_ts = write.snapshot_ts or progress.start_ts
         if write.stamp_ts and self._plain_kind:
             self._kind = self._plain_kind

@@ -15,6 +15,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from enum import Enum
 from typing import Any, Final, cast
 
 from nokv.client._async.renewals import Renewals
@@ -58,6 +59,13 @@ UPDATE_WAIT_S: Final = 0.35
 RENEW_S: Final = HOLD_MS_MAX / 4000
 
 
+class FailedRound(Enum):
+    """What to do after a round in which a region has not replied."""
+
+    REPEAT = "the next round may reach the leaders"
+    GIVE_UP = "a leader does not answer, or has no queues"
+
+
 class Reservations(Forkable):
     """The reservations of one client."""
 
@@ -91,7 +99,8 @@ class Reservations(Forkable):
             ConflictError: older transactions have used the keys for all that time.
             NokvError: the oracle did not answer before the deadline, or the client was closed.
         """
-        reservation.begin_attempt(left_s := ctx.deadline - self._net.now())
+        left_s = ctx.deadline - self._net.now()
+        reservation.begin_attempt(left_s)
         if reservation.is_renewed:
             await self._prepare_renewals(ctx, reservation)
         # A commit that runs out of time leaves locks, which would delay the whole queue until they expire.
@@ -216,7 +225,7 @@ class Reservations(Forkable):
             return WaitOutcome.NO_QUEUE
         reservation.priority = reservation.priority or await self._oracle.get_timestamp(ctx)
         reservation.trace = reservation.trace or ctx.trace
-        ctx.admitted_s = -math.inf  # it holds no place in the client's window while it waits for other writers
+        ctx.has_queued_for_keys = True
         own = ctx.child(f"{ctx.name}/reserve", self._net.now())
         own.deadline = until
         redirects = 0
@@ -227,16 +236,18 @@ class Reservations(Forkable):
             while redirects <= REDIRECTS_MAX and until - self._net.now() > TICK_S:
                 outcome = WaitOutcome.NO_QUEUE
                 replies = await self._ask(own, reservation, part, hold_ms, strict=strict)
-                if replies is None:
+                if replies is FailedRound.GIVE_UP:
                     return outcome
-                if not replies:
-                    redirects += not reservation.is_renewed
+                if replies is FailedRound.REPEAT:
+                    if not reservation.is_renewed:
+                        redirects += 1
                     continue
                 reservation.waited_s = self._net.now() - own.started
                 for reply in replies:
                     reservation.contended.update(reply.contended)
                 if all(reply.granted for reply in replies):
-                    if (part := part + 1) >= self._parts_of(reservation):
+                    part += 1
+                    if part >= self._parts_of(reservation):
                         reservation.granted(hold_ms)
                         return WaitOutcome.GRANTED
                     self._renewals.add(reservation, Renewal(ctx.deadline, None))
@@ -250,8 +261,8 @@ class Reservations(Forkable):
 
     async def _ask(
         self, ctx: CallContext, reservation: Reservation, part: int, hold_ms: int, *, strict: bool, waits: bool = True
-    ) -> list[ReserveReply] | None:
-        """Send one round. Returns the replies of all regions; none if the round should be repeated; or else None."""
+    ) -> list[ReserveReply] | FailedRound:
+        """Send one round, and return the replies of all regions."""
         first = part * RESERVED_KEYS_MAX
         groups = await self._sender.group_by_region(ctx, reservation.keys[first : first + RESERVED_KEYS_MAX])
         now = self._net.now()
@@ -265,23 +276,24 @@ class Reservations(Forkable):
             RegionRequest(Kind.KV_RESERVE, route, ReserveRequest(route.region.epoch, tuple(keys), *terms), trace)
             for route, keys in groups
         ]
-        was_queued, reservation.is_queued = reservation.is_queued, True  # the caller may be cancelled while it waits
+        was_queued = reservation.is_queued
+        reservation.is_queued = True  # the caller may be cancelled while it waits
         exchanges = await self._sender.send_all(ctx, requests, due=due)
         reservation.is_queued = was_queued or any(one.answer[0] != Kind.ERROR for one in exchanges)
         if not (failed := [one for one in exchanges if one.answer[0] != Kind.OK]):
-            return [cast("ReserveReply", one.result) for one in exchanges]
+            return [cast("ReserveReply", one.result) for one in exchanges] or FailedRound.REPEAT
         if reservation.is_renewed and all(is_temporary(one.result) for one in failed):
             await self._sender.recover(ctx, failed)
-            return []
+            return FailedRound.REPEAT
         for request, result, store_id, answer in failed:
             learn(self._cache, route=request.route, store_id=store_id, answer=answer)
             self._sender.older_nodes.learn(Kind.KV_RESERVE, detail := cast("ErrorDetail", result))
             if answer[0] != Kind.ERROR or REMEDY[type(detail)] is not Remedy.REROUTE:
-                return None
-        return []
+                return FailedRound.GIVE_UP
+        return FailedRound.REPEAT
 
     def _parts_of(self, reservation: Reservation) -> int:
-        """An older node would replace each part by the next one."""
+        """How many parts to send. Older nodes get only the first part, because each part would replace the last."""
         return reservation.parts if self._sender.session.limits.data_format >= LONG_TXN_FORMAT else 1
 
     # ---- renewals and releases --------------------------------------------------------------------------------------
@@ -312,7 +324,7 @@ class Reservations(Forkable):
         return max(0.0, next_s - self._net.now()) if self._renewals.states and not self._net.is_closing else None
 
     async def _lost_after_renewal(self, reservations: Collection[Reservation]) -> Collection[Reservation]:
-        """Renew reservations. Returns those that a leader says it lacks. A late answer is no loss."""
+        """Renew reservations. Returns those that a leader no longer has. A missing answer does not count as a loss."""
         if self._sender.session.limits.data_format < LONG_TXN_FORMAT:  # older nodes need the keys each time
             return reservations
         owners = {request: one for one in reservations for request in self._requests_without_keys(one, HOLD_MS_MAX)}
@@ -340,8 +352,9 @@ class Reservations(Forkable):
             if self._renewals.states.get(reservation) is not renewal:
                 return
             replies = await self._ask(ctx, reservation, renewal.parts_sent, HOLD_MS_MAX, strict=strict, waits=False)
-            renewal.parts_sent += bool(replies)
-            if replies is None or self._net.now() >= until:
+            if not isinstance(replies, FailedRound):
+                renewal.parts_sent += 1
+            if replies is FailedRound.GIVE_UP or self._net.now() >= until:
                 return
 
     async def _send_releases(self) -> None:

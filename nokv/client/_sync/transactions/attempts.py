@@ -85,7 +85,8 @@ class Attempts(RetryState, Iterator["Attempt"]):
         elif self._delay_s and self._reservation is None:
             self._net.sleep(self._delay_s)
         self._count += 1
-        self._continues, self._limits = False, self._parts.sender.session.limits
+        self._continues = False
+        self._limits = self._parts.sender.session.limits
         self._last = Attempt(
             self._parts, self, deadline=self._deadline, isolation=self._isolation, attempt=self._count
         )
@@ -145,7 +146,8 @@ class Attempts(RetryState, Iterator["Attempt"]):
             return False
         if self._parts.admission is not None:
             admit(self._parts.admission, self._net.now(), self._deadline)
-        self._count, write = 1, Write(sorted(mutations, key=attrgetter("key")), conditions, stable=stable)
+        self._count = 1
+        write = Write(sorted(mutations, key=attrgetter("key")), conditions, stable=stable)
         try:
             self._parts.commits.commit_transaction(self._parts.begin("commit", self._deadline), write)
         except ConditionError as error:

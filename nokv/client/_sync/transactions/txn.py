@@ -49,7 +49,7 @@ from nokv.client.transactions.txn_content import Assumption, TxnState
 from nokv.client.transactions.write import WINDOW_KEYS_MAX, ConditionError, Fence, Progress, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.proto.formats import EXPIRY_FORMAT
-from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.ids import physical_ms, repeated_start_ts
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 
@@ -187,7 +187,8 @@ class Txn:
     def __enter__(self) -> "Txn":
         if self._owner is not None:
             raise UsageError("the transaction was already entered: begin a new transaction")
-        self._owner, self._pid = current_owner(), os.getpid()
+        self._pid = os.getpid()
+        self._owner = current_owner()
         if (admission := self._parts.admission) is not None:
             if self.attempt == 1:
                 admit(admission, self._net.check(), self._deadline)
@@ -680,8 +681,10 @@ class Txn:
         return value
 
     def _prepare_writes(self, keys: Iterable[bytes]) -> None:
-        """Take the snapshot from which the writes conflict, unless the transaction depends only on `expect`. Check the
-        bounds of updates that the writes replace. These writes conflict if the value changes."""
+        """Take the snapshot, unless the transaction depends only on `expect`. Later commits of the keys conflict.
+
+        If a write replaces an update with bounds, read the key to check these bounds.
+        """
         if not self._view.ts and not self._conditions:
             self._view.start()
         self._write_calls += 1
@@ -713,7 +716,7 @@ class Txn:
         try:
             if is_repeated:
                 self.confirm()
-                self._view.ts = Ts(self._view.ts - 1)  # the refusal has rolled back the start timestamp; see Commits
+                self._view.ts = repeated_start_ts(self._view.ts)
             self._write = write = self._complete()
             ctx = self._parts.begin("commit", self._deadline) if write is not None else None
         except BaseException:
@@ -736,9 +739,12 @@ class Txn:
                 error.in_range(*scanned)
             raise
         finally:
-            self._is_committing, self._commit_ts, self._outcome = False, write.progress.commit_ts, write.progress.state
-            if write.progress.start_ts == self._view.ts - 1:  # the same snapshot, after the end of a lease
-                self._view.ts = write.progress.start_ts
+            self._outcome = write.progress.state
+            self._commit_ts = write.progress.commit_ts
+            self._is_committing = False
+            start_ts = write.progress.start_ts
+            if start_ts < self._view.ts and start_ts == repeated_start_ts(self._view.ts):  # `Commits` has repeated it
+                self._view.ts = start_ts
         self._outcome = "open"
         self._commit(is_repeated=True)
 
@@ -759,7 +765,8 @@ class Txn:
                     view.adopt(self._parts.commits.check(ctx, self._conditions, view.ts))
             return None
         depends = self._dependencies(view.stable_reads)
-        mutations = list(islice(ordered := buffer.mutations(), WINDOW_KEYS_MAX))
+        ordered = buffer.mutations()
+        mutations = list(islice(ordered, WINDOW_KEYS_MAX))
         while part := list(islice(ordered, WINDOW_KEYS_MAX)):
             mutations += part
             self._net.sleep(0)

@@ -100,7 +100,8 @@ class TxnView:
     def adopt(self, ts: Ts) -> None:
         """Use a new timestamp as that of the snapshot, unless there is one."""
         if not self.ts:
-            self.ts, self.begun_s = ts, self._net.now()
+            self.begun_s = self._net.now()
+            self.ts = ts
             if self._deadline - self.begun_s > self._parts.protected.grace_s:
                 self._parts.protected.protect(self, ts, "transaction")
 

@@ -121,9 +121,14 @@ class NextJobs(Generic[V]):
         return self.db.limits.data_format >= LINE_FORMAT and self.hints.may_write_tickets and not self.skips_leader
 
     def take_at_once(self, *, may_wait: bool) -> tuple[Taken[V], Written] | Joined | None:
-        """A claim is a log entry even if it finds no job. So a worker that is mostly idle reads first, unless that
-        entry can add its ticket. A worker that polls an empty queue always reads first, so an outage does not leave
-        the outcome of its call unknown."""
+        """Ask the leader for jobs. Returns None if the caller must continue with a transaction, which reads first.
+
+        A claim costs a log entry even if it finds no job. So the choice depends on how the worker's last call ended:
+
+        - It has found a job: claim at once.
+        - It has waited: claim only if the same request can also join the line.
+        - It has timed out: read first. An outage then does not leave the outcome of a poll unknown.
+        """
         hints = self.hints
         since = self.db.expiry_clock().now()
         if since >= self.sweeper.due_at:
@@ -131,19 +136,31 @@ class NextJobs(Generic[V]):
             since = self.db.expiry_clock().now()
         if self.skips_leader or self.was_empty or hints.last_call is LastCall.TIMED_OUT:
             return None
-        reply = None
         may_join = may_wait and not hints.listed
         if may_join and hints.last_call is not LastCall.FOUND_JOB and self._leader_serves_line:
             reply = self._claim_or_join()
-        if reply is None:
-            if hints.last_call is LastCall.WAITED:
-                return None
-            if not hints.listed:
-                reply = self._claim_first()
-            if reply is not None and reply.claimed == () and may_join and self._leader_serves_line:
-                reply = self._claim_or_join()
-            if reply is None or (reply.claimed == () and not reply.ticket):
-                reply = self._claim_listed()
+            if reply is not None:
+                return self._jobs_or_ticket(reply, since)
+        if hints.last_call is LastCall.WAITED:
+            return None
+        reply = self._claim_expected_jobs(may_join=may_join)
+        return self._jobs_or_ticket(reply, since)
+
+    def _claim_expected_jobs(self, *, may_join: bool) -> SequenceReply | None:
+        """Claim jobs. If the leader finds none, join the line, or else look for jobs in another region."""
+        if self.hints.listed:
+            return self._claim_listed()
+        reply = self._claim_first()
+        found_no_job = reply is not None and reply.claimed == ()
+        if found_no_job and may_join and self._leader_serves_line:
+            reply = self._claim_or_join()
+        if reply is not None and (reply.claimed != () or reply.ticket):
+            return reply
+        return self._claim_listed()
+
+    def _jobs_or_ticket(
+        self, reply: SequenceReply | None, since: float
+    ) -> tuple[Taken[V], Written] | Joined | None:
         if reply is not None and reply.ticket:
             self.was_empty = True
             return Joined(reply.ticket, reply.commit_ts)
@@ -181,7 +198,7 @@ class NextJobs(Generic[V]):
         except PermissionDeniedError as error:
             if error.outcome != "not_applied":
                 raise
-            self.hints.may_write_tickets = False  # a worker that always finds a job needs no right for them
+            self.hints.may_write_tickets = False  # a worker that always finds a job needs no right for tickets
             self.tried = None
             return None
 
@@ -195,7 +212,7 @@ class NextJobs(Generic[V]):
         return reply
 
     def _accept(self, reply: SequenceReply | None, since: float) -> tuple[Taken[V], Written] | None:
-        """The jobs that the worker gets of those that the leader has claimed."""
+        """Decode the jobs that the leader has claimed, and give back those that the worker cannot use."""
         if reply is not None and reply.claimed is None:  # the first reply was lost, so the jobs are given back
             return None
         if reply is None or not reply.claimed or (taken := self.tried) is None:
@@ -313,7 +330,7 @@ class NextJobs(Generic[V]):
     def _claim(self, tx: Txn, taken: Taken[V], job: Free) -> list[Claimed[V] | Undecodable]:
         """Claim a free job. The result is empty if the job has had all its attempts."""
         keys = self.keys
-        (job_id, raw, attempts) = job
+        job_id, raw, attempts = job
         if job_id[KIND] == SCHEDULED and (schedule := read_label(tx, keys, job_id)) is not None:
             continue_schedule(tx, keys, schedule, now_ms(tx))
         if self.policy.is_exhausted(attempts):
@@ -339,7 +356,8 @@ class NextJobs(Generic[V]):
 
     def _find(self, tx: Txn, wanted: int) -> tuple[list[Free], Blocked]:
         """The first free jobs, and how long to wait if there is none."""
-        keys, start = self.keys, b"0"  # IDs are hex digits
+        keys = self.keys
+        start = b"0"  # IDs are hex digits
         claims = self._read_claims(tx, start)
         free = list[Free]()
         blocked = Blocked(tx.start_ts)

@@ -31,6 +31,6 @@ Damaged data raise CorruptionError, which names the place and the remedy; they a
 raises StorageError, and the log or engine refuses further work, because the state of the disk is unknown.
 
 Not guaranteed: the log alone cannot detect that its end was cut off, because a crash leaves the same state.
-`RaftLog.check_applied` detects the loss if the engine has applied entries that the log lacks. A read cannot notice
-that whole records have left the engine's tree. `Engine.check_file` does.
+`RaftLog.check_applied` detects the loss if the engine has applied entries that the log lacks. A read cannot notice that
+whole records are missing from the engine's tree. `Engine.check_file` detects such a loss.
 """

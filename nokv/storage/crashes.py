@@ -1,7 +1,7 @@
 """Counts the crashes of a process in native code, so that its successor checks the data file before it maps the file.
 
-A damaged page can crash LMDB. But a crash proves nothing: a bug or a memory limit can crash all replicas alike. Only
-the findings of the check count as damage. Counting is best effort, and the count is the length of a file.
+A damaged page can crash LMDB. But a crash does not prove damage: a bug or a memory limit can crash all replicas alike.
+Only the findings of the check count as damage. Counting is best effort, and the count is the length of a file.
 """
 
 from contextlib import suppress
@@ -10,14 +10,20 @@ from typing import Final
 
 CRASHES_FILE: Final = "crashes"
 CRASHES_MAX: Final = 2
-"""The check reads the whole file while the worker is down, so a single crash is left to the scrub."""
+"""Number of crashes after which the data file is checked.
+
+The check reads the whole file while the worker is down. So after a single crash, only the regular scrub looks for
+damage.
+"""
 
 
 def record_crash(directory: Path, count: int = 1) -> None:
-    """Count a crash of the process whose engine is in `directory`. With CRASHES_MAX, the next process checks the
-    file."""
+    """Count a crash of the process whose engine is in `directory`.
+
+    If `count` is CRASHES_MAX, the next process checks the file.
+    """
     with suppress(OSError), open(directory / CRASHES_FILE, "ab") as file:
-        file.truncate(file.tell() + count)  # needs no space on a full disk
+        file.truncate(file.tell() + count)  # extending a file in this way needs no space on a full disk
 
 
 def has_crashed_repeatedly(directory: Path) -> bool:

@@ -102,7 +102,7 @@ class DirectoryKind(Enum):
 
 
 class Stamp(Struct, frozen=True):
-    """Contents of VERSION. Zero ids: the store has not joined a cluster yet."""
+    """Contents of VERSION. The ids are 0 if the store has not joined a cluster yet."""
 
     format: int
     holds: DirectoryKind
@@ -120,7 +120,7 @@ class DataDirRefusedError(Exception):
 
 
 class DataDirLockedError(DataDirRefusedError):
-    """Another process uses the directory. `pid` 0: unknown."""
+    """Another process uses the directory. `pid` is 0 if the process is unknown."""
 
     def __init__(self, path: Path, pid: int) -> None:
         who = f"process {pid}" if pid else "another process"
@@ -185,8 +185,10 @@ class DataDir:
     ) -> "DataDir":
         """Lock the directory. Create it if it is missing, empty, or was left incomplete by a crash.
 
-        `wait_s`: how long to wait for another process to release it. `make` False: raise instead of creating it.
-        `joins`: the node joins a cluster, so a new directory gets the format of that cluster later.
+        Args:
+            wait_s: how long to wait for another process to release the directory.
+            make: if False, a missing directory raises an error and is not created.
+            joins: whether the node joins a cluster. A new directory then gets the format of that cluster later.
 
         Raises:
             DataDirRefusedError: one of its subclasses; nothing was changed.
@@ -223,7 +225,7 @@ class DataDir:
         this store.
 
         Raises:
-            ForeignDirectoryError: it belongs to another store.
+            ForeignDirectoryError: the directory belongs to another store.
             StorageError: the file system failed.
         """
         self.stamp = _claim(self.path, self.stamp, cluster_id, store_id)
@@ -280,7 +282,10 @@ class DataDir:
         return [name.removeprefix("worker-") for name in names if name.startswith("worker-")]
 
     def displaced(self) -> str:
-        """Why the directory is no longer at its path, "" if it is: unmounted, moved, deleted or replaced."""
+        """Describe how the directory was unmounted, moved, deleted or replaced.
+
+        Returns "" if it is still at its path.
+        """
         try:
             found = os.stat(self.path)
             ours = os.fstat(self._handle)
@@ -298,7 +303,9 @@ class DataDir:
         )
 
     def owner(self) -> Stamp | None:
-        """The first stamp that names a store, from this directory or one of its parts. None: no store yet.
+        """The first stamp that names a store, from this directory or one of its parts.
+
+        Returns None if no stamp names a store yet.
 
         Raises:
             DataDirRefusedError: a part belongs to something else, or the database of the manifest is damaged.
@@ -342,7 +349,7 @@ def start_obstacle(part: Path) -> str:
 
 
 def absent_files(part: Path, *, read_only: bool = False) -> str:
-    """Like `missing_files`, whatever the files contain."""
+    """Like `missing_files`, but checks only that the files exist and are accessible, not what they contain."""
     if not (part / "lmdb" / DATA_FILE).exists():
         return missing_text(f"the records in {part / 'lmdb' / DATA_FILE}")
     log_files = part / "wal"
@@ -436,7 +443,7 @@ def lock_directory(path: Path) -> Iterator[int | None]:
 
 
 def _take_lock(path: Path, give_up_s: float) -> int:
-    """Handle that holds the lock. Raises DataDirLockedError, OSError."""
+    """Lock the directory, and return the handle that holds the lock. Raises DataDirLockedError, OSError."""
     handle = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     while True:
         try:
@@ -506,7 +513,7 @@ def claim_node(path: str | os.PathLike[str], cluster_id: ClusterId, store_id: St
     data.
 
     Raises:
-        ForeignDirectoryError: it belongs to another store.
+        ForeignDirectoryError: the directory belongs to another store.
         StorageError: the file system failed.
     """
     where = Path(path)
@@ -516,7 +523,8 @@ def claim_node(path: str | os.PathLike[str], cluster_id: ClusterId, store_id: St
 
 def raise_format(path: str | os.PathLike[str], data_format: int) -> int:
     """Durably raise the format of a node's directory, which the supervisor has locked, to at least `data_format`.
-    Returns the format that it has. Programs that do not know this format refuse the directory.
+
+    Returns the resulting format. Programs that do not know this format refuse the directory.
 
     Raises:
         DataDirRefusedError: the stamp is missing or damaged.
@@ -573,7 +581,7 @@ class _StartRecord(Struct, frozen=True):
 
 
 def read_start(data_dir: str | os.PathLike[str]) -> StoreStart:
-    """The newest run of a node; one with `count` 0 if none was recorded.
+    """The newest run of a node. Its `count` is 0 if no run was recorded.
 
     Raises:
         DamagedDataError: the file is damaged.
@@ -604,8 +612,9 @@ def begin_start(data_dir: str | os.PathLike[str], *, above: int = 0, relaid: boo
     """Record a new run before any of its processes starts. Other nodes use the record to recognise late messages of
     earlier runs, and runs on a copy of these data.
 
-    `above`: a run number that the cluster knows and this disk may have forgotten. `relaid`: the workers' logs are about
-    to be created anew for another number of workers.
+    Args:
+        above: a run number that the cluster knows and this disk may have forgotten. The new number is higher.
+        relaid: whether the workers' logs are about to be created anew for another number of workers.
 
     Raises:
         DamagedDataError: the file is damaged.
@@ -651,15 +660,17 @@ CONDITION_FILE: Final = "CONDITION"
 
 
 class Condition(Struct, frozen=True):
-    """What a worker knows about damage in its files. Without a CONDITION file, it has never found any."""
+    """What a worker knows about damage in its files. Without a CONDITION file, the worker has never found damage."""
 
     finding: str = ""
-    """The check that the files have failed. "": they count as intact."""
+    """The check that the files have failed, or "" if the files count as intact."""
     run: int = 0
     ends: int = 0
     """How often known damage has ended the worker in the run of the node with the number `run`."""
     abandoned: dict[int, int] = {}
-    """Incarnation of a proposer -> the sequence number from which its writes have no effect (nokv.workers.damage)."""
+    """Maps the incarnation of a proposer to the sequence number from which the writes of that proposer have no effect
+    (nokv.workers.damage).
+    """
     is_replacing: bool = False
     """Whether the files are being put aside, so that they must not be opened."""
     replacements: int = 0
@@ -683,7 +694,7 @@ NONCE_BYTES: Final = 16
 
 
 class JoinRecord(Struct, frozen=True):
-    """State of a join. `store_id` 0: the cluster has not answered yet.
+    """State of a join. `store_id` is 0 if the cluster has not answered yet.
 
     `stores` and `group_zero` come from the cluster's answer. The node uses them to find the other stores at its first
     start.

@@ -108,7 +108,8 @@ def raise_os_error(error: OSError, doing: str) -> NoReturn:
 def free_bytes(path: str | os.PathLike[str]) -> int:
     """Bytes that an unprivileged process may still write on the file system of `path`. Raises StorageError.
 
-    0 means that this process cannot write. So root gets at least 1 while the blocks that are reserved for it last.
+    0 means that this process cannot write. So for root the result is at least 1, as long as blocks that are reserved
+    for root are free.
     """
     try:
         status = os.statvfs(path)
@@ -118,7 +119,10 @@ def free_bytes(path: str | os.PathLike[str]) -> int:
 
 
 def fallocate(fd: int, mode: int, start: int, length: int) -> None:
-    """The system call. If a file system lacks it, `os.posix_fallocate` writes zeros, which could overwrite a commit."""
+    """Call fallocate(2) directly.
+
+    `os.posix_fallocate` writes zeros if a file system lacks the call, and these zeros could overwrite a commit.
+    """
     if _LIBC.fallocate(fd, mode, ctypes.c_int64(start), ctypes.c_int64(length)):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
@@ -142,8 +146,8 @@ def replace_file(path: Path, data: bytes) -> None:
 class RealDisk:
     """`Disk` on a directory of the file system, which must exist.
 
-    `reserve_bytes`: a sync tries to allocate at least this much space beyond the end of its file, so that appends
-    continue after another program has filled the disk.
+    A sync tries to allocate at least `reserve_bytes` beyond the end of its file, so that appends continue after another
+    program has filled the disk.
     """
 
     __slots__ = ("_handles", "_lock", "_released", "_reserve_bytes", "_syncing", "path")
@@ -275,7 +279,7 @@ class RealDisk:
     def remove(self, name: str) -> None:
         """Delete a file. Another thread frees its space, which takes about half a millisecond for each MiB."""
         try:
-            handle = self._handle(name)  # while it is open, unlinking removes only the name
+            handle = self._handle(name)  # while the file is open, unlinking removes only its name
             os.unlink(self.path / name)
         except OSError as error:
             raise_os_error(error, f"removing {self.path / name}")

@@ -38,9 +38,12 @@ class ColumnFamily(IntEnum):
 COUNTED_FAMILIES: Final = (ColumnFamily.DEFAULT, ColumnFamily.WRITE)
 """Column families whose records make up the size of a key range. Locks exist only briefly."""
 SCAN_COST_BYTES: Final = 1024
-"""In `record_sizes`, a record costs 1, and 1 more for each this many bytes. A unit takes about 1 us."""
+"""In `record_sizes`, a record costs 1 unit, plus 1 unit for every SCAN_COST_BYTES of its size.
+
+A unit takes about 1 us.
+"""
 ESTIMATE_BUCKETS_MAX: Final = 1024
-"""Most buckets that `estimate` returns. Each takes up to three reads of the disk."""
+"""Maximum number of buckets that `estimate` returns. Each bucket takes up to three reads of the disk."""
 
 
 class StorageError(Exception):
@@ -127,8 +130,11 @@ class Reader(Protocol):
 
 
 class EngineStatistics(Struct, frozen=True):
-    """Sizes in bytes. `checkpoints`: since opening. `dirty_bytes`: an upper estimate of what the next checkpoint
-    writes."""
+    """The sizes and counters of an engine.
+
+    `checkpoints` counts the checkpoints since the engine was opened. `dirty_bytes` is an upper estimate of what the
+    next checkpoint writes.
+    """
 
     map_bytes: int
     used_bytes: int
@@ -154,7 +160,7 @@ class FileUse(Struct, frozen=True):
     records: int
     """Number of records in COUNTED_FAMILIES."""
     work_bytes: int
-    """Space that checkpoints of the size of the open transaction need beyond these pages."""
+    """Additional space that checkpoints need, assuming that they are as large as the open transaction."""
 
 
 class Watcher(Protocol):
@@ -192,22 +198,25 @@ class Tally(Protocol):
     removed and added. A tally may use the engine only in `before_checkpoint`, and write only to META."""
 
     def added(self, key: bytes, size_bytes: int, is_first: bool) -> None:
-        """A record was added. `is_first`: it is in WRITE, which had no record of its user key."""
+        """A record was added. `is_first` says that it is the first record of its user key in WRITE."""
         ...
 
     def removed(self, key: bytes, size_bytes: int, *, was_last: bool, estimated: bool) -> None:
-        """A record was removed. `was_last`: it was the last record of its user key in WRITE. `estimated`: the size is
-        not exact, because reading the value would have taken too long."""
+        """A record was removed.
+
+        `was_last` says that it was the last record of its user key in WRITE. `estimated` says that the size is not
+        exact, because reading the value would have taken too long.
+        """
         ...
 
     def added_run(self, keys: Sequence[bytes], sizes: Sequence[int], are_first: Sequence[bool]) -> None:
-        """`added` for each of these ascending keys."""
+        """Like a call of `added` for each of these ascending keys."""
         ...
 
     def removed_run(
         self, keys: Sequence[bytes], sizes: Sequence[int], were_last: Sequence[bool], *, estimated: bool
     ) -> None:
-        """`removed` for each of these ascending keys."""
+        """Like a call of `removed` for each of these ascending keys."""
         ...
 
     def before_checkpoint(self) -> None:
@@ -220,7 +229,7 @@ class Tracker(Protocol):
     only in `before_checkpoint`, and write only to META."""
 
     def added(self, cf: ColumnFamily, key: bytes, value: bytes, is_first: bool) -> None:
-        """A record was added or replaced. `is_first`: as for Tally."""
+        """A record was added or replaced. `is_first` has the same meaning as for Tally."""
         ...
 
     def before_checkpoint(self) -> None:
@@ -262,9 +271,11 @@ class Engine(Reader, Protocol):
     def record_sizes(
         self, cf: ColumnFamily, start: bytes, end: bytes, cost: int
     ) -> tuple[list[tuple[bytes, int]], bytes]:
-        """(key, bytes of key and value) of the first records with start <= key < end (b"" as end: no bound), until
-        their cost (SCAN_COST_BYTES) reaches `cost`. Also returns the next key in this range, or b"". Checksums are not
-        verified."""
+        """Return (key, bytes of key and value) for the first records with start <= key < end (b"" as end: no bound).
+
+        The list ends when the cost of its records (see SCAN_COST_BYTES) reaches `cost`. The second result is the next
+        key in the range, or b"". Checksums are not verified.
+        """
         ...
 
     def estimate(self, cf: ColumnFamily) -> list[Bucket]:
@@ -273,9 +284,11 @@ class Engine(Reader, Protocol):
         ...
 
     def transaction(self) -> int:
-        """Number of the open transaction: one more than that of the last committed transaction with changes. So
-        consecutive states have different numbers. After a crash, the numbers of lost transactions are used again. A
-        compaction begins new numbers, and deletes the records that contain old ones (keys.STAMP_KEYS)."""
+        """Number of the open transaction: one more than that of the last committed transaction with changes.
+
+        So consecutive states have different numbers. After a crash, the numbers of lost transactions are used again. A
+        compaction restarts the numbering, and deletes the records that contain old ones (keys.STAMP_KEYS).
+        """
         ...
 
     def put(self, cf: ColumnFamily, key: bytes, value: bytes) -> None:
@@ -340,12 +353,15 @@ class Engine(Reader, Protocol):
         ...
 
     def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
-        """Like `scan`, but leaves the page cache as it was. Close it before any other call on the engine."""
+        """Like `scan`, but leaves the page cache as it was. Close the generator before any other call on the engine."""
         ...
 
     def checking_scans(self) -> AbstractContextManager[None]:
-        """A block in which ascending scans also check the pages that they pass, so that they omit no record without
-        a CorruptionError. The scans of a Snapshot always do."""
+        """Within this context, ascending scans also check the pages that they read.
+
+        So a scan raises CorruptionError instead of silently omitting a lost record. The scans of a Snapshot always make
+        this check.
+        """
         ...
 
     def check_file(self) -> Generator[None]:
@@ -353,7 +369,7 @@ class Engine(Reader, Protocol):
         millisecond, and counts as a call on the engine. Checkpoints and compactions may happen between steps.
 
         Raises:
-            CorruptionError: the first finding.
+            CorruptionError: the file is damaged. The error describes the first damage that was found.
         """
         ...
 
@@ -370,5 +386,5 @@ class Snapshot(Reader, Protocol):
     """A Reader of one checkpoint. After a later checkpoint every read may raise SnapshotExpiredError."""
 
     def close(self) -> None:
-        """Release it; idempotent."""
+        """Release the snapshot; idempotent."""
         ...

@@ -75,7 +75,7 @@ _DECODINGS: Final = {
     ((full + 1) * (_GROUP + 1), _ENDINGS[used][-1:]): (Layout("8sx" * full + f"{used}s").unpack_from, _ENDINGS[used])
     for full, used in _SHAPES
 }
-"""The same for each length and last marker of an encoded key."""
+"""For each length and last marker of an encoded key: the function that returns its groups, and its ending."""
 _PACK_U32: Final = Layout(">I").pack
 _PACK_U64: Final = Layout(">Q").pack
 _UNPACK_U64: Final = Layout(">Q").unpack_from
@@ -167,7 +167,7 @@ def decode_ts(stored: bytes) -> Ts:
 
 
 def has_timestamp(key: bytes) -> bool:
-    """Whether a key is that of a version, and not just enc(user_key) or b""."""
+    """Whether a key ends with a timestamp, and is not just enc(user_key) or b""."""
     return len(key) % (_GROUP + 1) != 0
 
 

@@ -90,7 +90,7 @@ class MemorySnapshot(_Tables):
     __slots__ = ()
 
     def close(self) -> None:
-        """Release it; idempotent."""
+        """Release the snapshot; idempotent."""
         self.tables = _Closed("the snapshot is closed")
 
 
@@ -111,7 +111,8 @@ class MemoryEngine(_Tables):
         self.manual_checkpoints = manual_checkpoints
         # For `crash`: for each key changed since the last checkpoint, its value then (None: absent).
         self._before: dict[tuple[ColumnFamily, bytes], bytes | None] = {}
-        # The same for a checkpoint that is written but not synced. `crash` undoes it after the changes above.
+        # The previous values for a checkpoint that is written but not synced. `crash` undoes it after the changes
+        # above.
         self._unsynced: dict[tuple[ColumnFamily, bytes], bytes | None] = {}
         # A checkpoint in progress.
         self._running = self._written = False
@@ -403,15 +404,15 @@ class MemoryEngine(_Tables):
         return MemorySnapshot(tables)
 
     def scan_uncached(self, cf: ColumnFamily, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes]]:
-        """There is no page cache."""
+        """The same as `scan`, because this engine has no page cache."""
         yield from self.scan(cf, start, end)
 
     def checking_scans(self) -> AbstractContextManager[None]:
-        """There are no pages."""
+        """Do nothing, because this engine has no pages to check."""
         return nullcontext()
 
     def check_file(self) -> Generator[None]:
-        """There is no file."""
+        """Do nothing, because this engine has no file to check."""
         yield from ()
 
     def statistics(self) -> EngineStatistics:

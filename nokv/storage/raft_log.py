@@ -39,7 +39,7 @@ data. If the function raises SnapshotTemporarilyUnavailable, the core asks again
 
 _ENTRY_RECORD: Final = RecordKind.ENTRY
 _HARD_STATE_RECORD: Final = RecordKind.HARD_STATE
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 def no_snapshot() -> Snapshot:
@@ -81,7 +81,10 @@ class RaftLog:
         return LogIndex(group.base_index + len(group.terms))
 
     def term(self, index: LogIndex) -> Term:
-        """Term of an entry or of the base. Raises Compacted below the base, Unavailable behind the end."""
+        """Term of an entry, or of the base (the last compacted entry).
+
+        Raises Compacted below the base, and Unavailable after the last entry.
+        """
         group = self._group
         at = index - group.base_index - 1
         if at >= 0:

@@ -106,7 +106,7 @@ def read_chunk(reader: Reader, extent: Extent, at: Position, chunk_bytes: int) -
 
 
 def checksum_of(data: bytes, before: int) -> int:
-    """CRC32C over all chunks so far. `before`: that of the previous chunks, 0 for the first one."""
+    """CRC32C over all chunks so far. `before` is the checksum of the previous chunks, or 0 for the first chunk."""
     total: int = extend(before, data)
     return total
 
@@ -185,7 +185,7 @@ def install_chunk(engine: Engine, staged: Staged, runs: Iterable[Run]) -> Staged
 def drop_staged(engine: Engine, region_id: RegionId, staged: Staged) -> Staged | None:
     """Delete the last staged chunks. Returns what is left to drop, or None after the progress record is deleted too.
 
-    The remaining chunks have no sender, so no transfer continues with them after a restart.
+    The progress record of the remaining chunks names no sender, so no transfer continues with them after a restart.
     """
     kept = max(staged.installed, staged.chunks - DROPPED_CHUNKS_MAX)
     for number in range(kept, staged.chunks):
@@ -232,8 +232,9 @@ class SnapshotInstaller:
         self._note(merged=(*self.staged.merged, *replicas))
 
     def step(self, records: int) -> bool:
-        """Delete up to `records` records, or write one large or several small chunks. True: the snapshot is installed,
-        and nothing is staged any more.
+        """Delete up to `records` records, or write one large or several small chunks.
+
+        Returns True when the snapshot is installed, and nothing is staged any more.
 
         Raises:
             CorruptionError: a staged chunk is damaged.
@@ -253,7 +254,8 @@ class SnapshotInstaller:
             self._note(installed=installed)
             site("snapshot.taken")
             return False
-        # a merged replica may have come to this worker after `install_chunk` had begun, but only beside the snapshot
+        # A merged replica may have moved to this worker after `install_chunk` had begun, so its keys are not deleted
+        # yet. Such a replica can only lie outside the snapshot's range.
         if self._clear((region for region in staged.merged if not region.overlaps(staged.head.region)), records):
             return False
         for key in record_keys(self._region_id):
@@ -274,7 +276,7 @@ class SnapshotInstaller:
         self.step_bytes += len(data)
 
     def _clear(self, regions: Iterable[Region], records: int) -> bool:
-        """Delete some records of the extents. False: there are none left."""
+        """Delete some records of the extents. Returns False if there are none left."""
         return any(clear_extent(self._engine, extent_of(region), records) for region in regions)
 
     def _note(self, **changes: object) -> None:
@@ -283,7 +285,7 @@ class SnapshotInstaller:
 
 
 def clear_extent(engine: Engine, extent: Extent, records_max: int) -> bool:
-    """Delete up to `records_max` records of an extent. False: there were none left."""
+    """Delete up to `records_max` records of an extent. Returns False if there were none left."""
     return any(engine.delete_run(family, low, high, records_max) for family, low, high in extent)
 
 

@@ -20,10 +20,14 @@ from nokv.storage.wal.segments import encode_header, segment_name
 
 ASIDE: Final = "damaged"
 HEAD_BYTES: Final = 8192
-"""A data file of this size is found to be truncated. An empty file would count as missing."""
+"""`discard_files` cuts the data file to this size, so that it is recognised as truncated.
+
+An empty file would count as missing.
+"""
 RECORDS_PER_LOG: Final = 1 << 44
 """Each new log begins at the next multiple of this position, which takes 5 years to reach at 100,000 records per
-second. Other stores take a log that has become shorter for a disk that was rolled back."""
+second. Positions must not fall, because other stores would conclude from a shorter log that the disk was rolled back.
+"""
 
 
 def discard_files(part: Path) -> None:
@@ -31,7 +35,7 @@ def discard_files(part: Path) -> None:
     their repair completes the work."""
     condition = replace(read_condition(part), finding="its files were given up on a full disk")
     try:
-        os.truncate(part / "lmdb" / DATA_FILE, HEAD_BYTES)  # makes space for the record
+        os.truncate(part / "lmdb" / DATA_FILE, HEAD_BYTES)  # makes space for the CONDITION file
     except OSError as error:
         raise_os_error(error, f"deleting the files of {part}")
     site("repair.truncated")

@@ -8,7 +8,7 @@
 - `page_bound`  bounds the disk space that a commit needs
 - `pages`       reads and validates single pages without LMDB
 - `read_ahead`  lets the kernel read ahead for scans, but not for point reads
-- `reads`       reads of a transaction that prove their answers, and checksums of values
+- `reads`       reads of a transaction that verify their results, and checksums of values
 - `reader`      reads the environment of a stopped node, without changing it
 - `scan_check`  checks the pages that a backup or the copy of a replica passes
 - `tree_check`  checks all pages of a file, at rest or in use

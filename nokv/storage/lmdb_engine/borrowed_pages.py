@@ -21,7 +21,7 @@ _ADVICE_BYTES: Final = 128 << 10  # the kernel may shorten a longer request
 
 
 class BorrowedPages:
-    """The pages that one scan has brought into memory. `mapping`: the address and the size of the file's map."""
+    """The pages that one scan has brought into memory. `mapping` has the address and the size of the file's map."""
 
     def __init__(self, fd: int, page_bytes: int, mapping: tuple[int, int]) -> None:
         self._fd: Final = fd
@@ -30,7 +30,10 @@ class BorrowedPages:
         self._borrowed: Final[list[tuple[int, int]]] = []
 
     def load(self, tree: bytes, start: bytes) -> Iterator[bytes]:
-        """Load a database from the record before `start` on. Each step returns the last key that it has loaded."""
+        """Load the pages of a database into memory, beginning with the record before `start`.
+
+        Each step yields the last key that it has loaded.
+        """
         with suppress(OSError, IndexError, OverflowError, RecursionError, struct.error):
             _flags, depth, _branches, _leaves, overflow_pages, records, root = TREE.unpack(tree)
             if records:
@@ -69,7 +72,10 @@ class BorrowedPages:
             self._request(offset, size_bytes)
 
     def _request(self, offset: int, size_bytes: int) -> None:
-        """Read exactly these bytes. A read of a missing page would also bring its neighbours."""
+        """Ask the kernel to read exactly these bytes.
+
+        An ordinary read of an uncached page would also load its neighbours.
+        """
         end = offset + size_bytes
         for at in range(offset, end, _ADVICE_BYTES):
             os.posix_fadvise(self._fd, at, min(end - at, _ADVICE_BYTES), os.POSIX_FADV_WILLNEED)

@@ -1,9 +1,10 @@
 """Copies an engine into a new, densely packed file while the engine is in use. LMDB never returns free pages to the
 file system and leaves pages up to three quarters empty, so only a new file can be smaller.
 
-The records are copied in key order, a few at a time, from the engine's open transaction. The engine repeats each change
-of a record that is already copied in the new file. So the copy needs no snapshot, which would make the old file grow,
-and nothing is left to catch up with. When the copy is complete, the next checkpoint commits it instead of the old file:
+The records are copied in key order, a few at a time, from the engine's open transaction. When the engine changes a
+record that is already copied, it repeats the change in the new file. So the copy needs no snapshot, which would make
+the old file grow, and nothing is left to catch up with. When the copy is complete, the next checkpoint commits it
+instead of the old file:
 
     1. sync the copy
     2. forget the kept head (head.py), which belongs to the old file
@@ -43,12 +44,19 @@ STEP_BYTES: Final = 256 << 10
 RECORD_COST_BYTES: Final = 256
 """Each record counts as this many bytes more, so that a step with small records takes no longer."""
 CATCH_UP_BYTES_MAX: Final = 8 * MIB
-"""A step also copies twice as much as was written since the last step, and a page for each repeated change, up to this
-size. Otherwise clients could write faster than the copy advances, or use up its time with repeated changes."""
+"""Maximum number of bytes that a step copies in addition to STEP_BYTES.
+
+A step adds twice the bytes that clients have written since the last step, and one page for each change that was
+repeated in the copy. Otherwise clients could write faster than the copy advances, or the repeated changes could use up
+the time of the compaction.
+"""
 COMMIT_BYTES: Final = 2 * MIB
-"""Changed pages after which the copy's transaction is committed. They are in memory until then."""
+"""The copy's transaction is committed when its changed pages reach this size. The pages are in memory until then."""
 SYNC_BYTES: Final = 4 * MIB
-"""Written pages after which the copy is synced. Log syncs on the same disk wait for such a sync, so it is small."""
+"""The copy is synced after this many bytes were written.
+
+The amount is small, because log syncs on the same disk wait for such a sync.
+"""
 FREE_STEP_BYTES: Final = 16 * MIB
 """A file is freed in steps of this size, because other syncs wait while a file system frees blocks."""
 
@@ -62,7 +70,7 @@ class FileCopy:
     """The new file of one compaction. All calls come from the engine's owner.
 
     Args:
-        data_file: the file that it replaces, and whose permissions it gets.
+        data_file: the file that the copy replaces, and whose permissions it gets.
         open_environment: opens a file as an environment, and returns it with its databases.
         thread: syncs the file.
         keep_free_bytes: the copy fails rather than leave less space on the file system.
@@ -244,7 +252,10 @@ class FileCopy:
         return number
 
     def finish(self, records: Sequence[int]) -> bool:
-        """Commit the last changes. `records`: the engine's number for each column family. False: the copy failed."""
+        """Commit the last changes. Returns False if the copy has failed.
+
+        `records` has the engine's number of records in each column family. The copy must have the same numbers.
+        """
         try:
             if self.failure is None:
                 copied = [self._txn.stat(db)["entries"] for db in self.dbs]
@@ -291,7 +302,10 @@ def _copy_permissions(source: Path, target: Path) -> None:
 
 
 def free_file(env: Any, fd: int, hurry: Event) -> None:
-    """Free the space of an environment whose file has no name any more, in steps until `hurry` is set, and close it."""
+    """Free the space of an environment whose file is already unlinked, and close the environment.
+
+    The file shrinks in small steps. Once `hurry` is set, the rest is freed at once.
+    """
     try:
         # Truncating a file kills other processes that read it, and would destroy a hard link.
         with suppress(OSError, lmdb.Error):
@@ -311,7 +325,10 @@ def readers_of(env: Any) -> list[tuple[int, int]]:
 
 
 def _shrink(fd: int, hurry: Event) -> None:
-    """Truncate a file step by step, in half of the time. Its head stays, which a tool may be reading."""
+    """Truncate a file step by step, and pause after each step for as long as the step took.
+
+    The beginning of the file stays, because a tool may be reading it.
+    """
     for size_bytes in range(os.fstat(fd).st_size - FREE_STEP_BYTES, MIB, -FREE_STEP_BYTES):
         if hurry.is_set():
             return

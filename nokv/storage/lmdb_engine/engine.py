@@ -9,7 +9,7 @@ properties of LMDB determine its design:
 3. The map may grow only while the process has no open transaction. So it grows between two transactions, early enough
    that a bounded transaction always fits. While snapshots are open, a reserve of address space is used instead. Only
    when the reserve is used up are the snapshots ended.
-4. LMDB does not notice flipped bits in data. So every value ends with a checksum, and reads prove their answers
+4. LMDB does not notice flipped bits in data. So every value ends with a checksum, and reads verify their results
    (reads.py).
 5. A commit that LMDB syncs takes ten times as long as one that it only writes. So LMDB only writes, and the engine's
    thread syncs, while the owner may already use the next transaction. head.py undoes a commit that a crash has left
@@ -88,7 +88,10 @@ LONG_READ_BYTES_MAX: Final = 8 * MIB
 """LMDB tells the size of a value only by reading it. A transaction reads at most this many bytes of values of at least
 LONG_VALUE_BYTES in order to count their removal. After that, sizes are estimated from the number of freed pages."""
 UNWRITTEN_PAGES_MAX: Final = 100_000
-"""A transaction of this size has written nothing to the file. LMDB writes pages early if it has 131,071 of them."""
+"""A transaction with at most this many changed pages has not written to the file yet.
+
+LMDB writes pages early once a transaction has changed 131,071 pages.
+"""
 
 _WRITE: Final = ColumnFamily.WRITE
 _EXPIRED: Final = "the snapshot has ended, because the LMDB map has grown or the space of a replaced file was needed"
@@ -108,7 +111,7 @@ class LmdbSnapshot(LmdbReads):
         self._use(txn)
 
     def close(self) -> None:
-        """Release it; idempotent."""
+        """Release the snapshot; idempotent."""
         if not isinstance(self._txn, Closed):
             self._engine._forget(self)
             self._end(AssertionError("the snapshot is closed"))
@@ -166,7 +169,7 @@ class LmdbEngine(LmdbReads):
     Raises:
         OutOfSpaceError: there is no space to create or allocate the file.
         CorruptionError: the environment's structure is damaged.
-        StorageError: it cannot be opened.
+        StorageError: the environment cannot be opened.
     """
 
     __slots__ = (
@@ -254,7 +257,10 @@ class LmdbEngine(LmdbReads):
         self._old_snapshots: list[LmdbSnapshot] = []
         self._freeing: Future[None] | None = None
         self._closing = Event()
-        """From now on, files are closed without being truncated. After a failed switch the old file may still count."""
+        """Once this event is set, files are closed without being truncated.
+
+        After a failed switch to the copy, the old file may still be the valid one.
+        """
         _REGISTRY.add(self._path, self)
         self._compaction_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compaction")
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="checkpoint")
@@ -421,8 +427,12 @@ class LmdbEngine(LmdbReads):
         return len(keys)
 
     def _only_versions(self, cf: ColumnFamily, keys: Sequence[bytes]) -> list[bool]:
-        """Mark one record of each user key in WRITE that has all its versions in a run. REQUIRES: the run is not
-        stored, and no stored key lies between its keys."""
+        """For each key of a run, say whether its record adds or removes a whole user key in WRITE.
+
+        One record is marked for each user key that has no versions outside the run.
+
+        REQUIRES: the run is not stored, and no stored key lies between its keys.
+        """
         if cf is not _WRITE:
             return [False] * len(keys)
         encoded = [key[:-TS_BYTES] for key in keys]
@@ -613,8 +623,11 @@ class LmdbEngine(LmdbReads):
         )
 
     def begin_compaction(self, *, keep_free_bytes: int) -> FileCopy:
-        """Create the new file. Call `continue_compaction` until it is ready; the next checkpoint then switches to it.
-        After its failure, call `cancel_compaction`. Raises StorageError, which leaves the engine usable."""
+        """Create the new file.
+
+        Call `continue_compaction` until it is ready; the next checkpoint then switches to it. If the copy fails, call
+        `cancel_compaction`. Raises StorageError, which leaves the engine usable.
+        """
         self._assert_open()
         assert not self.is_compacting
         map_bytes = self._map_bytes
@@ -640,7 +653,10 @@ class LmdbEngine(LmdbReads):
         return self.copy
 
     def cancel_compaction(self) -> None:
-        """Discard the new file. After the switch to it, end the snapshots that keep the old file."""
+        """Discard the new file.
+
+        If the engine has already switched to the new file, end the snapshots that keep the old file open.
+        """
         copy = self.copy
         self.copy = None
         self._puncher = None
@@ -653,8 +669,10 @@ class LmdbEngine(LmdbReads):
         self._free_old_file()
 
     def punch_holes(self) -> bool:
-        """Return some free pages to the file system, to make room for a compaction. False: no further ones can be.
-        Raises StorageError, which leaves the engine usable."""
+        """Return some free pages to the file system, to make room for a compaction.
+
+        Returns False when no further pages can be released. Raises StorageError, which leaves the engine usable.
+        """
         assert self._running is None and self._synced and not self.is_compacting
         if self._bound.limit() > UNWRITTEN_PAGES_MAX:
             return False
@@ -670,7 +688,7 @@ class LmdbEngine(LmdbReads):
         return more
 
     def hole_bytes(self) -> int:
-        """The disk space that the file lacks."""
+        """The disk space that filling the holes of the file would take."""
         return max(self._file_bytes - _allocated_bytes(self._data_fd), 0) if self.has_holes else 0
 
     def fill_holes(self) -> None:
@@ -688,7 +706,10 @@ class LmdbEngine(LmdbReads):
         return frees or self.copy is not None or self._old_file is not None
 
     def _finish_copy(self, copy: FileCopy) -> bool:
-        """Commit the state of this checkpoint in the copy. False: it has failed, and the old file stays in use."""
+        """Commit the state of this checkpoint in the copy.
+
+        Returns False if the copy has failed. In that case the old file stays in use.
+        """
         self._switching = True
         for key in STAMP_KEYS:
             self.delete(ColumnFamily.META, key)
@@ -780,8 +801,10 @@ class LmdbEngine(LmdbReads):
         return self._begin()
 
     def _environment(self, path: Path, map_bytes: int, *, sync: bool) -> tuple[Any, tuple[Any, ...]]:
-        """Open an environment and its databases, which are created if they are missing. `path`: the engine's directory,
-        or the file of a compaction."""
+        """Open an environment and its databases, which are created if they are missing.
+
+        `path` is the engine's directory, or the file of a compaction.
+        """
         # py-lmdb 3 also has LMDB 1.0, which an environment variable or a later release can make the default. New files
         # get the format of LMDB 0.9, which every allowed py-lmdb opens. Existing files keep their format.
         is_new = not (path / DATA_FILE).exists()
@@ -895,8 +918,10 @@ class LmdbEngine(LmdbReads):
     # ---- snapshots, statistics, close ----
 
     def snapshot(self) -> LmdbSnapshot:
-        """A read transaction at the last checkpoint, durable or not. StorageError if there are already
-        `readers_max`."""
+        """A read transaction at the last checkpoint, durable or not.
+
+        Raises StorageError if `readers_max` snapshots are already open.
+        """
         self._assert_open()
         try:
             snapshot = LmdbSnapshot(self, self._env.begin(buffers=False), self._dbs)
@@ -967,7 +992,7 @@ class LmdbEngine(LmdbReads):
         """Discard the open transaction and close the files; idempotent. Waits for a running checkpoint."""
         if _REGISTRY.holds(self._path, self):
             if self._running is not None:
-                with suppress(StorageError):  # only its transaction is needed
+                with suppress(StorageError):  # the result does not matter: the call only takes the transaction back
                     self.finish_checkpoint()
             self._closing.set()
             self.cancel_compaction()
@@ -978,7 +1003,10 @@ class LmdbEngine(LmdbReads):
             self._release()
 
     def _abort(self, reason: str) -> None:
-        """End the open transaction in its own thread. Closing the environment would wait for it for ever."""
+        """Abort the open transaction in the engine's thread.
+
+        Otherwise closing the environment would wait for the transaction for ever.
+        """
         txn = self._take(AssertionError(reason))
         if not isinstance(txn, Closed):
             self._thread.submit(txn.abort).result()

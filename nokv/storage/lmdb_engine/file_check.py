@@ -55,7 +55,7 @@ def check_file(data_file: Path, head: bytes = b"") -> int:
 
 
 def _needed_bytes(head: bytes, meta: Layout) -> int:
-    """The file size that the newer meta page requires. 0: `head` does not contain meta pages of this layout."""
+    """The file size that the newer meta page requires, or 0 if `head` does not contain meta pages of this layout."""
     if len(head) < meta.size:
         return 0
     magic, page_bytes, last_page, transaction = meta.unpack_from(head)

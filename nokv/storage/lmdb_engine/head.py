@@ -75,8 +75,7 @@ def restore_head(directory: Path, data_file: Path) -> None:
 
 
 def head_to_restore(directory: Path, data_file: Path) -> bytes:
-    """The head that `restore_head` writes back; b"": none, because the newest commit is durable. Raises as
-    `restore_head`."""
+    """The head that `restore_head` writes back, or b"" if the newest commit is durable. Raises as `restore_head`."""
     try:
         kept = (directory / HEAD_FILE).read_bytes()
         copies = kept[: len(kept) // 2], kept[len(kept) // 2 :]

@@ -38,14 +38,14 @@ _KEEP_SIZE_AND_PUNCH: Final = 3
 _END: Final = 1 << 64
 
 Run = tuple[int, int, int]
-"""The key of a record, and the first page and the number of adjacent pages in it."""
+"""Adjacent free pages: the key of the record that lists them, the first page, and the number of pages."""
 
 
 class FreePages:
     """The free pages of the state after `transaction`, which must be the newest one.
 
     Raises:
-        ValueError, struct.error: the file has another format, or is damaged. So do the iterators.
+        ValueError, struct.error: the file has another format, or is damaged. The iterators raise the same errors.
     """
 
     def __init__(self, fd: int, page_bytes: int, transaction: int) -> None:
@@ -115,7 +115,7 @@ class HolePuncher:
         """Key and first page of the last run. The end of the file counts as a record with the key _END."""
 
     def step(self, transaction: int, oldest: int) -> bool:
-        """Punch the next holes. False: none are left.
+        """Punch the next holes. Returns False if no free pages are left.
 
         Args:
             transaction: the newest commit.
@@ -149,7 +149,10 @@ class HolePuncher:
 
 
 def fill_holes(fd: int, file_bytes: int, stop: Event) -> bool:
-    """Allocate a file in small steps, while it may be written. False: it was stopped, or there was no space."""
+    """Allocate a file in small steps, while it may be written.
+
+    Returns False if `stop` was set, or if there was no space.
+    """
     for start in range(0, file_bytes, CHUNK_BYTES):
         if stop.is_set():
             return False

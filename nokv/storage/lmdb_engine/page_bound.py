@@ -2,8 +2,8 @@
 report the size of an open transaction. The owner needs an estimate to decide when to make a checkpoint. The engine
 needs an upper bound, to reserve disk space and enlarge the memory map before the commit.
 
-`limit` is never below the number of pages that the commit appends to the file. `estimate` is the cost of random keys,
-and at most `limit`.
+`limit` is never below the number of pages that the commit appends to the file. `estimate` is the number of pages that
+random keys would need, and is at most `limit`.
 
 Reasoning, for each tree of depth d with P pages before the transaction and n changes of b bytes in total:
 - A change copies the path from root to leaf, and a deletion may also copy a sibling on every level. A page is copied
@@ -78,7 +78,10 @@ class PageBound:
         self._bytes[tree] += pair_bytes + NODE_OVERHEAD_BYTES
 
     def note_new_run(self, tree: int, pair_bytes: Sequence[int]) -> None:
-        """Count ascending keys between which the tree had no key. `pair_bytes`: the size of each key with its value."""
+        """Count ascending keys between which the tree had no key.
+
+        `pair_bytes` has the size of each key with its value.
+        """
         changes = self._changes[tree]
         if max(pair_bytes) <= self._page_bytes // 4:
             self._bytes[tree] += sum(pair_bytes) + len(pair_bytes) * NODE_OVERHEAD_BYTES

@@ -60,7 +60,7 @@ class OtherLayoutError(Exception):
 
 
 class Pages:
-    """The pages of an open file, up to `last_page`. `path`: its name in messages.
+    """The pages of an open file, up to `last_page`. `path` is the name of the file in messages.
 
     The methods raise CorruptionError for a page that is not well formed, and StorageError if the file system fails.
     """
@@ -72,7 +72,7 @@ class Pages:
         self.last_page = last_page
 
     def has_known_layout(self) -> bool:
-        """Whether the file has the format of LMDB 0.9. The other methods need it."""
+        """Whether the file has the format of LMDB 0.9. The other methods require this format."""
         return _META.unpack_from(self._read(0, _BLOCK_BYTES))[:2] == (MAGIC, 1)
 
     def damage(self, finding: str) -> CorruptionError:
@@ -146,8 +146,11 @@ class Pages:
 
 
 class PageFile(Pages):
-    """The newest commit of a file. Reads bypass the page cache where the file system allows it: they see what the disk
-    has, and displace nothing. Close it after use. Raises OtherLayoutError, and the errors of `Pages`."""
+    """The newest commit of a file.
+
+    Reads bypass the page cache where the file system allows it: they see what the disk has, and displace nothing. Close
+    the object after use. Raises OtherLayoutError, and the errors of `Pages`.
+    """
 
     def __init__(self, path: Path, fd: int) -> None:
         super().__init__(path, _reopen_uncached(fd), 0, 0)

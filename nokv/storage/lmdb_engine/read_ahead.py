@@ -1,8 +1,9 @@
 """Decides what the kernel reads when a page of the data file is not in memory. By default it also reads hundreds of
 adjacent pages. That makes scans several times as fast, but lets point reads evict the working set.
 
-- Read-ahead grows with the bytes that a *run* of reads has used, which reads.py counts. It is on only while the run has
-  read less than READ_FACTOR times these bytes from the disk.
+- A *run* is a series of reads that belong together, such as a scan. reads.py counts the bytes that a run has used.
+  Read-ahead is on only while the run has read less than READ_FACTOR times these bytes from the disk. So a longer run
+  may read further ahead.
 - Each request looks for the locks of its keys first, so a read of LOCK ends the run. A scan that begins where a run has
   ended continues that run, so the pages of a long scan count together.
 - Read-ahead never changes a result, so its failures are ignored.
@@ -19,11 +20,14 @@ from typing import Final
 from nokv.storage.keys import TS_BYTES
 
 RUN_BYTES: Final = 16 << 10
-"""A run is examined after each this many bytes. Fewer bytes fill only a few pages."""
+"""Read-ahead is decided anew whenever a run has used this many more bytes. Fewer bytes fill only a few pages."""
 STEP_BYTES: Final = 4 << 10
-"""The same while read-ahead is on, because each page may then read a whole window."""
+"""The shorter interval that applies while read-ahead is on, because each missing page may then read WINDOW_BYTES."""
 WINDOW_BYTES: Final = 1 << 20
-"""What one missing page is assumed to read while read-ahead is on. The true size depends on the device."""
+"""The bytes that the kernel is assumed to read for one missing page while read-ahead is on.
+
+The true size depends on the device.
+"""
 READ_FACTOR: Final = 8
 PAUSED_MAX: Final = 256
 """Number of the latest runs that a scan can continue."""
@@ -42,7 +46,8 @@ class ReadAhead:
         """Bytes that the run may use before `step` is due."""
         self.last_key = b""
         self.paused: dict[bytes, tuple[int, int]] = {}
-        """The used and the read bytes of ended runs, by the encoded key that they have read last."""
+        """Maps the encoded key at which a run has ended to the bytes that the run has used and has read from the disk.
+        """
         self._used_bytes = self._read_bytes = self._run_blocks = 0
         self.cold_checks = QUIET_CHECKS
         self._blocks = 0
@@ -101,7 +106,7 @@ class ReadAhead:
         self.is_running = True
 
     def _switch(self, *, on: bool) -> None:
-        """The time does not depend on the size of the mapping."""
+        """Switch read-ahead on or off. The time for this does not depend on the size of the mapping."""
         was_on = self.is_on
         self.is_on = on
         if on != was_on:

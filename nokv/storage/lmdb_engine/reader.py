@@ -42,7 +42,10 @@ class MapUse(NamedTuple):
 
 
 class ReaderSlot(NamedTuple):
-    """One slot of an environment's reader table. `behind`: checkpoints since its snapshot; -1 = it has no snapshot."""
+    """One slot of an environment's reader table.
+
+    `behind` counts the checkpoints since the reader took its snapshot, and is -1 if the reader has no snapshot.
+    """
 
     pid: int
     behind: int
@@ -56,7 +59,7 @@ class LmdbReader(LmdbReads):
         check: column families whose pages are checked first, so that reading them cannot crash the process.
 
     Raises:
-        StorageError: it does not exist, cannot be opened, or lacks a column family.
+        StorageError: the environment does not exist, cannot be opened, or lacks a column family.
         CorruptionError: its structure is damaged.
         UnfinishedError: its newest commit must be undone, and no temporary copy can be made.
     """
@@ -111,7 +114,7 @@ class LmdbReader(LmdbReads):
         return MapUse(int(info["map_size"]), used, self._file_bytes)
 
     def close(self) -> None:
-        """Release it; idempotent."""
+        """Release the reader; idempotent."""
         txn = self._take(AssertionError("the reader is closed"))
         if hasattr(txn, "abort"):
             txn.abort()
@@ -120,7 +123,9 @@ class LmdbReader(LmdbReads):
 
 @contextmanager
 def _copy_with_head(data_file: Path, head: bytes, used_bytes: int) -> Iterator[IO[bytes]]:
-    """A copy of the used pages of a file that begins with `head`. It has no name, so a killed tool leaves nothing.
+    """Copy the used pages of a file, with `head` in place of its meta pages.
+
+    The copy has no name, so a killed tool leaves no file behind.
 
     Raises:
         UnfinishedError: the copy cannot be made.
@@ -150,7 +155,7 @@ def reader_table(path: str | os.PathLike[str]) -> list[ReaderSlot]:
     """The reader slots of an environment, which may be in use. This function takes no slot.
 
     Raises:
-        StorageError: it cannot be opened.
+        StorageError: the environment cannot be opened.
     """
     check_file(Path(path) / DATA_FILE)
     try:

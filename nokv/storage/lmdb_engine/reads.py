@@ -1,9 +1,9 @@
 """Reads of one LMDB transaction, and the stored format of values. The engine, its snapshots and tools use them.
 
 Every value is checked against its checksum. But LMDB's pages have none, and a damaged key sends a search to the wrong
-place. So a read also proves what it has not found: the records on both sides of that place must match their checksums,
-and the wanted key must lie between them. Values in DEFAULT can be long, so `get` and `seek_key` check only the order
-there.
+place. So a read that does not find its key verifies that the key is really absent: the records on both sides of that
+place must match their checksums, and the wanted key must lie between them. Values in DEFAULT can be long, so `get` and
+`seek_key` check only the order there.
 
 After `_take` has removed the transaction, every read raises an error.
 
@@ -25,7 +25,7 @@ from nokv.storage.lmdb_engine.scan_check import ScanCheck
 
 CHECKSUM_BYTES: Final = 4
 UNREAD_RECORD_BYTES: Final = 512
-"""What a record adds to a run of reads if only its key is read."""
+"""A record counts as this many bytes in a run of reads (read_ahead.py) if only its key is read."""
 
 _DEFAULT: Final = ColumnFamily.DEFAULT
 _LOCK: Final = ColumnFamily.LOCK
@@ -90,8 +90,10 @@ class Closed:
 
 
 class LmdbReads:
-    """Reads of one LMDB transaction, with one reused cursor for each column family. The methods count runs
-    (read_ahead.py) without a call, because every request uses them."""
+    """Reads of one LMDB transaction, with one reused cursor for each column family.
+
+    The methods update the counters of read_ahead.py inline, because a function call would slow down every request.
+    """
 
     __slots__ = ("_ahead", "_cursors", "_dbs", "_empty", "_pages", "_scan_checks", "_txn")
     _txn: Any
@@ -103,7 +105,7 @@ class LmdbReads:
         self._dbs = dbs
         self._ahead = ahead
         self._pages: Pages | None = None
-        """The file, while scans check its pages."""
+        """The pages of the file. They are set only while scans must check the pages that they read."""
         self._take(AssertionError("not open"))
 
     def _use(self, txn: Any) -> None:
@@ -142,7 +144,7 @@ class LmdbReads:
         if self._empty[cf]:
             return None
         try:
-            if cf is _LOCK:  # most keys have no lock, so the proof comes first
+            if cf is _LOCK:  # most keys have no lock, so begin with the search that verifies an absence
                 found = _find(cf, self._cursors[cf], key)
                 return found[1] if found is not None and found[0] == key else None
             if ahead.cold_checks and not ahead.is_on:
@@ -223,7 +225,8 @@ class LmdbReads:
             if ahead.is_running:
                 ahead.end_run()
             ahead.bytes_left = RUN_BYTES
-        elif cf is _DEFAULT or self._copies:  # a copy or a hash, whose chunks may have few records
+        elif cf is _DEFAULT or self._copies:
+            # The scan copies or hashes a region, even if it reads only a few records at a time.
             ahead.begin_bulk()
         elif start in ahead.paused:
             ahead.resume(start)
@@ -237,7 +240,7 @@ class LmdbReads:
             last = ABOVE_ALL_KEYS if reverse else b""
             stored_pairs = cursor.iterprev() if reverse else cursor.iternext()
             for key, stored in stored_pairs:
-                key_bytes = len(key)  # `unseal` is inlined: case `scan` of the benchmarks
+                key_bytes = len(key)  # `unseal` is inlined for speed (benchmark `scan`)
                 if key_bytes > ENGINE_KEY_BYTES_MAX or extend(seeds[key_bytes], key + stored) != _RESIDUE:
                     _refuse(cf, key, stored)
                 if key >= last if reverse else key <= last:
@@ -254,8 +257,11 @@ class LmdbReads:
 
 
 def _find(cf: ColumnFamily, cursor: Any, key: bytes) -> tuple[bytes, bytes] | None:
-    """The first pair whose key is >= `key`, or None, proved by the record before it. Every read of a key passes here,
-    so `unseal` is inlined."""
+    """The first pair whose key is >= `key`, or None.
+
+    Unless the key matches exactly, the preceding record is checked too, to verify that the search has ended at the
+    right place. Every read of a key calls this function, so `unseal` is inlined.
+    """
     seeds = _SEEDS[cf]
     try:
         if cursor.set_range(key):
@@ -278,7 +284,7 @@ def _find(cf: ColumnFamily, cursor: Any, key: bytes) -> tuple[bytes, bytes] | No
 
 
 def _find_key(cf: ColumnFamily, cursor: Any, key: bytes) -> bytes | None:
-    """The key of `_find`, without a read of long values."""
+    """Like `_find`, but returns only the key and reads no long value."""
     if cf is not _DEFAULT:
         found = _find(cf, cursor, key)
         return None if found is None else found[0]
@@ -290,8 +296,11 @@ def _find_key(cf: ColumnFamily, cursor: Any, key: bytes) -> bytes | None:
 
 
 def _place_at(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
-    """Put the cursor on the first key >= `key`, proved by the record before it. False if there is none. The caller
-    checks the record at the cursor."""
+    """Put the cursor on the first key >= `key`.
+
+    Returns False if there is no such key. The preceding record is checked to verify the position. The caller checks the
+    record at the cursor.
+    """
     placed: bool = cursor.set_range(key)
     if placed and cursor.key() < key:
         raise _misplaced(cf, key)
@@ -304,8 +313,10 @@ def _place_at(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
 
 
 def _place_before(cf: ColumnFamily, cursor: Any, key: bytes) -> bool:
-    """Put the cursor on the last key < `key` (b"": the last of all), proved by the record after it. False if there is
-    none."""
+    """Put the cursor on the last key < `key` (b"": the last of all).
+
+    Returns False if there is no such key. The following record is checked to verify the position.
+    """
     if key and cursor.set_range(key):
         above, stored = cursor.item()
         unseal(cf, above, stored)

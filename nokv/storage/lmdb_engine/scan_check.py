@@ -1,7 +1,9 @@
-"""Checks the pages that a scan passes. Neighbouring records cannot prove that a page has lost none between them, and a
-backup or a new replica would keep that loss for ever.
+"""Checks the pages that a scan passes.
 
-The pages are those of the last commit, from which the open transaction has copied the pages that it has changed.
+The checksums of two neighbouring records cannot show that a record between them was lost, and a backup or a new replica
+would keep that loss for ever.
+
+The check reads the pages of the last commit. The open transaction has copied its changed pages from these pages.
 """
 
 from bisect import bisect_right
@@ -21,11 +23,14 @@ class ScanCheck:
         self._pages: Final = pages
         self._depth: Final = tree.depth
         self._path: Final = [([b"", ABOVE_ALL_KEYS], [tree.root])]
-        """The checked pages down to the last leaf, each as its children and the keys around them. The first item is
-        above the root."""
+        """The checked pages from the root to the last checked leaf.
+
+        Each item has the bounds of a page's children, and their page numbers. The first item is an artificial parent of
+        the root.
+        """
 
     def passing(self, pairs: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The pairs of an ascending scan, each after all pages up to it are checked. Raises CorruptionError."""
+        """Yield the pairs of an ascending scan, and check all pages up to each pair first. Raises CorruptionError."""
         unchecked = start
         for pair in pairs:
             while unchecked <= pair[0]:

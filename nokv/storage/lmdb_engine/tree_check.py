@@ -4,8 +4,8 @@ Each page must be well formed (pages.py), its keys must ascend between the bound
 must match its checksum. A snapshot for the whole check would prevent the reuse of pages for hours. So after a commit,
 the check continues from its last key in the new state.
 
-Two checks need one state, and are made as far as no commit interrupts them: a tree has as many records as it says, and
-no page is used twice, or both used and free.
+Two further checks need an unchanged state, so they are complete only if no commit interrupts them. A tree must have as
+many records as its description says. And no page may be used twice, or be both used and free.
 """
 
 import struct
@@ -34,7 +34,8 @@ def check_in_use(path: Path, state: Callable[[], tuple[int, object]]) -> Generat
     """See Engine.check_file. `state` returns the open file, and something that changes with each commit."""
     # The free pages come last: a commit that replaces a page with a damaged number puts that number among them.
     positions: dict[ColumnFamily | None, bytes] = dict.fromkeys([*ColumnFamily, None], b"")
-    with suppress(OtherLayoutError):  # the comparison of the replicas still reads all records
+    # A file of another layout is skipped. The comparison of the replicas still reads all its records.
+    with suppress(OtherLayoutError):
         while positions:
             fd, _commit = seen = state()
             with closing(PageFile(path, fd)) as file:
@@ -99,7 +100,10 @@ class _Walk:
         self._is_seen: Final = bytearray(file.last_page // 8 + 1)
 
     def trees(self, positions: dict[ColumnFamily | None, bytes]) -> Iterator[None]:
-        """Check each tree above its key in `positions`, in short steps. The keys advance, and finished trees leave."""
+        """Check each tree above its key in `positions`, in short steps.
+
+        The method advances the keys in `positions`, and removes each finished tree from it.
+        """
         trees = self._descriptions()
         for cf, after in list(positions.items()):
             if cf in trees:
@@ -109,8 +113,11 @@ class _Walk:
             del positions[cf]
 
     def _tree(self, cf: ColumnFamily | None, tree: Tree, after: bytes) -> Iterator[bytes]:
-        """Yields the last checked key before each leaf and long value. It never pauses at the end of the tree, where
-        each commit may append a record."""
+        """Check one tree, and yield the last checked key before each leaf and each long value.
+
+        The check never pauses at the end of the tree. Each commit may append a record there, so the check might never
+        end.
+        """
         records = 0
         checked = after
         for leaf in self._leaves(tree, after, has_numbers=cf is None):
@@ -138,8 +145,11 @@ class _Walk:
         return trees
 
     def _leaves(self, tree: Tree, after: bytes, *, has_numbers: bool) -> Iterator[list[Record]]:
-        """The leaves that may have keys above `after`. `has_numbers`: the keys are integers. Their bytes are then
-        reversed, so that they compare like other keys."""
+        """The leaves that may have keys above `after`.
+
+        `has_numbers` says that the keys are integers. Their bytes are then reversed, so that they compare like other
+        keys.
+        """
         if tree.depth > DEPTH_MAX:
             raise self._file.damage(f"a tree has {tree.depth} levels")
         waiting = [(tree.root, tree.depth, b"", ABOVE_ALL_KEYS)] if tree.depth else []

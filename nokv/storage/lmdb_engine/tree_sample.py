@@ -1,5 +1,6 @@
 """Estimates how the records of an LMDB database are distributed over its keys, from a few thousand pages of its B+tree.
-LMDB has no call for this, and a scan of a large database takes minutes. Nor does it tell where a long value is.
+LMDB has no call for this, and a scan of a large database takes minutes. The module also finds and prefetches the pages
+of a long value, whose position LMDB does not tell.
 
 All subtrees of one level have about the same number of leaves, whatever the keys look like. So the nodes of a level are
 divided into groups, and the path from one node of each group to a leaf gives the size of the group.
@@ -49,7 +50,10 @@ def sample_tree(fd: int, tree: bytes, page_bytes: int) -> list[Bucket]:
 
 
 def prefetch_value(fd: int, tree: bytes, page_bytes: int, key: bytes) -> None:
-    """Begin to read the pages of a long value of the last checkpoint. LMDB would wait for one page after the other."""
+    """Begin to read the pages of a long value of the last checkpoint.
+
+    Otherwise LMDB would wait for one page after the other.
+    """
 
     def key_at(offset: int) -> bytes:
         return page[offset + NODE.size : offset + NODE.size + NODE.unpack_from(page, offset)[2]]

@@ -24,7 +24,7 @@ from nokv.storage.keys import BUCKET_PAGE_PREFIX, BUCKETS_KEY, TS_BYTES, prefix_
 BUCKET_RECORDS_MAX: Final = 8192
 """A bucket with more records is large, and must be cut. A scan of this many records takes 5 to 10 ms."""
 BUCKET_BYTES_MAX: Final = 8 << 20
-"""The same limit for buckets with long values."""
+"""A bucket with more bytes is large too. This limit matters for long values."""
 PAGE_BUCKETS: Final = 32
 """Number of buckets in a new page. A page is divided when it has twice as many. Random writes change most buckets
 between two checkpoints, so a record for each bucket would double the number of writes."""
@@ -33,8 +33,11 @@ _META: Final = ColumnFamily.META
 _STAMP: Final = b"1 %d"
 """Version of the format, and the transaction whose data the buckets match."""
 _TRACKED_STAMP: Final = b"2 %d"
-"""The stamp if the records of the engine's Tracker match the data too. They cannot have a stamp of their own, because
-version 0.3 would keep it when a compaction numbers the transactions anew."""
+"""The stamp that says that the records of the engine's Tracker match the data too.
+
+These records cannot have a separate stamp, because version 0.3 would not delete that stamp when a compaction renumbers
+the transactions.
+"""
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -162,7 +165,8 @@ class Buckets:
                 bucket.records -= last - at
                 bucket.keys = max(bucket.keys - sum(were_last[at:last]), 0)
                 at = last
-            self.removed(keys[at], sizes[at], was_last=were_last[at], estimated=estimated)  # it may empty the bucket
+            # The last record takes the general path, because it may empty the bucket.
+            self.removed(keys[at], sizes[at], was_last=were_last[at], estimated=estimated)
             at += 1
 
     def _bucket_of_key(self, key: bytes) -> Bucket:

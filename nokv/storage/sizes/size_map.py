@@ -1,5 +1,7 @@
-"""Measures key ranges by adding up their buckets, and keeps the buckets fit for that purpose. To cut a bucket, SizeMap
-scans its first part; the rest gets the remaining counts. So no range is ever scanned as a whole.
+"""Measures key ranges by adding up their buckets, and cuts and joins buckets so that this stays exact and cheap.
+
+To cut a bucket, SizeMap scans its first part; the rest gets the remaining counts. So no range is ever scanned as a
+whole.
 
 A bucket is cut
 
@@ -36,9 +38,12 @@ halved."""
 
 
 class RangeSize(NamedTuple):
-    """The size of a key range. `size_bytes`: the stored keys and values of all versions. `keys`: keys with at least one
-    commit record. `middle_key`: about half of the bytes are below this key; b"" if there is no such key. `live`: see
-    RegionLoad."""
+    """The size of a key range.
+
+    `size_bytes` counts the stored keys and values of all versions. `keys` counts the keys with at least one commit
+    record. About half of the bytes are below `middle_key`, which is b"" if there is no such key. `live` estimates the
+    bytes and keys without old versions and deleted keys, as in RegionLoad.
+    """
 
     size_bytes: int = UNKNOWN_BYTES
     keys: int = 0
@@ -69,9 +74,12 @@ class _Scanned(NamedTuple):
 
 
 class _Middle(NamedTuple):
-    """`key`: the encoded key nearest to the middle of a range at which a bucket begins, b"" if none is near enough.
-    `at`, `offset_bytes`: the bucket with the true middle, and the middle's place in it. `is_best`: cuts would gain
-    nothing."""
+    """The middle of a range, as far as the existing buckets show it.
+
+    `key` is the encoded key nearest to the middle at which a bucket begins, or b"" if no such key is near enough. `at`
+    is the index of the bucket with the true middle, and `offset_bytes` is the position of the middle in that bucket.
+    `is_best` says that further cuts would gain nothing.
+    """
 
     key: bytes
     at: int
@@ -108,7 +116,7 @@ class SizeMap:
         )
 
     def smaller_share(self, start: bytes, key: bytes, end: bytes, budget: Budget) -> float | None:
-        """The share of a range's bytes on the smaller side of `key`. None: the budget does not suffice.
+        """The share of a range's bytes on the smaller side of `key`, or None if the budget does not suffice.
 
         The bucket that has `key` inside counts for neither side, and is cut only if `maintain` would not join it again.
         So the result may be too low by twice MIDDLE_ERROR_MAX. REQUIRES: `measure` has returned the size of the range.
@@ -127,8 +135,11 @@ class SizeMap:
         return min(below, above) / max(total, 1)
 
     def parts(self, start: bytes, end: bytes, part_bytes: int) -> list[tuple[Bucket, bytes]]:
-        """Divide a range into parts of at least `part_bytes`, except for the last one. Each part has the counts of all
-        its buckets, and the start and the end of its largest bucket. REQUIRES: as for `smaller_share`."""
+        """Divide a range into parts of at least `part_bytes`, except for the last one.
+
+        Each part has the counts of all its buckets, and the start and the end of its largest bucket. REQUIRES:
+        `measure` has returned the size of the range.
+        """
         buckets = self._buckets
         parts = list[tuple[Bucket, bytes]]()
         first, last = buckets.span(*encode_bounds(start, end))
@@ -224,7 +235,7 @@ class SizeMap:
         return _Middle(key, first + at, half - below[at], is_best)
 
     def _cut_middle(self, middle: _Middle, high: bytes, budget: Budget) -> bool:
-        """Cut before and after the key that has the middle byte. False: one scan has not reached this key."""
+        """Cut before and after the key that has the middle byte. Returns False if one scan has not reached this key."""
         at = middle.at
         scanned = self._scan(at, self._buckets.end(at), budget)
         records = sorted(_below(scanned.commits, scanned.end) + _below(scanned.txn_records, scanned.end))
@@ -243,7 +254,7 @@ class SizeMap:
     # ---- cuts --------------------------------------------------------------------------------------------------------
 
     def _cut_at(self, key: bytes, budget: Budget) -> bool:
-        """Let a bucket begin at an encoded key. False: the budget does not suffice."""
+        """Let a bucket begin at an encoded key. Returns False if the budget does not suffice."""
         buckets = self._buckets
         while (bucket := buckets.items[at := buckets.index(key)]).start != key:
             if not bucket.records or (not budget.spent and not self._has_records(bucket.start, key, budget)):
@@ -273,7 +284,10 @@ class SizeMap:
         return _Scanned(commits, txn_records, stop or end)
 
     def _cut(self, at: int, scanned: _Scanned, end: bytes) -> bool:
-        """Give the part of a bucket below `end` the counts of the scan. False: this part is the whole bucket."""
+        """Give the part of a bucket below `end` the counts of the scan.
+
+        Returns False if this part is the whole bucket.
+        """
         start = self._buckets.items[at].start
         commits = _below(scanned.commits, end)
         records = commits + _below(scanned.txn_records, end)

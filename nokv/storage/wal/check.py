@@ -10,7 +10,10 @@ from nokv.storage.wal.records import HEAD_BYTES, RecordKind, decode_head, read_r
 from nokv.storage.wal.segments import SEGMENT_HEADER_BYTES, SegmentScan, damage, segment_name
 
 STEP_BYTES: Final = 32 << 10
-"""Bytes that one step verifies, unless a record is longer. The smallest records take about a millisecond."""
+"""Bytes that one step verifies, unless a record is longer.
+
+Even with the smallest records, a step takes only about a millisecond.
+"""
 
 
 def check_segments(disk: Disk, table: SegmentTable) -> Generator[None]:

@@ -230,24 +230,24 @@ class GroupReplay:
         self._high = LogIndex(0)
 
     def entry(self, index: LogIndex, term: Term, place: Place) -> None:
-        """ENTRY: replaces all entries from its index on."""
+        """Replay an ENTRY record, which replaces all entries from its index on."""
         if index <= self._high:
             self._keep(lambda other: other < index)
         self._entries[index] = (term, place)
         self._high = index
 
     def moved(self, index: LogIndex, term: Term, place: Place) -> None:
-        """MOVED: the same entry at another position."""
+        """Replay a MOVED record, which gives an entry a new position."""
         self._entries[index] = (term, place)
         self._high = max(self._high, index)
 
     def compacted(self, index: LogIndex, term: Term, place: Place) -> None:
-        """COMPACTED."""
+        """Replay a COMPACTED record, which drops the entries up to `index`."""
         self.base = (index, term, place)
         self._keep(lambda other: other > index)
 
     def snapshot(self, index: LogIndex, term: Term, state: ConfState, place: Place) -> None:
-        """SNAPSHOT."""
+        """Replay a SNAPSHOT record, which drops all entries."""
         self.base = (index, term, place)
         self.conf_state = (state, place)
         self._entries.clear()

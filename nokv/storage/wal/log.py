@@ -281,7 +281,7 @@ class Wal:
         site("wal.drop")
         self._disk.remove(segment_name(segment))
         site("wal.dropped")
-        # One at a time, so that a gap in the numbers always means lost data.
+        # Each removal is synced before the next one, so that a gap in the segment numbers always means lost data.
         self._disk.sync_directory()
         del self.table.uses[segment]
         return use.size_bytes
@@ -291,7 +291,7 @@ class Wal:
         return check_segments(self._disk, self.table)
 
     def statistics(self) -> LogStatistics:
-        """Sizes now."""
+        """The current sizes and positions of the log."""
         uses = self.table.uses.values()
         return LogStatistics(
             segments=len(uses),

@@ -163,7 +163,7 @@ def encode_hard_state(state: HardState) -> bytes:
 
 
 def decode_hard_state(payload: bytes) -> HardState:
-    """Raises CorruptionError."""
+    """Decode the payload of HARD_STATE. Raises CorruptionError."""
     try:
         term, vote, commit = _HARD_STATE.unpack(payload)
     except _MALFORMED as error:
@@ -177,7 +177,7 @@ def encode_conf_state(state: ConfState) -> bytes:
 
 
 def decode_conf_state(payload: bytes) -> ConfState:
-    """Raises CorruptionError."""
+    """Decode the payload of CONF_STATE. Raises CorruptionError."""
     try:
         return _CONF_STATE_DECODER.decode(payload)
     except _MALFORMED as error:
@@ -190,7 +190,7 @@ def encode_base(index: LogIndex, term: Term) -> bytes:
 
 
 def decode_base(payload: bytes) -> tuple[LogIndex, Term]:
-    """Raises CorruptionError."""
+    """Decode the payload of COMPACTED. Raises CorruptionError."""
     try:
         index, term = _BASE.unpack(payload)
     except _MALFORMED as error:
@@ -204,7 +204,7 @@ def encode_snapshot(index: LogIndex, term: Term, state: ConfState) -> bytes:
 
 
 def decode_snapshot(payload: bytes) -> tuple[LogIndex, Term, ConfState]:
-    """Raises CorruptionError."""
+    """Decode the payload of SNAPSHOT. Raises CorruptionError."""
     index, term = decode_base(payload[: _BASE.size])
     return index, term, decode_conf_state(payload[_BASE.size :])
 
@@ -215,7 +215,7 @@ def encode_segment_number(segment: int) -> bytes:
 
 
 def decode_segment_number(payload: bytes) -> int:
-    """Raises CorruptionError."""
+    """Decode the payload of RECLAIMED. Raises CorruptionError."""
     try:
         (segment,) = _U64.unpack(payload)
     except _MALFORMED as error:

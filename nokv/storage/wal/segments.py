@@ -83,7 +83,7 @@ def segment_number(name: str) -> int | None:
 
 
 def encode_header(segment: int, sequence: int) -> bytes:
-    """The header of a new segment. `sequence`: that of its first record."""
+    """The header of a new segment. `sequence` is the sequence number of its first record."""
     fields = _HEADER.pack(MAGIC, LOG_FORMAT, segment, sequence)
     return fields + _U32.pack(extend(0, fields))
 

@@ -3,7 +3,7 @@
 A message passes three checks, each in one place: whether it is well formed (messages.py), whether it belongs to the
 current term (`Raft.step`), and what the node's role does with it (the tables at the end of this module).
 
-- Term, vote and leader change only in `reset` and in the role transitions of election.py.
+- After the start, term and vote change only in election.py.
 - Every outgoing message goes through `send` or `post`. `send` holds back a promise until the data that it confirms is
   durable.
 """
@@ -69,7 +69,7 @@ class Raft:
         )
         self.tracker: Final = Tracker(config.max_inflight_msgs, config.max_inflight_bytes)
         self.replaced: Tracker | None = None
-        """While a snapshot waits to be applied: the configuration of the applied state."""
+        """The configuration of the applied state, which is kept while a snapshot waits to be applied."""
         self.lead = NO_PEER
         self.state: RoleState = Follower()
         self.role = Role.FOLLOWER

@@ -45,7 +45,7 @@ class Campaign(Enum):
 
 
 def become_follower(raft: "Raft", term: Term, lead: PeerId) -> None:
-    """Become a follower of `lead`. 0: no leader is known."""
+    """Become a follower of `lead`. `lead` is 0 if no leader is known."""
     _reset(raft, term)
     _enter(raft, Follower())
     raft.lead = lead

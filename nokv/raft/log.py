@@ -291,7 +291,7 @@ class Log:
         return self.last_index()
 
     def find_conflict(self, entries: Sequence[Entry]) -> int | None:
-        """Position of the first entry that the log does not have. None: the log has all given entries."""
+        """Position of the first entry that the log does not have, or None if the log has all given entries."""
         last = self.last_index()
         for position, entry in enumerate(entries):
             if entry.index > last:
@@ -359,7 +359,10 @@ class Log:
         self._applying_paused = self._applying_bytes > 0 and self._applying_bytes >= self._max_applying_bytes
 
     def handed_out(self) -> tuple[int, bool, LogIndex, int, bool]:
-        """How far the log was handed out to be stored and applied, for `take_back`."""
+        """Return a mark of how far the log was handed out to be stored and applied.
+
+        `take_back` returns to this mark.
+        """
         tail = self.unstable
         return tail.in_progress, tail.snapshot_in_progress, self.applying, self._applying_bytes, self._applying_paused
 

@@ -62,7 +62,7 @@ message."""
 _LEADER: Final = Role.LEADER
 _STORAGE_APPEND_RESP: Final = _T.STORAGE_APPEND_RESP
 _STORAGE_APPLY_RESP: Final = _T.STORAGE_APPLY_RESP
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 def check_storage_response(raft: "Raft", message: Message) -> None:

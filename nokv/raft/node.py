@@ -40,7 +40,7 @@ _STORAGE_APPEND_RESP: Final = MessageType.STORAGE_APPEND_RESP
 _STORAGE_APPLY: Final = MessageType.STORAGE_APPLY
 _STORAGE_APPLY_RESP: Final = MessageType.STORAGE_APPLY_RESP
 _FOLLOWER: Final = Role.FOLLOWER
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class RawNode:
@@ -171,7 +171,7 @@ class RawNode:
             silent_ticks: ticks of the owner's clock since the last message of the leader. `silent_ticks` may be too
                 low, but not too high. If `silent_ticks` were too high, the node could campaign while the leader's lease
                 is still valid.
-            heartbeat_now: a leader sends heartbeats at its next tick and considers no peer active. Without
+            heartbeat_now: if True, a leader sends heartbeats at its next tick and considers no peer active. Without
                 `heartbeat_now`, the leader sends heartbeats after the usual interval, because its owner knows the state
                 of its peers.
             silent_peers: peers without a message for an election timeout.

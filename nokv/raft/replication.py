@@ -28,7 +28,7 @@ _PROBE: Final = Flow.PROBE
 _REPLICATE: Final = Flow.REPLICATE
 _APP: Final = MessageType.APP
 _APP_RESP: Final = MessageType.APP_RESP
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 # ---- the leader: proposals -------------------------------------------------------------------------------------------
 
@@ -347,7 +347,7 @@ def learn_commit(raft: "Raft", commit: LogIndex) -> bool:
     log may not have the leader's entry at this index.
 
     A disk that loses its last writes can leave a shorter log, or entries that the leader had replaced. A log that ends
-    with an entry of the leader's term has no such entries.
+    with an entry of the leader's term has no replaced entries.
     """
     log = raft.log
     if commit > log.committed:

@@ -25,7 +25,7 @@ def entry_bytes(entry: Entry) -> int:
 
     a field tag and a variable-length integer each for type, term, index and length, and the data.
     """
-    # `_varint_bytes` is written out, because each replica measures each entry several times.
+    # `_varint_bytes` is inlined, because each replica measures each entry several times.
     size = 4 + ((entry.term.bit_length() + 6) // 7 or 1) + ((entry.index.bit_length() + 6) // 7 or 1)
     data_bytes = len(entry.data)
     return size + 1 + (data_bytes.bit_length() + 6) // 7 + data_bytes if data_bytes else size
@@ -185,8 +185,10 @@ class MemoryStorage:
         self._entries.clear()
 
     def create_snapshot(self, index: LogIndex, conf_state: ConfState | None, data: bytes) -> Snapshot:
-        """Create the snapshot that ends with an applied entry. `None` keeps the configuration. Raises
-        SnapshotOutOfDate."""
+        """Create the snapshot that ends with an applied entry.
+
+        A `conf_state` of None keeps the configuration. Raises SnapshotOutOfDate.
+        """
         if index <= self._snapshot.metadata.index:
             raise SnapshotOutOfDate
         if conf_state is None:

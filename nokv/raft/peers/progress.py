@@ -29,7 +29,7 @@ class Flow(Enum):
 
 _REPLICATE: Final = Flow.REPLICATE
 _SNAPSHOT: Final = Flow.SNAPSHOT
-"""Each log entry needs these names, and Python 3.11 looks up the members of an enum slowly."""
+"""Aliases for the code that runs for each log entry, because Python 3.11 looks up the members of an enum slowly."""
 
 
 class Inflights:
@@ -194,11 +194,13 @@ class Progress:
         return True
 
     def lost(self, index: int, hint: int) -> bool:
-        """Start over if the peer has refused a probe after the last entry that it acknowledged: its disk has lost
-        this entry. The peer's log may agree with the leader's log at `hint`. Returns whether `next` has moved back.
+        """Reset `match` if the peer has lost entries.
 
-        A rejection that was overtaken by the acknowledgement looks the same. That costs one probe and is safe, because
-        `match` is only a lower bound and the commit index never decreases.
+        If the peer refuses a probe that follows its last acknowledged entry, its disk has lost that entry. The peer's
+        log may agree with the leader's log at `hint`. Returns whether `next` has moved back.
+
+        A rejection that was overtaken by the acknowledgement looks the same. Such a false alarm costs one probe and is
+        safe, because `match` is only a lower bound and the commit index never decreases.
         """
         if self.flow is not Flow.PROBE or not hint < index == self.match == self.next - 1:
             return False

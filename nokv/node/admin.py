@@ -4,7 +4,8 @@ Status commands and checks must work while a cluster is half down, and must show
 goes to one address, with one deadline, and, unlike in `nokv.client`, is never retried or routed to another node.
 
 - Each request has a result: the reply, or an `AdminError`. No call waits longer than its timeout.
-- An error tells a node that refuses the connection from one that is silent. A refused key ends a request at once.
+- The error distinguishes a node that refuses the connection from one that is silent. A refused key ends a request at
+  once.
 """
 
 import itertools
@@ -67,7 +68,11 @@ class ConnectionFault(Enum):
 
 
 class AdminError(Exception):
-    """There is no usable reply. `detail` is the node's error; None if it did not answer. `fault`: why it could not."""
+    """A request has got no usable reply.
+
+    `detail` is the error that the node has sent, or None if the node did not answer. `fault` says why the request could
+    not be sent, if that is known.
+    """
 
     def __init__(self, reason: str, detail: ErrorDetail | None = None, fault: ConnectionFault | None = None) -> None:
         super().__init__(reason)
@@ -84,8 +89,11 @@ class AdminError(Exception):
 
 
 class StalledHandshakeError(AdminError):
-    """The connection was accepted, but its handshake has not ended. A node that does not know the users yet treats an
-    unknown key like this. At times it closes the connection instead, so an earlier attempt may have set `fault`."""
+    """The connection was accepted, but its handshake has not ended.
+
+    A node that has not loaded the users yet stalls the handshake of an unknown key in this way. Sometimes such a node
+    closes the connection instead, so an earlier attempt may have set `fault`.
+    """
 
 
 class AdminRequest(Struct, frozen=True):
@@ -280,7 +288,7 @@ class AdminClient:
 
 
 def status_request(address: Address, *, regions: bool = False, summary: bool = False) -> AdminRequest:
-    """A request for the status of a node. `summary`: include the rates of the last second."""
+    """A request for the status of a node. With `summary`, the reply includes the rates of the last second."""
     return AdminRequest(address, Kind.STATUS, msgspec.msgpack.encode(StatusRequest(regions, summary)))
 
 

@@ -1,4 +1,7 @@
-"""Finds the control groups of a process, which limit its CPU time and memory. Some machines use both versions."""
+"""Finds the control groups of a process, which limit its CPU time and memory.
+
+Some machines use both cgroup v1 and cgroup v2.
+"""
 
 import re
 from collections.abc import Iterator
@@ -18,7 +21,7 @@ def read_kernel_file(path: str | Path) -> str:
 
 
 def directories(process: Path, controller: str) -> Iterator[Path]:
-    """The directories of the process's cgroup and of all parents that can be seen, for each version."""
+    """The directories of the process's cgroup and of all its visible parents, for cgroup v1 and v2."""
     try:
         memberships = (process / "cgroup").read_text().splitlines()
         mounts = (process / "mountinfo").read_text().splitlines()

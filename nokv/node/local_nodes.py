@@ -21,7 +21,7 @@ _LINK_NAMES: Final = frozenset(map(link_name, range(ROUTERS_MAX)))
 
 
 class LocalNodeProcess(Struct, frozen=True):
-    """The processes of one node on this machine. `workers`: by index."""
+    """The processes of one node on this machine. `workers` maps each worker's index to its process."""
 
     store_id: int
     supervisor: psutil.Process

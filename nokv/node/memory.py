@@ -13,26 +13,30 @@ from nokv.settings.dependent_defaults import with_rules
 from nokv.settings.values import DEPENDENT_ORIGIN, config_from, flatten
 
 NODE_BYTES: Final = 100 * MIB
-"""The supervisor and the manifest."""
+"""The memory that the supervisor and the manifest need together."""
 WORKER_BYTES: Final = 114 * MIB
 BUFFERS_PER_WORKER: Final = 6
-"""A worker with its router: a fixed part, and the queues, caches and copies that follow `node.buffer_bytes`."""
+"""A worker and its router need WORKER_BYTES, plus this many times `node.buffer_bytes` for queues, caches and copies."""
 REQUEST_COPIES: Final = 16
-"""One request may exceed the budgets. It is copied into links, the log, the database and the messages to followers."""
+"""Number of copies of the largest request for which a worker needs memory.
+
+A single request may exceed the buffer budgets, and is copied into links, the log, the database and the messages to
+followers.
+"""
 CONNECTION_BYTES: Final = 8 * MIB
-"""The large requests or replies that one connection can have under way."""
+"""The memory for the large requests or replies that one connection can have under way."""
 BUFFER_BYTES_MIN: Final = 16 * MIB
 BUFFERS_SHARE: Final = 0.5
 """Buffers grow only within this part of the limit. Connections and the page cache get the rest."""
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGESIZE")
-_UNLIMITED: Final = 1 << 53  # version 1 shows no limit as a huge number
+_UNLIMITED: Final = 1 << 53  # cgroup v1 reports a huge number if there is no limit
 
 
 def needed_bytes(
     workers: int, connections: int = 0, *, buffer_bytes: int = BUFFER_BYTES_MIN, request_bytes: int = MIB
 ) -> int:
-    """The memory of a node at full load, without the page cache. `request_bytes`: the size of the largest write."""
+    """The memory of a node at full load, without the page cache. `request_bytes` is the size of the largest write."""
     worker_bytes = WORKER_BYTES + BUFFERS_PER_WORKER * buffer_bytes + REQUEST_COPIES * request_bytes
     return NODE_BYTES + workers * worker_bytes + connections * CONNECTION_BYTES
 
@@ -40,7 +44,12 @@ def needed_bytes(
 def with_buffers_for(
     limit_bytes: int, config: NodeConfig, origins: Mapping[str, str]
 ) -> tuple[NodeConfig, dict[str, str]]:
-    """The settings and their origins after the defaults were fitted to a limit (0: none). `node.workers` is set."""
+    """Fit the default buffer sizes to a memory limit, and return the settings and their origins.
+
+    A limit of 0 means that there is no limit.
+
+    REQUIRES: `node.workers` is set.
+    """
     unchosen = unchosen_settings(config, origins)
     if not limit_bytes or "node.buffer_bytes" not in unchosen:
         return config, dict(origins)
@@ -66,13 +75,14 @@ def shortage(limit_bytes: int, config: NodeConfig) -> str:
 
 
 def read_limit(process: Path = PROC_SELF) -> int:
-    """The lowest memory limit of the cgroup of a process and of its parents, in bytes. 0: none."""
+    """The lowest memory limit of the cgroup of a process and of its parents, in bytes, or 0 if there is no limit."""
     limits = []
     for directory in directories(process, "memory"):
         limits += [
             read_kernel_file(directory / name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes")
         ]
-        limits.append(_field(directory / "memory.stat", "hierarchical_memory_limit"))  # also of hidden parents
+        # This value also covers parent cgroups that the process cannot see.
+        limits.append(_field(directory / "memory.stat", "hierarchical_memory_limit"))
     return min((int(text) for text in limits if text.isdigit() and int(text) < _UNLIMITED), default=0)
 
 
@@ -85,7 +95,7 @@ def read_kills(process: Path = PROC_SELF) -> int:
 
 
 def kills_in(cgroup: Path) -> int | None:
-    """The same for the directory of a cgroup. None: it has no such counter."""
+    """The number of kills for lack of memory in a cgroup, or None if its directory has no such counter."""
     text = _field(cgroup / "memory.events", "oom_kill") or _field(cgroup / "memory.oom_control", "oom_kill")
     return int(text) if text else None
 

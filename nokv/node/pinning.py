@@ -5,7 +5,8 @@ worker must wait even while other CPUs are idle. So `auto` pins workers only to 
 All of these conditions must hold:
 
 - The affinity mask leaves out CPUs of the machine, as with systemd's AllowedCPUs, taskset, or the static CPU manager of
-  Kubernetes. Only the last one also keeps other processes away. A quota limits the time on whatever CPUs.
+  Kubernetes. Only the CPU manager also keeps other processes away. A CPU quota does not count, because it limits the
+  time and not the choice of CPUs.
 - There is a worker for each CPU of the mask. Otherwise several nodes with the same mask would take the same first CPUs.
 - No other node has pinned its workers to one of these CPUs.
 
@@ -36,7 +37,7 @@ SYSFS: Final = Path("/sys/devices/system")
 class Cpus(Struct, frozen=True):
     """The CPUs that this process may use, the core of each, and the CPU quota of its cgroup (None: no limit).
 
-    `restricted`: the machine has more CPUs than these.
+    `restricted` says that the machine has more CPUs than these.
     """
 
     numbers: tuple[int, ...]
@@ -52,7 +53,10 @@ class Cpus(Struct, frozen=True):
 
 
 class PinPlan(Struct, frozen=True):
-    """The CPU of each worker; None: not pinned. `warning`: the setting could not be followed exactly."""
+    """The CPU of each worker, or None for a worker that is not pinned.
+
+    `warning` says that the setting `node.pin` could not be followed exactly.
+    """
 
     cpu_of: tuple[int | None, ...]
     note: str
@@ -115,7 +119,7 @@ class PinnedCpus:
     """
 
     def __init__(self, prefix: str = "nokv-cpu-") -> None:
-        """Start with no CPU reserved. `prefix`: the prefix of the socket names."""
+        """Start with no CPU reserved. `prefix` is the prefix of the socket names."""
         self._prefix = prefix
         self._names: list[socket.socket] = []
 
@@ -160,7 +164,7 @@ class PinnedCpus:
 def read_affinity(pid: int) -> dict[int, tuple[int, ...]]:
     """The CPUs that each thread of a process may use, by the id of the thread. Empty if the process has ended.
 
-    A process has no affinity of its own: each thread has one, and a new thread gets that of its creator.
+    A process has no affinity of its own: each thread has one, and a new thread inherits the affinity of its creator.
     """
     found = {}
     for thread in _threads(pid):
@@ -195,7 +199,10 @@ def _threads(pid: int) -> list[int]:
 
 
 class CpuInfo(Struct, frozen=True):
-    """A CPU with its core, hyper-threads and NUMA node. `core`: its lowest CPU number; `numa` -1: unknown."""
+    """A CPU with its core, hyper-threads and NUMA node.
+
+    `core` is the lowest CPU number of the core. `numa` is -1 if the NUMA node is unknown.
+    """
 
     cpu: int
     core: int
@@ -221,7 +228,9 @@ def choose_on_one_numa_node(places: Sequence[CpuInfo], workers: int) -> tuple[in
 
 
 def read_cpus(pid: int = 0) -> Cpus:
-    """Read the CPUs that a process may use from its affinity mask, sysfs and its cgroups. 0: this process.
+    """Read the CPUs that a process may use from its affinity mask, sysfs and its cgroups.
+
+    A `pid` of 0 means this process.
 
     Raises:
         OSError: the process has ended.
@@ -261,7 +270,9 @@ def _read_cpu_list(path: Path) -> tuple[int, ...]:
 
 
 def read_quota(process: Path = PROC_SELF) -> float | None:
-    """The quota of a process, in CPUs; None: no limit, or it cannot be read. `process`: its directory in /proc.
+    """The CPU quota of a process, in CPUs.
+
+    Returns None if there is no limit or it cannot be read. `process` is the directory of the process in /proc.
 
     A quota is the time that the process may use, whatever CPUs it runs on. It can be set for the cgroup of the process
     and for each of its parents: a container, its pod, a systemd slice. The lowest quota applies. Both versions of
@@ -280,7 +291,7 @@ def parse_quota(text: str) -> float | None:
 
 
 def _quota_of(directory: Path) -> float | None:
-    """The quota of one cgroup: the file of version 2, or the two of version 1."""
+    """The quota of one cgroup, from cpu.max (cgroup v2) or from the two files of cgroup v1."""
     if text := read_kernel_file(directory / "cpu.max"):
         return parse_quota(text)
     quota, period = (read_kernel_file(directory / name) for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us"))

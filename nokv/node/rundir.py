@@ -94,7 +94,7 @@ def clear(path: Path) -> None:
     for name in (*own, *links, ORACLE_LINK_NAME, runtime_settings.FILE_NAME):
         (path / name).unlink(missing_ok=True)
     status_file.clear(path)
-    with suppress(OSError):  # it contains files of others
+    with suppress(OSError):  # the directory contains files of other programs
         path.rmdir()
 
 

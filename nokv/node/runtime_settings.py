@@ -57,8 +57,10 @@ def read(run_dir: Path) -> dict[str, str]:
 
 
 def write(run_dir: Path, values: Mapping[str, str | None]) -> None:
-    """Change these settings and keep those that were changed before. None takes a change back. Raises ConfigError and
-    OSError."""
+    """Change these settings and keep those that were changed before.
+
+    A value of None undoes the earlier change of a setting. Raises ConfigError and OSError.
+    """
     refuse_fixed(values)
     changed = {path: value for path, value in {**read(run_dir), **values}.items() if value is not None}
     fresh = (run_dir / FILE_NAME).with_suffix(".new")

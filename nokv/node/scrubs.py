@@ -31,7 +31,7 @@ class Stage(Enum):
 
 
 class WorkerScrub(Struct, frozen=True):
-    """The scrub of one worker. `worker_id` None: the node has never answered."""
+    """The scrub of one worker. `worker_id` is None if the node has never answered."""
 
     store_id: int
     worker_id: int | None

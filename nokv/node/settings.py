@@ -61,10 +61,15 @@ from nokv.settings.values import (
 
 ENV_PREFIX: Final = "NOKV_"
 ENV_RESERVED: Final = frozenset({"NOKV_URL", "NOKV_CONFIG", "NOKV_STATUS_TOKEN_FILE"})
-"""Variables with our prefix that are not settings: the client's URL and the path of the configuration file."""
+"""Variables with our prefix that are not settings: the client's URL, and the paths of the configuration file and the
+token file.
+"""
 FILE_DEFAULT: Final = "nokv.toml"
 _CREATED_PATHS: Final = ("node.data_dir", "node.run_dir")
-"""Settings with a directory that a node creates, so that a wrong path causes no error."""
+"""Settings that name a directory which the node creates.
+
+A mistyped path causes no error, so a suspicious path gets a warning.
+"""
 
 
 class Layer(Struct, frozen=True):
@@ -176,10 +181,11 @@ def _has_data(config: NodeConfig, cwd: Path) -> bool:
 
 def join_target(join: str) -> ClientConfig:
     """Parse `node.join`: "host:port,host:port", or a client URL, which may contain a server key and a cluster id.
-    A URL without hosts takes all three from its topology file.
+
+    A URL without hosts takes the addresses, the server keys and the cluster id from its topology file.
 
     Raises:
-        ConfigError: it is neither.
+        ConfigError: the value is neither a list of addresses nor a valid URL.
     """
     try:
         target = config_of(join if "://" in join else f"nokv://{join}", {})
@@ -400,7 +406,8 @@ def merge(layers: Sequence[Layer]) -> tuple[NodeConfig, dict[str, str]]:
             values[path] = value
             origins[path] = DEPENDENT_ORIGIN
     if is_chosen["schedule.split_bytes"] and not is_chosen[path := "schedule.structure_bytes"]:
-        values[path], origins[path] = values["schedule.split_bytes"], DEPENDENT_ORIGIN  # also if that is the default
+        # This applies even if the chosen `schedule.split_bytes` equals its default.
+        values[path], origins[path] = values["schedule.split_bytes"], DEPENDENT_ORIGIN
     return config_from(values), origins
 
 
@@ -412,13 +419,17 @@ def unchosen_settings(config: NodeConfig, origins: Mapping[str, str]) -> set[str
 
 
 def with_changes(config: NodeConfig, changes: Mapping[str, object]) -> NodeConfig:
-    """The configuration of a running node after a change. Dependent defaults that can change follow. Raises as
-    `merge`."""
+    """The configuration of a running node after a change.
+
+    Defaults that depend on a changed setting are updated too, if they can change at run time. Raises the same errors as
+    `merge`.
+    """
     values = flatten(config)
     follows = following(values) & CHANGEABLE
     kept = {path: value for path, value in values.items() if path not in follows}
     merged = merge([flag_layer({**kept, **changes}, ())])[0]
-    return config_from(with_rules(flatten(merged), follows - changes.keys()))  # the kept values are no choices
+    # `merge` treats the kept values as the user's choices, which they are not. So apply the rules again.
+    return config_from(with_rules(flatten(merged), follows - changes.keys()))
 
 
 def _read(path: Path) -> str:

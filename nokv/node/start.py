@@ -60,7 +60,10 @@ FOUNDERS_WAIT_MS: Final = 15_000
 """A node that has waited this long for the other founders counts as started. Otherwise `systemctl start` on the first
 machine would not return until all machines are started."""
 FORMAT_WAIT_MS: Final = 10_000
-"""Uptime until which a founding node waits for its data format. Nodes that have joined it may have a lower format."""
+"""A founding node waits at most this long for its data format to be recorded.
+
+The wait is limited, because nodes that have joined the cluster may have a lower format.
+"""
 GATEWAY_WAIT_MS: Final = 15_000
 """A single node waits this long for its Redis gateway before it counts as started. The gateway may depend on an
 administrator, who needs the running node to add the gateway's user."""
@@ -303,7 +306,10 @@ class _Node:
             Thread(target=admin.close, name="ask-lost", daemon=True).start()
 
     def _stop_beside_separate_recovery(self) -> None:
-        """Repeat the check for a node that runs, and stop the node in order if it fails."""
+        """Repeat the check for a separate recovery while the node runs.
+
+        If the check fails, stop the node gracefully.
+        """
         try:
             self._refuse_separate_recovery(self._address())
         except ProcessRefused as refusal:

@@ -1,5 +1,8 @@
-"""The Redis gateway as a child of a node's supervisor. It is a client of its node, and writes a status file as soon as
-it accepts connections, from which the node learns that it is ready."""
+"""The Redis gateway as a child of a node's supervisor.
+
+The gateway is a client of its node. It writes a status file as soon as it accepts connections, and the node learns from
+this file that the gateway is ready.
+"""
 
 import argparse
 import asyncio

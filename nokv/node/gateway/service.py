@@ -1,7 +1,8 @@
 """Runs a Redis gateway with its clients, servers and background tasks. `nokv-node redis` and the gateway of a node
 share this module, so the same rules protect both.
 
-- An address outside loopback needs TLS, and either logins or client certificates. Metrics there need a token.
+- An address outside loopback needs TLS, and either logins or client certificates. A metrics address outside loopback
+  needs a token.
 - The gateway listens only after it has read the users. Before that, it does not know whether clients have to log in.
 """
 
@@ -42,14 +43,20 @@ log = logging.getLogger("nokv.gateway")
 OPERATION_S: Final = 3.0
 """Timeout of one command including its retries."""
 START_ATTEMPTS: Final = 3
-"""Number of requests for the users at the start, when the control plane may be electing a leader."""
+"""How often a starting gateway asks for the users.
+
+A request may fail because the control plane is electing a leader.
+"""
 RETRY_S: Final = 0.2
 ATTEMPTS_PER_WARNING: Final = 10
 _ANY_HOST: Final = ("0.0.0.0", "::", "*")
 
 
 class GatewayService:
-    """A gateway with valid settings. `in_node`: it waits for its cluster, and errors name settings instead of flags.
+    """A gateway whose settings were checked.
+
+    `in_node` says that the gateway is part of a node. Such a gateway waits for its cluster, and its errors name
+    settings instead of flags.
 
     Raises:
         ProcessRefused: a setting or a file is invalid, or an address lacks protection.
@@ -93,8 +100,9 @@ class GatewayService:
             )
         except nokv.UsageError as error:
             raise ProcessRefused(str(error), EXIT_USAGE) from error
-        raise_descriptor_limit()  # each client needs one
-        logging.getLogger("nokv.net").setLevel(logging.WARNING)  # it reports every attempt to reach a node that is down
+        raise_descriptor_limit()  # each client connection needs a file descriptor
+        # This logger would report every attempt to reach a node that is down.
+        logging.getLogger("nokv.net").setLevel(logging.WARNING)
         gc.freeze()  # a full collection would visit all modules while all connections wait
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(self._serve_until_signal(db, bulk_db, on_listening))

@@ -148,7 +148,7 @@ def join(
     own_id: StoreId,
     log: Callable[[str], None],
 ) -> JoinRecord:
-    """Join the cluster of `node.join` and return the complete record. `own_id` 0: the cluster assigns an id.
+    """Join the cluster of `node.join` and return the complete record. If `own_id` is 0, the cluster assigns an id.
 
     Raises:
         ConfigError: `node.join` is not an address.

@@ -69,7 +69,7 @@ def check_bind(config: NodeConfig) -> None:
     """Refuse addresses outside loopback if they have no access control.
 
     Raises:
-        ProcessRefused: such an address lacks CURVE or a token, and `listen.insecure_bind` (exit code 5).
+        ProcessRefused: such an address lacks CURVE or a token, and `listen.insecure_bind` is not set (exit code 5).
     """
     if config.listen.insecure_bind:
         return
@@ -179,8 +179,10 @@ def _port_refusal(path: str, host: str, port: int, error: OSError) -> ProcessRef
 def warn_of_network_file_systems(
     directories: Iterable[Path], mounts: Iterable[tuple[str, str]] | None = None
 ) -> list[str]:
-    """A warning for each network file system that contains some of the directories. `mounts`: mount point and type of
-    the mounted file systems; by default those of this machine."""
+    """A warning for each network file system that contains some of the directories.
+
+    `mounts` has the mount point and type of the mounted file systems; by default those of this machine.
+    """
     if mounts is None:
         mounts = [(mount.mountpoint, mount.fstype) for mount in psutil.disk_partitions(all=True)]
     kinds = {Path(point): kind for point, kind in mounts}  # the last mount at a mount point is the visible one
@@ -235,7 +237,7 @@ def refuse_missing(data: DataDir, children: Iterable[ChildSpec]) -> None:
     """Refuse to start if the data of a process are missing.
 
     Raises:
-        MissingDataError: see above.
+        MissingDataError: a process would not find its data.
     """
     for child in children:
         lacks = missing_data(data, child)
@@ -244,7 +246,7 @@ def refuse_missing(data: DataDir, children: Iterable[ChildSpec]) -> None:
 
 
 def count_crash(data: DataDir, child: ChildSpec) -> None:
-    """Record a crash, so that repeated ones start a check of the process's data file."""
+    """Record a crash, so that repeated crashes start a check of the process's data file."""
     if child.part:
         record_crash(data.path / child.part / "lmdb")
 

@@ -29,7 +29,7 @@ class SeedDiscovery:
     """The thread that asks the nodes. It runs until the node stops."""
 
     def __init__(self, own: Address, seeds: Sequence[Address], run_dir: Path, keys: KeyPair | None) -> None:
-        """`own`: client address of this node; `seeds`: client addresses of the nodes that `--join` names."""
+        """`own` is the client address of this node. `seeds` are the client addresses of the `--join` nodes."""
         self._own: Final = own
         self._seeds: Final = {seed.host_port: seed for seed in seeds}
         self._run_dir: Final = run_dir

@@ -7,7 +7,7 @@ start together at least one finds the other.
 
 With CURVE, a store that has given up this store does not answer, but refuses its key. A new member that has taken over
 the address and the key of a lost store may do so too while it starts. So a refusal counts only in the second check,
-when this node can name its members.
+when this node knows the members of its cluster.
 """
 
 from pathlib import Path
@@ -37,7 +37,10 @@ from nokv.storage.datadir import PLAN_FILE
 ANSWER_MS: Final = 500
 """Time that the lost stores have to answer. Usually none does, so each start of a survivor takes this much longer."""
 STALLED_ATTEMPTS: Final = 120
-"""How often a running node asks a store that stalls the handshake, as it does until its control plane has a leader."""
+"""How often a running node asks a store that stalls the handshake.
+
+A store stalls handshakes until its control plane has a leader.
+"""
 
 
 class LastRecovery(Struct, frozen=True):
@@ -103,7 +106,7 @@ def _refuses_key(answer: StatusReply | AdminError) -> bool:
 
 
 def _without_members(stores: list[StoreInfo], own: Address, admin: AdminClient) -> list[StoreInfo]:
-    """The stores whose keys no member of this node's cluster has. None of them if this node does not answer."""
+    """The stores whose keys belong to no member of this node's cluster. Empty if this node does not answer."""
     try:
         views = admin.request(_stores_request(own), StoresReply).stores
     except AdminError:

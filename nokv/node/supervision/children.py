@@ -38,8 +38,11 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class ChildSpec(Struct, frozen=True):
-    """How to start a child. `name` is for messages ("worker 3"); `cpu` None: not pinned; `part`: its directory in the
-    data directory, "" if it has none."""
+    """How to start a child.
+
+    `name` is used in messages, such as "worker 3". `cpu` is None if the child is not pinned. `part` is the child's
+    subdirectory of the data directory, or "" if it has none.
+    """
 
     kind: str
     name: str
@@ -172,7 +175,10 @@ supervisor."""
 
 
 class ChildSlot:
-    """The state of one child across restarts. `start_at_ms`: time of its next start, None: no start is planned."""
+    """The state of one child across restarts.
+
+    `start_at_ms` is the time of its next start, or None if no start is planned.
+    """
 
     def __init__(self, spec: ChildSpec, random: Random, *, as_text: bool) -> None:
         self.spec = spec

@@ -1,9 +1,12 @@
-"""Notices that other code was installed since the node started, and replaces the supervisor by that code. A child that
-has ended cannot return alone then, because it may not work with the other children (nokv.runtime.installation).
+"""Notices that other code was installed since the node started, and replaces the supervisor by that code.
+
+After such an installation, a child that has ended cannot be restarted alone, because its new code may not work with the
+other children (nokv.runtime.installation).
 
 - An installation alone restarts nothing. The operator chooses the time, unless a child ends.
-- The node is stopped only for code that has passed a trial, and has not changed during the trial. So an incomplete
-  installation, or a version that refuses the settings or the data, leaves the remaining children running.
+- The node is stopped only for code that has passed a *trial* (a run of the node's command with `--check`), and has not
+  changed during the trial. So an incomplete installation, or a version that refuses the settings or the data, leaves
+  the remaining children running.
 - The new supervisor has the process id of the old one, so a service manager or a container sees no exit.
 - The new supervisor imports the same code as its children, so it has no reason to restart again.
 """
@@ -39,7 +42,7 @@ class CodeChanges:
     def __init__(
         self, trial: Sequence[str], log: Callable[[str, str], None], digest: Callable[[], str] = installation.digest
     ) -> None:
-        """`trial`: the command that tries the installed code. `digest` identifies that code."""
+        """`trial` is the command that tries the installed code. `digest` identifies that code."""
         self._spec: Final = ChildSpec("trial", "trial", tuple(trial))
         self._log: Final = log
         self._digest: Final = digest
@@ -112,7 +115,8 @@ class CodeChanges:
 def node_trial(data_dir: str, arguments: Sequence[str]) -> tuple[str, ...]:
     """The trial of a node that was started with these arguments of nokv-node."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--die-with")  # it names the parent, and the trial has another one
+    # This flag is dropped: it names the parent process, and the trial has a different parent.
+    parser.add_argument("--die-with")
     return installation.trial_command(data_dir, *parser.parse_known_args(arguments)[1], "--check")
 
 

@@ -25,7 +25,7 @@ class Console:
     """The supervisor's stderr."""
 
     def __init__(self, lost: Callable[[int], str], *, stream: int = STDERR) -> None:
-        """`lost`: makes the line that reports the number of dropped lines."""
+        """`lost` makes the line that reports the number of dropped lines."""
         self._lost = lost
         self._stream = _non_blocking(stream)
         self._room = select.poll()

@@ -28,7 +28,7 @@ SILENT_CHECKS_MAX: Final = 5
 
 
 class Activity(Struct, frozen=True):
-    """The kernel's view of a process. `busy`: the process runs, or waits for a CPU or for the disk."""
+    """The kernel's view of a process. `busy` says that the process runs, or waits for a CPU or for the disk."""
 
     busy: bool
     cpu_ms: int
@@ -59,7 +59,7 @@ class HangingRouters:
     def __init__(
         self, run_dir: str, routers: int, status_ms: int, activity: Callable[[int], Activity] = activity_of
     ) -> None:
-        """`status_ms`: time between two statuses of a router."""
+        """`status_ms` is the time between two statuses of a router."""
         self._readers: Final = [StatusFileReader(run_dir, router_name(index)) for index in range(routers)]
         self._interval_ms: Final = max(CHECK_MS, status_ms)
         self._activity: Final = activity
@@ -72,7 +72,10 @@ class HangingRouters:
         return max(0, self._next_ms - now_ms)
 
     def check(self, now_ms: int, running: Container[int]) -> list[int]:
-        """The process ids of the routers that hang, if a check is due. `running`: process ids of the children."""
+        """The process ids of the routers that hang, if a check is due.
+
+        `running` has the process ids of the children.
+        """
         if now_ms < self._next_ms:
             return []
         self._next_ms = now_ms + self._interval_ms

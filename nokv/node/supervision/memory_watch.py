@@ -1,5 +1,8 @@
-"""Measures the memory of the node's processes, and recognises those that the kernel has killed for lack of it. The
-parent of such a process sees only SIGKILL, so it compares the kernel's count of these kills."""
+"""Measures the memory of the node's processes, and recognises those that the kernel has killed for lack of it.
+
+The parent of such a process sees only SIGKILL, so the supervisor checks whether the kernel's count of such kills has
+risen.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -17,7 +20,7 @@ class MemoryWatch:
     """The memory of one node. Times are milliseconds of the boot clock."""
 
     def __init__(self, configured_bytes: int = 0, process: Path = PROC_SELF) -> None:
-        """`configured_bytes`: the setting `node.memory_bytes`. `process`: the supervisor's directory in /proc."""
+        """`configured_bytes` is the setting `node.memory_bytes`. `process` is the supervisor's directory in /proc."""
         self._configured_bytes: Final = configured_bytes
         self._process: Final = process
         self._limit_bytes = 0
@@ -44,7 +47,8 @@ class MemoryWatch:
         if now_ms >= self._next_read_ms:
             self._next_read_ms = now_ms + LIMIT_EVERY_MS
             self._limit_bytes = self._configured_bytes or memory.read_limit(self._process)
-            # Kills that no child has explained for a whole period have hit other programs in the same cgroup.
+            # If no child's exit has accounted for a kill within a whole period, the kill has hit another program in the
+            # same cgroup.
             self._explained_kills = max(self._explained_kills, self._kills_at_last_read)
             self._kills_at_last_read = memory.read_kills(self._process)
         used_bytes = memory.read_unmapped_bytes(pids)

@@ -64,8 +64,10 @@ class RestartPolicy:
         self._started_ms = now_ms
 
     def on_exit(self, now_ms: int, code: int, *, node_was_ready: bool) -> RestartAt | GiveUp:
-        """Decide what follows after an unexpected end of the child. `code` as in Popen.returncode: negative if a
-        signal killed it."""
+        """Decide what follows after an unexpected end of the child.
+
+        `code` is as in Popen.returncode: negative if a signal killed it.
+        """
         assert now_ms >= self._started_ms
         if now_ms - self._started_ms >= HEALTHY_MS:
             self._failures = 0
@@ -82,7 +84,7 @@ class RestartPolicy:
         return self._after_backoff(now_ms)
 
     def start_failed(self, now_ms: int) -> RestartAt:
-        """The system could not create the process."""
+        """Plan another attempt after the system could not create the process."""
         self._failures += 1
         return self._after_backoff(now_ms)
 

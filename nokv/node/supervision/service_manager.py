@@ -36,7 +36,7 @@ class ServiceManager:
     """The connection to the service manager, if it started this node."""
 
     def __init__(self, environ: Mapping[str, str], run_dir: str, names: Sequence[str]) -> None:
-        """`names`: status files of the children that the watchdog checks."""
+        """`names` are the status files of the children that the watchdog checks."""
         self._address: Final = environ.get("NOTIFY_SOCKET", "")
         self._watchdog_ms: Final = watchdog_ms(environ, os.getpid()) if self._address else 0
         self._readers: Final = {name: StatusFileReader(run_dir, name) for name in names} if self._watchdog_ms else {}
@@ -66,7 +66,7 @@ class ServiceManager:
         return max(0, self._next_ms - now_ms) if self._interval_ms() else None
 
     def tick(self, now_ms: int, running: Container[int] = ()) -> None:
-        """Send what is due. `running`: process ids of the children that run."""
+        """Send what is due. `running` has the process ids of the children that run."""
         interval_ms = self._interval_ms()
         if not interval_ms or now_ms < self._next_ms:
             return
@@ -89,7 +89,7 @@ class ServiceManager:
         return found
 
     def _interval_ms(self) -> int:
-        """Time between two messages in this phase; 0: none are due."""
+        """Time between two messages in this phase, or 0 if no messages are due."""
         if not self._address:
             return 0
         ping_ms = self._watchdog_ms // PINGS

@@ -53,4 +53,4 @@ class SignalInbox:
 
 
 def _do_nothing(_number: int, _frame: FrameType | None) -> None:
-    """Python has already written the number to the wakeup descriptor."""
+    """Do nothing, because Python has already written the number to the wakeup descriptor."""

@@ -51,7 +51,10 @@ MISSING_DATA_LOG_MS: Final = 60_000
 STOP_MS: Final = 3000
 """Time that the children have to end after SIGTERM."""
 GATEWAY_SHARE: Final = 0.3
-"""Share of the time for a stop in which the other children wait for the gateway. The manifest needs up to 0.6."""
+"""Share of the time limit of a stop that the gateway gets, before the other children are told to end.
+
+The manifest needs up to 0.6 of the same limit.
+"""
 
 _CRASHES: Final = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
 _WATCHED: Final = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
@@ -124,7 +127,7 @@ class Supervisor:
         self._next_warning_ms = self._began_ms + READY_WARNING_MS
         self._kill_at_ms = 0
         self._gateway_due_ms: int | None = None
-        """Until when a stop waits for the end of the gateway. None: it does not wait."""
+        """The time until which a stop waits for the gateway to end, or None if no stop is waiting."""
         self._waiting: set[str] = set()
         """Names of children that are not started because their data are missing."""
         self._last_reports: dict[str, int] = {}
@@ -183,7 +186,7 @@ class Supervisor:
             self._kill(now_ms)
 
     def _timeout_s(self) -> float | None:
-        """Seconds until the next work is due; None: wait for events only."""
+        """Seconds until the next work is due, or None to wait for events only."""
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
             due: int | None = self._gateway_due_ms or self._kill_at_ms
         else:

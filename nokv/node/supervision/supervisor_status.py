@@ -30,8 +30,11 @@ class SupervisorStatus:
     """Collects the state of all children and writes the status file."""
 
     def __init__(self, run_dir: str, store_id: StoreId, names: list[str], memory_bytes: int = 0) -> None:
-        """Removes the status files of an earlier run. `names`: all children, in the order in which they are started.
-        `memory_bytes`: the setting `node.memory_bytes`."""
+        """Removes the status files of an earlier run.
+
+        `names` lists all children, in the order in which they are started. `memory_bytes` is the setting
+        `node.memory_bytes`.
+        """
         self.memory: Final = MemoryWatch(memory_bytes)
         self._store_id: Final = store_id
         clear(run_dir)
@@ -62,7 +65,7 @@ class SupervisorStatus:
         self._changed = True
 
     def child_ended(self, slot: ChildSlot, how: str, *, expected: bool) -> None:
-        """Record the end of a child. `how`: "SIGKILL" or "code 1"."""
+        """Record the end of a child. `how` is a text such as "SIGKILL" or "code 1"."""
         name = slot.spec.name
         before = self._children[name]
         state = "ended" if slot.start_at_ms is None else "waiting"

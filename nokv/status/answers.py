@@ -1,5 +1,7 @@
-"""What the answers to status requests prove about the nodes that have sent no status. An operator who takes a running
-node for a lost one may remove it, or give up its data in a recovery.
+"""Decides whether a node that has sent no status is down.
+
+The difference matters: an operator who takes a running node for a lost one may remove it, or give up its data in a
+recovery.
 
 A node without a status counts as down only if nothing shows that it runs. It may run if it has refused the request or
 the connection, or if other nodes receive its heartbeats.
@@ -21,7 +23,7 @@ Answers = Mapping[str, StatusReply | str]
 
 
 class Unasked(str):
-    """A reason for a missing status that does not show that the node is down. `kind`: that of the problem."""
+    """The reason why a status is missing, for a node that may still run. `kind` is the kind of problem to report."""
 
     kind: str
     remedy: str

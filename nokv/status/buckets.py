@@ -70,7 +70,10 @@ def merge(histograms: Iterable[Histogram]) -> Histogram:
 
 
 def difference(new: Histogram, old: Histogram) -> Histogram:
-    """The values counted between two readings of a histogram. If the process has restarted in between, all of `new`."""
+    """The values counted between two readings of a histogram.
+
+    If the process has restarted in between, the result is all of `new`.
+    """
     if len(old.counts) > len(new.counts) or new.sum_us < old.sum_us:
         return new
     counts = list(new.counts)

@@ -31,7 +31,10 @@ class PeerNode(Struct, frozen=True):
 
 
 class ClusterState(Struct, frozen=True):
-    """`made_ms`: boot clock. `own`: this node's reply to a status request, with its regions."""
+    """The cluster as the manifest knows it at one moment.
+
+    `made_ms` is that moment on the boot clock. `own` is this node's reply to a status request, with its regions.
+    """
 
     made_ms: int
     cluster_id: ClusterId
@@ -52,7 +55,10 @@ class ClusterState(Struct, frozen=True):
     missing: tuple[MissingReplicas, ...] = ()
     """Why regions lack replicas. Only the control plane's leader knows this."""
     may_have_access_rights: bool = False
-    """Whether users and roles apply, or the node does not know that yet. Keys must not be shown to everybody then."""
+    """Whether access control is enabled, or the node does not know yet whether it is.
+
+    In both cases, keys must not be shown to everybody.
+    """
     roles: dict[str, RoleUsage] = {}
     """The roles that have limits."""
 

@@ -14,13 +14,19 @@ class FormatState(Struct, frozen=True):
 
     current: int
     available: int = 0
-    """A higher format that all answering nodes know, and that still needs a request; 0: there is none."""
+    """A higher format that all answering nodes know, but that the cluster uses only after a request.
+
+    0 if there is none.
+    """
     held_by: tuple[int, ...] = ()
     """The stores that hold the format until an operator raises it."""
 
     @property
     def rises_on_use(self) -> bool:
-        """Whether a call of a program can raise the format. Only operators request EXPIRY_FORMAT."""
+        """Whether a call of an application can raise the format.
+
+        From EXPIRY_FORMAT on, only operators raise the format.
+        """
         return bool(self.available) and not self.held_by and self.current + 1 < EXPIRY_FORMAT
 
     @property

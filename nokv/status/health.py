@@ -1,11 +1,15 @@
-"""Assesses the health of a cluster from the status replies of its nodes. A pure function, `assess_health`.
+"""Assesses the health of a cluster from the status replies of its nodes.
+
+The entry point is the pure function `assess_health`.
 
 `nokv-node status`, `nokv-node top`, the status page and `/readyz?verbose` show its result.
 
-- A node is alive if it answers, or if other nodes hear it. A region has a quorum if more than half of its voters are on
-  such nodes. It has a leader if the known leader is on one. It is under-replicated if any of its nodes is not alive.
+- A node is alive if it answers, or if other nodes receive its heartbeats. A region has a quorum if more than half of
+  its voters are on live nodes. A region has a leader if its known leader is on a live node. A region is
+  under-replicated if any of its nodes is not alive.
 - A node without a status is DOWN only if nothing shows that it runs (answers.py). Otherwise its state is unknown.
-- A remedy gives nodes up only if the directory is known, each node is alive or down, and at least one is alive.
+- A remedy suggests giving nodes up only if the directory of regions is known, no node has an unknown state, and at
+  least one node is alive.
 - A node acknowledges writes if all its processes are up, its disk has space, and no node reports a problem of
   PREVENTS_WRITES about it. Only such nodes count for `ready` and for the failures that the cluster survives.
 - HEALTHY: all nodes answer, all their workers are up, the control plane and every region have a leader, and no node
@@ -125,8 +129,9 @@ class ClusterHealth(Struct, frozen=True):
     problems: tuple[ProblemRow, ...] = ()
     """Why the cluster is not HEALTHY: first the reported problems, then those inferred from which nodes answer."""
     ready: bool = False
-    """All nodes acknowledge writes and use the format of their directories, and the control plane and every region have
-    a leader. So all requests are served, and a rolling restart may continue."""
+    """Whether all nodes acknowledge writes and use the format of their directories, and the control plane and every
+    region have a leader. If so, all requests are served, and a rolling restart may continue.
+    """
     survives: Survival | None = None
     """Which further failures the cluster survives. None if the regions or the control plane's voters are unknown."""
     data_format: FormatState | None = None
@@ -146,7 +151,7 @@ class UnhealthyRegions(Struct, frozen=True):
 
 
 def count_unhealthy(routes: Sequence[RegionRoute], alive: frozenset[int]) -> UnhealthyRegions:
-    """Count the regions with defects. `alive`: the stores whose nodes are alive."""
+    """Count the regions with defects. `alive` has the stores whose nodes are alive."""
     short = [route for route in routes if any(peer.store_id not in alive for peer in route.region.peers)]
     no_quorum = sum(not has_quorum(route.region, alive) for route in short)
     leaderless = sum(route.leader_store not in alive for route in routes)
@@ -178,11 +183,11 @@ class Liveness(Struct, frozen=True):
     """What is known about the nodes of a cluster."""
 
     replies: tuple[StatusReply | str, ...]
-    """The reply of each store. The reason of a store that may run is an `Unasked`."""
+    """The status of each store, or the reason why it has sent none. The reason is an `Unasked` if the store may run."""
     alive: frozenset[int]
-    """The stores that answer, or that others hear."""
+    """The stores that answer, or whose heartbeats other stores receive."""
     is_certain: bool
-    """Whether some stores are alive and all others are down. Only then may a remedy give nodes up."""
+    """Whether some stores are alive and all others are down. Only then may a remedy suggest giving nodes up."""
 
 
 def liveness_of(stores: Sequence[StoreInfo], answers: Answers) -> Liveness:
@@ -243,8 +248,10 @@ def assess_health(
 
 
 def _newest_layout(replies: Iterable[StatusReply]) -> Layout | None:
-    """The layout with the newest members of the control plane, if possible from its leader. Labels that this node does
-    not know are taken from the others."""
+    """The layout with the newest members of the control plane, if possible from its leader.
+
+    Labels that this layout lacks are taken from the other layouts.
+    """
     ranked = [(one.layout, one.node.control_role == "leader") for one in replies if one.layout is not None]
     layouts = [layout for layout, _ in sorted(ranked, key=lambda pair: (pair[0].group_zero.epoch, pair[1]))]
     labels = {store_id: one for layout in layouts for store_id, one in layout.labels.items() if one}
@@ -501,7 +508,7 @@ def _row(store: StoreInfo, answer: StatusReply | str) -> NodeRow:
 
 
 def routers_down(node: NodeStatus, only_router: str) -> str:
-    """Which routers of a node are down, or "". `only_router`: the name to use if the node has one router."""
+    """Which routers of a node are down, or "". `only_router` is the name to use if the node has one router."""
     if node.router_pid:
         return ""
     if len(node.router_pids) <= 1:

@@ -29,7 +29,10 @@ METRICS: Final = ("reads", "writes", "bytes", "conflicts")
 
 
 class Column(Struct, frozen=True):
-    """The traffic of one second. `rows`: number of its set of rows; `values`: for each metric, the rate of each row."""
+    """The traffic of one second.
+
+    `rows` is the number that identifies the column's set of rows. `values` maps each metric to the rate of each row.
+    """
 
     wall_ms: int
     rows: int

@@ -1,4 +1,4 @@
-"""Finds the holds that keep garbage collection from running, so that operators learn why disk space does not return."""
+"""Finds the holds that keep garbage collection from running, so that operators learn why disk space is not freed."""
 
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -18,14 +18,14 @@ def blocking_holds(reports: Iterable[GcStats]) -> list[Hold]:
 
 
 def owner_of(hold: Hold) -> str:
-    """Who has a hold, as far as its name tells."""
+    """Describe the owner of a hold, as far as the name of the hold shows it."""
     return (
         "a user without the right admin" if "/" in hold.name else _OWNERS.get(hold.name.partition("-")[0], "a client")
     )
 
 
 def described(hold: Hold) -> str:
-    """A blocking hold, for people."""
+    """Describe a blocking hold in one sentence for operators."""
     known = "".join(f" ({escaped(text.encode())})" for text in (hold.user, hold.purpose) if text)
     since, until = (f"{datetime.fromtimestamp(ms // 1000, UTC):%FT%TZ}" for ms in (physical_ms(hold.ts), hold.until_ms))
     return (

@@ -13,7 +13,7 @@ REPORTED_MS: Final = 600_000
 
 
 def memory_problem(store_id: StoreId, memory: MemoryMetrics, now_ms: int) -> Problem | None:
-    """The problem of a node at a time of its boot clock."""
+    """The problem to report after a recent kill, or None. `now_ms` is the time on the node's boot clock."""
     if not memory.kills or now_ms - memory.killed_ms >= REPORTED_MS:
         return None
     limit = f"; the limit is {memory.limit_bytes >> 20} MiB" if memory.limit_bytes else ""

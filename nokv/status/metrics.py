@@ -287,7 +287,7 @@ class NodeCollector(Collector):
 
 
 def _family(kind: str, name: str, description: str, labels: str, rows: Rows) -> Metric:
-    """A metric with its series. `labels`: the names of the labels, separated by spaces."""
+    """A metric with its series. `labels` has the names of the labels, separated by spaces."""
     family = Metric(name, description, kind)
     for *label_values, value in rows:
         series = dict(zip(labels.split(), map(str, label_values), strict=True))

@@ -117,8 +117,10 @@ class NodeMonitor:
     def update(
         self, statuses: Mapping[str, ProcessStatus | None], now_ms: int, wall_ms: int, kernel: Mapping[int, str]
     ) -> None:
-        """Pass the newest status of each process. `kernel`: the process states in /proc of stalled
-        processes, by pid."""
+        """Pass the newest status of each process.
+
+        `kernel` maps the pid of each stalled process to its state in /proc.
+        """
         self.now_ms = now_ms
         self.wall_ms = wall_ms
         self._kernel = kernel
@@ -240,8 +242,10 @@ class NodeMonitor:
         return waiting + sum(link.waiting for one in self._router_metrics() for link in one.links if link.name == name)
 
     def summary(self, events: Iterable[Event], disk_total_bytes: int = 0) -> NodeSummary:
-        """The node's metrics in the last second, for this node's page and for the other nodes. `events`: in order of
-        number."""
+        """The node's metrics in the last second, for this node's page and for the other nodes.
+
+        `events` must be ordered by number.
+        """
         workers = tuple(self.worker(index) for index in range(self._workers))
         live = [interval for name in self._worker_names if (interval := self._live(name)) is not None]
         pairs = [(one, *pair) for one in live if (pair := _worker_metrics(one)) is not None]
@@ -299,7 +303,7 @@ class NodeMonitor:
         return replace(idle, clients=new.clients, commands_per_s=round(per_s, 1), cpu=round(cpu_us / 1e6, 3))
 
     def _metrics(self, names: Iterable[str], kind: type[_Metrics]) -> list[_Metrics]:
-        """The newest metrics of those of the processes that have written a status."""
+        """The newest metrics of the named processes. Processes that have written no status are left out."""
         return [one.metrics for one in map(self.status, names) if one is not None and isinstance(one.metrics, kind)]
 
     def _router_metrics(self) -> list[RouterMetrics]:

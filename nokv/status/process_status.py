@@ -91,7 +91,7 @@ class RaftMetrics(Struct, array_like=True, frozen=True):
     """Splits that this process has applied as the region's leader. Followers do not count them, so the cluster counts
     each split once."""
     merges: int = 0
-    """Merges into regions that this process leads, counted in the same way."""
+    """Merges into regions that this process leads. As with splits, followers do not count them."""
 
 
 class LogMetrics(Struct, array_like=True, frozen=True, gc=False):
@@ -121,8 +121,10 @@ class DialFault(Enum):
 
 
 class LagMetrics(Struct, array_like=True, frozen=True, gc=False):
-    """Replicas on one store that do not keep up with their leaders here. `entries_max`: missing entries of the slowest
-    one."""
+    """Replicas on one store that do not keep up with their leaders here.
+
+    `entries_max` is the number of entries that the slowest replica lacks.
+    """
 
     store_id: StoreId
     replicas: int = 0
@@ -144,7 +146,10 @@ class DialMetrics(Struct, array_like=True, frozen=True):
 
 
 class WorkerMetrics(Struct, array_like=True, frozen=True, tag=1):
-    """A worker. `traffic`: the regions that it leads or has led, at most `TRAFFIC_REGIONS_MAX`."""
+    """The metrics of a worker.
+
+    `traffic` covers the regions that the worker leads or has led, at most `TRAFFIC_REGIONS_MAX`.
+    """
 
     worker_id: WorkerId
     stats: WorkerStats
@@ -187,7 +192,7 @@ class ManifestMetrics(Struct, array_like=True, frozen=True, tag=3):
 
 
 class MemoryMetrics(Struct, array_like=True, frozen=True):
-    """The memory of all processes of a node, without mapped files. `limit_bytes` 0: there is no limit."""
+    """The memory of all processes of a node, without mapped files. `limit_bytes` is 0 if there is no limit."""
 
     used_bytes: int = 0
     limit_bytes: int = 0
@@ -195,7 +200,7 @@ class MemoryMetrics(Struct, array_like=True, frozen=True):
     """Processes that the kernel has killed for lack of memory."""
     killed: str = ""
     killed_ms: int = 0
-    """The last of them, with the time of the boot clock."""
+    """The name of the last killed process, and the time of the kill on the boot clock."""
 
 
 class SupervisorMetrics(Struct, array_like=True, frozen=True, tag=4):

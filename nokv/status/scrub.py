@@ -12,7 +12,10 @@ from nokv.proto.stats import NodeStatus, Problem
 REPLICAS_DIFFER: Final = "replicas-differ"
 LOGS_DIFFER: Final = "logs-differ"
 REGIONS_NAMED_MAX: Final = 8
-"""Further regions are only counted, because a problem is part of each status."""
+"""Maximum number of regions that a problem names.
+
+Further regions are only counted, because every status contains the problem.
+"""
 
 
 class ScrubAge(Struct, frozen=True):
@@ -23,7 +26,7 @@ class ScrubAge(Struct, frozen=True):
 
 
 def scrub_age(nodes: Iterable[NodeStatus]) -> ScrubAge | None:
-    """The age for these nodes. None if they cannot be scrubbed."""
+    """The age of the oldest check among these nodes, or None if they cannot be scrubbed."""
     scrubs = [worker.scrub for node in nodes for worker in node.workers if worker.scrub is not None]
     if not scrubs:
         return None

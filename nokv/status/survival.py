@@ -4,7 +4,8 @@ The cluster survives a failure if the control plane and every region keep a majo
 
 - Learners do not count. A region in a joint configuration needs a majority of both its sets of voters.
 - Only nodes that can acknowledge a write now count as running (health.py).
-- A node without a label may be in any domain of this level, so it counts as lost with each (nokv.region.spread).
+- A node that lacks the label of a level, such as its zone, may be in any failure domain of that level. So the node
+  counts as lost whenever any such domain is lost (nokv.region.spread).
 """
 
 from collections import Counter
@@ -45,7 +46,10 @@ class Survival(Struct, frozen=True):
     losses: dict[str, int]
     """For each level in use and for nodes: how many of its domains can fail at once, whichever they are."""
     weak_points: tuple[WeakPoint, ...] = ()
-    """The domains whose loss alone is too much, the widest first. Groups that have no majority now are left out."""
+    """The domains whose loss alone would stop a Raft group, the widest first.
+
+    Groups that have no majority now are left out.
+    """
     notes: tuple[str, ...] = ()
     """Labels and settings that are probably mistakes."""
     has_majorities: bool = True

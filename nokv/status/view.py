@@ -28,7 +28,7 @@ Json = dict[str, object]
 
 
 class NodeView(Struct, frozen=True):
-    """A store with its last heartbeat. `alive`: the heartbeat is recent."""
+    """A store with its last heartbeat. `alive` says that the heartbeat is recent."""
 
     info: StoreInfo
     alive: bool
@@ -94,7 +94,10 @@ def view_of(
     now_ms: int,
     count: Count = count_unhealthy,
 ) -> ClusterView:
-    """Combine this node's summary with those in the heartbeats of the others. `now_ms`: boot clock."""
+    """Combine this node's summary with those in the heartbeats of the others.
+
+    `now_ms` is the time on the boot clock.
+    """
     nodes = tuple(_node(info, cluster, own, now_ms) for info in cluster.stores)
     answers: dict[str, StatusReply | str] = {}
     for node in nodes:

@@ -2,8 +2,9 @@
 
 - All replies come from memory, so they take a bounded time.
 - /livez says whether the process should keep running. It depends neither on a quorum nor on disks.
-- /readyz says whether the node should receive requests. A slow disk counts only while the other nodes can serve them,
-  because the node still serves reads. With `?cluster`, it also says whether a rolling restart may continue.
+- /readyz says whether the node should receive requests. A node with a slow disk still serves reads. So it counts as not
+  ready only while the other nodes can serve its requests. With `?cluster`, /readyz also says whether a rolling restart
+  may continue.
 """
 
 from collections.abc import Callable, Mapping
@@ -51,7 +52,7 @@ _TYPES: Final = {
 
 
 class Response(Struct, frozen=True):
-    """A reply. `etag` "": clients must not cache it."""
+    """An HTTP reply. If `etag` is empty, clients must not cache the reply."""
 
     status: int
     content_type: str
@@ -71,7 +72,7 @@ class Api:
     """Answers GET requests from the newest sample."""
 
     def __init__(self, config: Mapping[str, object], boot_ms: Callable[[], int] | None = None) -> None:
-        """Create it.
+        """Load the files of the status page, and begin without a sample.
 
         Args:
             config: the effective configuration as sections of plain values.
@@ -157,7 +158,10 @@ class Api:
         }
 
     def stream_message(self, *, column: Column, rows: Rows | None, events: list[Json]) -> bytes:
-        """A message of the event stream, with everything that changes each second. `rows`: only if they are new."""
+        """A message of the event stream, with everything that changes each second.
+
+        `rows` is the set of rows of the heat map to which `column` refers.
+        """
         assert self.sample is not None and self.sample.view is not None
         view = self.sample.view
         return msgspec.json.encode(

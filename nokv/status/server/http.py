@@ -74,14 +74,14 @@ class HttpServer:
         tokens: Tokens | None = None,
         is_private: Callable[[], bool] = bool,
     ) -> None:
-        """Create it.
+        """Create the server. `start` binds its address.
 
         Args:
             address: where to listen, as host:port.
             more_hosts: further names that the Host header may have, separated by commas.
             get: returns the reply to a path and query.
             hosts_setting: the setting with these names, for error messages.
-            tokens: requests need one of these tokens. None: they need none.
+            tokens: requests need one of these tokens. With None, requests need no token.
             is_private: whether a server without tokens must now refuse everything except metrics and probes.
         """
         self._host, _, port = address.rpartition(":")

@@ -50,7 +50,7 @@ class StatusService:
     """The thread and the state that it maintains."""
 
     def __init__(self, config: NodeConfig, workers: int, exchange: StatusExchange) -> None:
-        """Does not start the thread. `workers`: number of workers of the node."""
+        """Prepare the thread without starting it. `workers` is the number of workers of the node."""
         self._config: Final = config
         self._exchange: Final = exchange
         self._address: Final = http_addr(config)

@@ -293,7 +293,7 @@ class Supervisor:
                 slot.child.signal(signal.SIGKILL)
 
     def _on_end(self, slot: ChildSlot, code: int) -> None:
-        how = signal.Signals(-code).name if code < 0 else f"code {code}"
+        how = describe_exit(code)
         if -code in _CRASHES:
             self._on_crash(slot.spec)
         is_killed = code == -signal.SIGKILL
@@ -396,3 +396,13 @@ def _terminate(slots: Sequence[ChildSlot]) -> None:
     for slot in slots:
         assert slot.child is not None
         slot.child.signal(signal.SIGTERM)
+
+
+def describe_exit(code: int) -> str:
+    """How a child has ended. A negative code is the number of a signal."""
+    if code >= 0:
+        return f"code {code}"
+    try:
+        return signal.Signals(-code).name
+    except ValueError:  # most real-time signals have no name
+        return f"signal {-code}"

@@ -13,6 +13,7 @@ from nokv.node.supervision.restarts import (
     RestartAt,
     RestartPolicy,
 )
+from nokv.node.supervision.supervisor import describe_exit
 
 
 def waits(policy: RestartPolicy, deaths: int, *, lifetime_ms: int = 1) -> list[int]:
@@ -85,3 +86,7 @@ def test_before_the_node_is_ready_the_number_of_failures_is_limited(code: int, e
         verdict = policy.on_exit(attempt * 100 + 1, code, node_was_ready=False)
         assert isinstance(verdict, GiveUp) is (attempt == START_ATTEMPTS_MAX - 1)
     assert verdict == GiveUp(ending)
+
+
+def test_the_end_of_a_child_is_described_also_for_a_signal_without_a_name() -> None:
+    assert [describe_exit(code) for code in (3, -9, -40)] == ["code 3", "SIGKILL", "signal 40"]

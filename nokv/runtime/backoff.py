@@ -8,7 +8,7 @@ Duration = TypeVar("Duration", int, float)
 
 
 class Backoff(Generic[Duration]):
-    """Pauses from `first` up to `longest`, in the unit of these limits. `pause` is the next one."""
+    """Pauses that double from `first` up to `longest`, in the unit of these limits. `pause` is the next pause."""
 
     __slots__ = ("_first", "_longest", "pause")
 
@@ -24,7 +24,8 @@ class Backoff(Generic[Duration]):
         return pause
 
     def next_random(self, random: Random, at_least: float = 0.0, at_most: float = inf) -> float:
-        """A random time up to the next pause (full jitter). `at_least` takes precedence over both upper limits."""
+        """A random time up to the next pause (full jitter), and up to `at_most`. The result is never below `at_least`,
+        even if `at_least` exceeds these two limits."""
         return max(at_least, random.uniform(0.0, min(self.next(), at_most)))
 
     def reset(self) -> None:

@@ -8,7 +8,7 @@ EXIT_USAGE: Final = 2
 EXIT_DEGRADED: Final = 3
 """The command has a result, but the cluster is degraded or a check failed."""
 EXIT_UNREACHABLE: Final = 4
-"""No reply, or not in time. Also: this machine does not have a configured address."""
+"""No reply arrived in time, or an address in the configuration does not belong to this machine."""
 EXIT_CONFIG: Final = 5
 EXIT_DATA_DIR: Final = 6
 """The data directory is in use, belongs to another node, has a newer format, or lacks data."""

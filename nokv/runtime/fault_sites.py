@@ -1,7 +1,8 @@
 """Fault sites: named places in the code at which tests make a process crash, fail or stall.
 
 Most recovery bugs appear only after a crash between two persistent steps, and a crash on a timer rarely hits that
-moment. The simulator selects sites by seed, and a real process gets one in NOKV_FAULT_SITE (nokv.runtime.process).
+moment. The simulator selects sites by seed, and a real process reads its site from NOKV_FAULT_SITE
+(nokv.runtime.process).
 
 - SITES and the calls of `site` in the source correspond to each other, which a test checks.
 - If nothing is armed, a site costs one comparison. Sites are at persistent steps, never in the path of a single
@@ -122,7 +123,7 @@ def site(name: str) -> None:
 
 
 def arm(hook: Hook | None) -> None:
-    """From now on, call `hook` with the name of each site that is reached. None: call nothing."""
+    """From now on, call `hook` with the name of each site that is reached. Pass None to remove the hook."""
     global _hook
     _hook = hook
 

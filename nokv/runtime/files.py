@@ -1,5 +1,5 @@
-"""Replaces files durably, and gives new files the owner and mode of an existing file. Without the latter, a command
-that root runs once would leave files that the usual user can neither read nor remove."""
+"""Replaces files durably, and gives new files the owner and mode of an existing file. If the owner were not copied, a
+single command that root runs would leave files that the usual user can neither read nor remove."""
 
 import os
 import stat
@@ -13,8 +13,8 @@ _READ_BITS: Final = 0o444
 
 
 def copy_owner(model: os.stat_result, handle: int) -> None:
-    """Give an open file the owner, group and mode of a file, as far as this user and the file system may. Users who may
-    read the model may also enter a directory. Raises OSError."""
+    """Give the open file `handle` the owner, group and mode of `model`, as far as this user and the file system allow.
+    If `handle` is a directory, users who may read `model` may also enter that directory. Raises OSError."""
     if sys.platform == "win32":
         return
     mode = model.st_mode & 0o777
@@ -22,7 +22,7 @@ def copy_owner(model: os.stat_result, handle: int) -> None:
     if stat.S_ISDIR(present.st_mode):
         mode |= (mode & _READ_BITS) >> 2 | present.st_mode & stat.S_ISGID
     with suppress(OSError):
-        os.fchown(handle, -1, model.st_gid)  # a member of the group may do this, too
+        os.fchown(handle, -1, model.st_gid)  # unlike a change of the owner, this does not need root
     with suppress(OSError):
         os.fchmod(handle, mode)
     with suppress(OSError):
@@ -56,7 +56,7 @@ def replace_file(path: Path, content: bytes | mmap, *, fresh: Path | None = None
     """Replace a file atomically and durably, and keep its owner and mode.
 
     Args:
-        fresh: the temporary file. None: that with the suffix .new instead of the file's own.
+        fresh: the temporary file. The default is `path` with its suffix replaced by .new.
 
     Raises:
         OSError: the disk failed.

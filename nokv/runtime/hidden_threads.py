@@ -1,9 +1,9 @@
 """Starts threads that the surrounding program does not notice, like the threads of libzmq.
 
 - `threading` does not list them, so a program that waits for all its threads ends. Their work must not log, because a
-  log record registers its thread there.
+  log record registers its thread with `threading`.
 - They receive no signals.
-- They are threads of the system also with gevent or eventlet, so their work may block.
+- They are operating system threads even with gevent or eventlet, so their work may block.
 """
 
 import _thread
@@ -14,7 +14,7 @@ from typing import Any
 
 
 def start_hidden(work: Callable[[], None]) -> bool:
-    """Run `work` in a new thread. Returns False if the process is ending, or may have no further thread."""
+    """Run `work` in a new thread. Returns False if the process is ending, or cannot start another thread."""
     try:
         _original("start_new_thread")(_run, (work,))
     except RuntimeError:

@@ -1,12 +1,12 @@
-"""Identifies the installed code of NoKV, and tries whether it can run a node. A process that is restarted after
+"""Identifies the installed code of NoKV, and tests whether this code can run a node. A process that is restarted after
 `pip install --upgrade` would otherwise run other code than the rest of its node, and only processes with the same code
 are sure to work together.
 
 - Code is identified by a digest of its sources, so two builds with the same version number differ, and a repeated
   installation of the same code does not.
 - The run directory has a record of the code that the node runs. Each process compares itself with this record.
-- Other versions read the record and run the trial, so later versions must keep the record's format, CHILD_OTHER_CODE,
-  and the names in `_TRIAL`.
+- A trial is a subprocess that tests the installed code (`trial_command`). Other versions read the record and run the
+  trial, so later versions must keep the record's format, CHILD_OTHER_CODE, and the names in `_TRIAL`.
 """
 
 import os
@@ -31,7 +31,8 @@ TRIAL_MS_MAX: Final = 60_000
 
 _PACKAGE: Final = Path(__file__).parents[1]
 _IGNORED: Final = frozenset({"__pycache__", "cli", "client", "gateway", "recipes", "tables", "testing"})
-"""Directories whose code no child process of a node runs. Each start of a process reads all others."""
+"""Directories whose code the manifest, router and worker processes do not run. Each process reads all other directories
+for the digest when it starts."""
 _TRIAL: Final = """
 import sys
 import nokv.manifest.__main__, nokv.manifest.moves.rehoming_main, nokv.router.__main__, nokv.workers.__main__
@@ -45,7 +46,11 @@ if sys.argv[1:]:
 
 
 class RunningCode(Struct, frozen=True):
-    """The code of a node's processes. `supervisor`: see `process_name`; a killed node leaves its record behind."""
+    """The record of the code that a node's processes run.
+
+    `supervisor` is the `process_name` of the node's supervisor. It distinguishes a current record from a record that a
+    killed node has left behind.
+    """
 
     supervisor: str
     digest: str
@@ -95,7 +100,8 @@ def trial_command(data_dir: str, *arguments: str) -> tuple[str, ...]:
 
 
 def trial_failure(exit_code: int, stderr: bytes) -> str:
-    """Why a trial has failed; "" if it has passed. The ports are in use because the node still runs."""
+    """Why a trial has failed, or "" if it has passed. A trial that finds the ports in use has passed, because the
+    running node still holds them."""
     if exit_code in (EXIT_FINE, EXIT_PORT):
         return ""
     return stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"its trial ended with code {exit_code}"

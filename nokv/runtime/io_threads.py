@@ -1,8 +1,8 @@
 """Distributes connections to other hosts over the I/O threads of libzmq.
 
 libzmq looks up the name of a host on the thread that serves the connection, at each attempt, and blocks until there is
-an answer. On a single thread, one unreachable store and a slow name server would delay the traffic to all others for
-seconds.
+an answer. On a single thread, one unreachable store and a slow name server would delay the traffic to all other stores
+for seconds.
 
 - Each host name keeps its thread. Host names share threads only if there are more than IO_THREADS - 1 of them.
 - Hosts that are given by their IP address need no lookup and share the first thread.

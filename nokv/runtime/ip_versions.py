@@ -1,8 +1,8 @@
 """Decides whether a socket of libzmq connects with IPv4 or IPv6, without blocking.
 
 With ZMQ_IPV6, libzmq uses only the IPv6 address of a name that has both, such as localhost, while the node listens on
-IPv4 (`ports.family_of`). So a name begins with IPv4. While a connection does not succeed, its owner calls
-`has_wrong_version`, and a thread finds out which addresses the name has.
+IPv4 (`ports.family_of`). So the first attempt to connect to a host name uses IPv4. While a connection does not succeed,
+its owner calls `has_wrong_version`, and a thread finds out which addresses the name has.
 """
 
 import os
@@ -35,7 +35,8 @@ def set_version(socket: "zmq.Socket[bytes]", address: str) -> None:
 
 
 def has_wrong_version(socket: "zmq.Socket[bytes]", address: str) -> bool:
-    """Whether the last lookup contradicts the socket's version. Begins another lookup, for later calls."""
+    """Whether the socket's IP version differs from the result of the last lookup of the host name. Also begins another
+    lookup, whose result later calls use."""
     begin_lookup(address)
     return bool(socket.getsockopt(zmq.IPV6)) != _uses_ipv6(address)
 
@@ -53,7 +54,7 @@ def _uses_ipv6(address: str) -> bool:
 
 
 def begin_lookup(address: str) -> None:
-    """Find out in the background which version an address needs, if it has a name."""
+    """Find out in the background which IP version an address needs. Does nothing if its host is an IP address."""
     name = host_name_of(address)
     lookup = os.getpid(), name
     if not name or lookup in _lookups:

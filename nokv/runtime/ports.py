@@ -60,7 +60,7 @@ def _has_ipv6_address(address: str) -> bool:
 
 
 def bind(address: tuple[str, int], *, shared: bool = False) -> socket.socket:
-    """Open a bound socket. [::] includes IPv4. `shared`: other routers listen at the same address.
+    """Open a bound socket. The host [::] includes IPv4. Set `shared` if other routers listen at the same address.
 
     Raises:
         OSError: the address cannot be bound.
@@ -81,7 +81,7 @@ def bind(address: tuple[str, int], *, shared: bool = False) -> socket.socket:
 
 
 def listen(address: tuple[str, int], *, backlog: int, shared: bool) -> socket.socket:
-    """Open a listening socket that does not block. `shared`: other routers listen at the same address.
+    """Open a listening socket that does not block. Set `shared` if other routers listen at the same address.
 
     Raises:
         OSError: the address cannot be bound.

@@ -49,7 +49,7 @@ _reloaded: Final[list[NodeConfig]] = []
 
 
 class ProcessRefused(Exception):
-    """A process refuses to run. `exit_code`: see nokv.runtime.exit_codes."""
+    """A process refuses to run, and must end with `exit_code` (see nokv.runtime.exit_codes)."""
 
     def __init__(self, reason: str, exit_code: int = EXIT_UNEXPECTED) -> None:
         super().__init__(reason)
@@ -60,8 +60,8 @@ def start(title: str, config_path: str) -> NodeConfig:
     """Check the interpreter, read the effective configuration, and set title, logging, signals and limits.
 
     Raises:
-        ProcessRefused: python -O, a libzmq that is too old, or an invalid configuration or fault site (exit code 5);
-            or see `check_code`.
+        ProcessRefused: Python runs with -O, libzmq is too old, the configuration or the fault site is invalid (exit
+            code 5), or `check_code` has failed.
     """
     check_interpreter()
     config = load_effective(config_path)
@@ -109,7 +109,7 @@ def load_origins(run_dir: str) -> dict[str, str]:
 
 
 def arm_fault_site(text: str) -> None:
-    """Crash or stall at the given fault site; "": nowhere.
+    """Make this process crash or stall at the fault site that `text` describes. An empty text has no effect.
 
     Raises:
         ProcessRefused: the text is invalid.

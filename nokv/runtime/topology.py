@@ -218,7 +218,7 @@ def absent_founders(text: str, topology: Topology | None) -> tuple[StoreId, ...]
     """Parse `node.found_without`: the stores for which a new cluster does not wait.
 
     Raises:
-        TopologyError: a store is not in the topology, or the others are no majority.
+        TopologyError: a store is not in the topology, or the remaining stores are not a majority.
     """
     if not text:
         return ()

@@ -1,11 +1,13 @@
-"""Settings of the cluster: values in the cluster records that replace those of each node. They let an operator change
-schedulers, garbage collection and limits once, for all present and future nodes.
+"""Settings of the cluster: values in the cluster records that replace each node's own values. They let an operator
+change schedulers, garbage collection and limits once, for all present and future nodes.
 
 - The cluster's value has priority over a node's file, environment and flags. Only `nokv-node config set` on a running
   node has a higher priority.
-- A setting of the cluster never stops a node. If it does not fit the node's own settings, those give way. If that does
-  not help, the node keeps its own section and reports the conflict.
-- A record is "settings/" and the dotted path, with the value as JSON. A node ignores settings of later versions.
+- A setting of the cluster never stops a node. If it does not fit the node's own settings, the node computes its
+  dependent settings again and ignores its own values for them. If the conflict remains, the node keeps its own values
+  for the whole section and reports the conflict.
+- The name of a record is "settings/" followed by the dotted path, and its value is JSON. A node ignores settings of
+  later versions.
 """
 
 from collections.abc import Collection, Mapping
@@ -31,7 +33,7 @@ from nokv.settings.values import (
 
 PREFIX: Final = "settings/"
 SECTIONS: Final = ("gc", "limits", "schedule")
-"""The sections that the cluster can set. No check of nokv.config compares two of them."""
+"""The sections that the cluster can set. No check of nokv.config compares settings from two of these sections."""
 _FOLLOW_LIMITS: Final = frozenset(
     {
         "raft.uncommitted_bytes",
@@ -40,8 +42,8 @@ _FOLLOW_LIMITS: Final = frozenset(
         "router.clients_queue_bytes_max",
     }
 )
-"""Sizes of queues and messages that must be above the largest value or log entry. Each of them takes one larger item
-anyway, so a process works correctly before it has learned the new size."""
+"""Sizes of queues and messages that must be above the largest value or log entry. Each queue or message accepts a
+single item that exceeds its size, so a process works correctly before it has learned the new size."""
 _LEAST_MS: Final = {
     "limits.lock_ttl_ms_max": (5000, "the first lock of a transaction already lives for 3 s"),
     "limits.command_timeout_ms": (100, "a write waits for the disks of a majority"),
@@ -139,7 +141,8 @@ def _of(section: str, cluster: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _fitted(own: Mapping[str, Any], section: str, wanted: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """All values after those of the cluster for one section, and the node's own settings that had to give way.
+    """Apply the cluster's values `wanted` for one section. Returns the values of all settings, and the paths of the
+    node's own settings that had to be overridden to fit the cluster's values.
 
     Raises:
         ConfigError: the values do not fit even if all dependent settings follow them.

@@ -30,7 +30,8 @@ Rule = Callable[[Values, Any], object]
 """Computes a setting from the other settings and its own default."""
 
 VALUE_BYTES_MAX: Final = 31 * MIB
-"""Largest value that the other defaults can follow. `cas` and watches send two values in one frame of 64 MiB."""
+"""The highest `limits.value_bytes_max` to which the other defaults can adapt. `cas` and watches send two values in one
+frame of 64 MiB."""
 
 _SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
     ("schedule.split_by_load", "schedule.split_requests_per_s"): {"schedule.split_requests_per_s": 3000.0},
@@ -45,7 +46,8 @@ _SWITCHES: Final[Mapping[tuple[str, str], Values]] = {
 
 
 def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, Any]:
-    """The defaults that follow from schedulers that are switched on explicitly. `given`: the settings that are set."""
+    """The defaults of version 0.2 for the schedulers that are switched on explicitly. `given` has the paths of the
+    settings that the operator has set."""
     return {
         path: value
         for (switch, choice), defaults in _SWITCHES.items()
@@ -56,7 +58,8 @@ def defaults_of_switches(values: Values, given: Collection[str]) -> dict[str, An
 
 
 def switch_doubts(values: Values, origins: Mapping[str, str]) -> list[str]:
-    """A warning for each switch that has selected the rules of 0.2, although its value is the default."""
+    """A warning for each scheduler that uses the rules of version 0.2 only because the operator has set its switch to
+    true, which is the default anyway."""
     return [
         f"{switch} is set to true, which selects the rules of version 0.2: remove it for the current rules, or also "
         f"set {choice}"
@@ -66,13 +69,14 @@ def switch_doubts(values: Values, origins: Mapping[str, str]) -> list[str]:
 
 
 def following(values: Values) -> set[str]:
-    """The dependent settings that have the value of their rule, so that they can follow a change."""
+    """The dependent settings whose value equals the result of their rule. These settings can be computed again when
+    another setting changes."""
     defaults = flatten(NodeConfig())
     return {path for path, rule in RULES.items() if values[path] == rule(values, defaults[path])}
 
 
 def with_rules(values: Values, follows: Collection[str]) -> dict[str, Any]:
-    """The values after the settings in `follows` have followed the others."""
+    """A copy of `values` in which each setting in `follows` is computed by its rule."""
     defaults = flatten(NodeConfig())
     result = dict(values)
     for path, rule in RULES.items():
@@ -153,7 +157,8 @@ def _at_least(path: str) -> Rule:
 
 
 def _buffer_part(part: float, *, at_least: str = "") -> Rule:
-    """A size that is at most this part of `node.buffer_bytes`, but not below another setting or 1 MiB."""
+    """A rule that limits a default size to the fraction `part` of `node.buffer_bytes`. The result is never below 1 MiB
+    or below the setting that `at_least` names."""
 
     def rule(values: Values, default: int) -> int:
         least_bytes: int = values.get(at_least, 0)
@@ -163,7 +168,8 @@ def _buffer_part(part: float, *, at_least: str = "") -> Rule:
 
 
 def _above(path: str, factor: int) -> Rule:
-    """A timeout that spans `factor` intervals, as the defaults do."""
+    """A rule for a timeout that must exceed the interval in the setting `path`. If the default timeout is too short,
+    the result is `factor` intervals, which is the ratio between the two defaults."""
     return lambda values, default: default if default > values[path] else factor * values[path]
 
 
@@ -194,4 +200,4 @@ RULES: Final[Mapping[str, Rule]] = {
     "schedule.structure_bytes": _structure_bytes,
     "schedule.merge_requests_per_s": _merge_requests,
 }
-"""The rule of each dependent setting. A rule comes after those of the settings whose result it needs."""
+"""The rule of each dependent setting. A rule is listed after the rules whose results it needs."""

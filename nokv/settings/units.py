@@ -40,7 +40,7 @@ _SIZES: Final = "a size such as 4096, 64K, 512M or 2G"
 
 
 class UnitError(ValueError):
-    """A text is no duration or no size. The message names the text, the cause and the likely spelling."""
+    """A text is not a valid duration or size. The message names the text, the cause and the likely spelling."""
 
 
 def parse_duration(text: str, unit: TimeUnit = "s", *, needs_unit: bool = False) -> float:

@@ -2,7 +2,7 @@
 not an error, because tests use them on purpose.
 
 A number is useful within a factor of 50 of its default, unless `_RANGES` has its range. So a forgotten unit, which is a
-factor of 60 or more, is usually noticed. 0 switches something off, and is never doubted.
+factor of 60 or more, is usually noticed. 0 switches something off, and never causes a warning.
 """
 
 from collections.abc import Mapping
@@ -82,7 +82,8 @@ def doubt(path: str, raw: object) -> str:
 
 
 def useful_range(path: str) -> tuple[float, float] | None:
-    """The lowest and the highest useful value of a number, in the unit of its setting. None: any value is useful."""
+    """The lowest and the highest useful value of a numeric setting, in its unit. Returns None if any value is
+    useful."""
     if path in _RANGES:
         low, high = _RANGES[path]
         return _number(path, low), _number(path, high)

@@ -84,7 +84,7 @@ def accepts_text(wanted: Any) -> bool:
 
 
 def unit_of(path: str) -> Literal["B", "ms", "s"] | None:
-    """The unit in the name of a setting. None: it is no size and no duration."""
+    """The unit in the name of a setting, or None if the setting is neither a size nor a duration."""
     name = path.rpartition(".")[2].removesuffix("_max").removesuffix("_min")
     if "_bytes" in name:
         return "B"
@@ -94,7 +94,8 @@ def unit_of(path: str) -> Literal["B", "ms", "s"] | None:
 
 
 def _with_unit(path: str, text: str, wanted: Any) -> object:
-    """The number in "200ms" or "64MiB", in the unit of the setting. The text of another setting stays as it is.
+    """The number in "200ms" or "64MiB", in the unit of the setting. If the setting has no unit, the text is returned
+    unchanged.
 
     Raises:
         UnitError: the text is no such number.

@@ -71,7 +71,8 @@ def print_dead(db: nokv.Client, prefix: bytes, limit: int | None, *, as_json: bo
 
 
 def print_requeue(db: nokv.Client, prefix: bytes, ids: Sequence[str], *, as_json: bool) -> bool:
-    """Requeue these dead jobs, or all dead jobs, and print their number. Returns whether all `ids` were found."""
+    """Requeue the dead jobs in `ids`, or all dead jobs if `ids` is empty, and print their number. Returns whether all
+    `ids` were found."""
     queue = Queue(db, prefix, nokv.Raw())
     missing = [job_id for job_id in dict.fromkeys(ids) if not queue.requeue(job_id)]
     count = len(set(ids)) - len(missing) if ids else sum(map(queue.requeue, queue.dead()))

@@ -1,8 +1,8 @@
 """The output of `nokv table`: the tables of a snapshot, their definitions and records, and the results of checks and
 drops.
 
-`get` and `find` are lookups without the record type. An argument does not say its type, so it matches all values that
-it can spell: 42 finds the number and the text.
+`get` and `find` do not know the Python type of the records. So an argument matches all values that can be written that
+way: 42 finds both the number 42 and the text "42".
 """
 
 import os
@@ -177,7 +177,7 @@ def _with_state(name: str, state: str) -> str:
 
 
 def _harmless(text: str) -> str:
-    """Stored text that cannot control a terminal."""
+    """Escape stored text so that it cannot control a terminal."""
     return text if text.isprintable() else escaped(text.encode(errors="backslashreplace"))
 
 
@@ -187,7 +187,8 @@ def _harmless(text: str) -> str:
 def print_records(
     snapshot: nokv.Snapshot, name: str, index: str | None, texts: Sequence[str], limit: int | None, *, as_json: bool
 ) -> None:
-    """Print the records with these first values in an index, or with this primary key. Raises CommandError if none."""
+    """Print the records whose first fields in `index` have the values `texts`. Without an index, `texts` is the primary
+    key. Raises CommandError if no record matches."""
     layout = Layout(name)
     count = 0
     definition = stored_definition(snapshot, layout)
@@ -220,7 +221,7 @@ def print_records(
 
 
 def _columns(text: str) -> Iterator[bytes]:
-    """The encoded values that an argument can spell."""
+    """Parse an argument as each type that accepts it, and yield the encoded values."""
     for kind in (str, date, datetime, time, timedelta, UUID):
         with suppress(*DECODE_ERRORS):
             yield values.encode([msgspec.convert(text, kind)])

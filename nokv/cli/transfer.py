@@ -5,7 +5,8 @@ programs save them (see `nokv.cli.tables`). Text is plain, or has the prefix hex
 `nokv.cli.common.output`). Expiry times are not exported; `nokv-node backup` keeps them.
 
 - An export is one snapshot.
-- The header of a migrated record is not text. So its text is a further field, `record`, which all imports ignore.
+- A migrated table record begins with a binary header, so its value is not exported as plain text. Its readable body is
+  exported in a further field, `record`, which all imports ignore.
 - An import writes in batches. It ends at the first row that cannot be written, after it has written all rows before it,
   and tells how to continue from there. Writing rows again is safe.
 - An import waits for a cluster that stops answering, for example while a node restarts.
@@ -71,7 +72,7 @@ _ROW_ERRORS: Final = (nokv.LimitError, nokv.UsageError, nokv.PermissionDeniedErr
 
 
 class Source(NamedTuple):
-    """The options for reading a file. None: recognise the property from the content."""
+    """The options for reading a file. If `form` or `encoding` is None, it is detected from the file."""
 
     path: Path | None
     form: str | None = None
@@ -119,7 +120,8 @@ def check_export(db: "Client", selection: Selection, path: Path | None, form: st
 def export_pairs(
     db: "Client", selection: Selection, form: str, target: IO[str], *, separator: str = ",", records: bool = False
 ) -> int:
-    """Write one snapshot of the selected keys, and return their number. `records`: CSV gets the column `record`."""
+    """Write one snapshot of the selected keys, and return their number. With `records`, CSV also gets the column
+    `record`."""
     count = 0
     with nokv.low_priority(), db.snapshot(purpose="export") as snapshot:
         header = [*HEADER, "record"] if records else HEADER
@@ -135,7 +137,7 @@ def export_pairs(
 
 
 def _migrated_text(key: bytes, value: bytes) -> str | None:
-    """The text of a record above version 1."""
+    """The body of a table record as text, if the record has a schema version above 1. Otherwise None."""
     version, body = Versions({}, "json").of(value) if key.startswith(TABLES) else (1, value)
     return text_of(body) if version > 1 else None
 
@@ -302,7 +304,8 @@ def _bad(line: int, why: str) -> CommandError:
 
 
 def count_rows(file: BinaryIO, source: Source) -> int | None:
-    """The number of rows of a file, for the progress. None: the file is a pipe, or cannot be read to its end.
+    """The number of rows of a file, for progress messages. Returns None if the file is a pipe or cannot be read to its
+    end.
 
     The position of the file is kept. Opening its path again would not do: on macOS, /dev/stdin and /dev/fd/N share the
     position with the open file.

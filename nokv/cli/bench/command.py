@@ -46,7 +46,8 @@ class Latencies(Struct, frozen=True):
 
 
 class BenchResult(Struct, frozen=True):
-    """One run. `latency` counts from when a request was due, `service` from when it was sent."""
+    """The result of one run. `latency` is measured from the time when a request was due, and `service` from the time
+    when the request was sent."""
 
     workload: str
     loop: str
@@ -197,7 +198,8 @@ def two_regions(url: str, keys: int) -> Iterator[None]:
 
 
 def wait_until_listed(db: nokv.Client, border: bytes) -> None:
-    """Wait until the directory, from which the client processes learn the regions, has a new border."""
+    """Wait until the directory, from which the client processes learn the regions, lists a region that starts at
+    `border`."""
     deadline = time.monotonic() + CHANGE_TIMEOUT_S
     while all(route.region.start != border for route in db.cluster.regions()) and time.monotonic() < deadline:
         time.sleep(0.05)

@@ -66,7 +66,8 @@ class Histogram(Struct):
         self.max_us = max(self.max_us, other.max_us)
 
     def percentile(self, percent: float) -> int:
-        """The smallest reported value that at least `percent` of all values do not exceed, microseconds; 0 if empty."""
+        """An upper bound, in microseconds, for at least `percent` percent of the values. It is the end of the first
+        bucket that reaches this share, but at most the maximum value. Returns 0 if the histogram is empty."""
         assert 0 < percent <= 100
         wanted = percent / 100 * self.count
         seen = 0

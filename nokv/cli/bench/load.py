@@ -43,7 +43,7 @@ KEYS_KEPT = 1 << 17
 """Number of generated keys that a process caches. The cache saves CPU time, which the process shares with the nodes."""
 
 KEYS_CHECKED = 64
-"""The first so many keys must lie in at least two regions for the workload txn."""
+"""The workload txn checks this number of keys, and requires that they lie in at least two regions."""
 key_of = lru_cache(KEYS_KEPT)(writers.key_of)
 
 
@@ -74,7 +74,7 @@ class LoadSpec(Struct, frozen=True):
 
 
 class LoadResult(Struct):
-    """What one process measured, warm-up excluded. `overloaded`: due requests that were not sent."""
+    """The measurements of one process, without the warm-up. `overloaded` counts requests that were due but not sent."""
 
     latency: Histogram = field(default_factory=Histogram)
     service: Histogram = field(default_factory=Histogram)

@@ -30,7 +30,7 @@ EXACT_TERMS: Final = 10_000
 
 
 class Zipf:
-    """Numbers from 0 on, of which the lower ones are more frequent (Gray et al., SIGMOD 1994)."""
+    """Draws numbers from 0 to `count` - 1. Lower numbers are more frequent (Gray et al., SIGMOD 1994)."""
 
     def __init__(self, count: int) -> None:
         assert count > 0
@@ -59,7 +59,7 @@ def zeta(count: int) -> float:
 
 
 class Records:
-    """The records that one client process knows: the first ones, and those that it has inserted.
+    """The records that one client process knows: the initial records, and the records that this process has inserted.
 
     Inserted records have numbers that no other process uses.
     """

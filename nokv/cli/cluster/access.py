@@ -54,8 +54,12 @@ def connected(url: str, topology: str, timeout: float) -> Iterator["Access"]:
 
 
 def _confirm_own_loss(cluster: "Access", loses_admin: Callable[[User, set[str]], bool], *, yes: bool) -> None:
-    """Warn and ask if the administrator who makes a change could not take it back. `loses_admin` gets this user and its
-    roles with the right admin."""
+    """Warn and ask for confirmation if a change takes the admin right from the current user, who then could not undo
+    the change.
+
+    `loses_admin` tells whether the change does so. It is called with the current user and the names of that user's
+    roles that have the admin right.
+    """
     reply = cluster.read()
     own = reply.policy.user(reply.user)
     if own is None or not reply.policy.enabled:

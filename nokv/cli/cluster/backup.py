@@ -1,4 +1,5 @@
-"""`nokv-node backup` and `nokv-node restore`: all keys at one timestamp, to a directory and back (see nokv.backup).
+"""`nokv-node backup` and `nokv-node restore`: copy all keys at one timestamp to a directory, and write them back (see
+nokv.backup).
 
 Progress goes to stderr: bars on a terminal, otherwise a line now and then. An interrupted command continues when it is
 repeated soon. Exit code 3: the backup is damaged or was refused. Exit code 4: the cluster or the S3 server did not
@@ -90,7 +91,11 @@ def _moment(text: str) -> Ts:
 
 
 class _PruneTime(NamedTuple):
-    """The value of --prune. `months`: the number in an age such as 1m that is also a usual number of months, else 0."""
+    """The value of --prune.
+
+    An age such as 6m means minutes, but the operator may have meant months. `months` is the number in such an age if it
+    is a usual number of months, and 0 otherwise.
+    """
 
     ts: Ts
     months: int
@@ -298,7 +303,8 @@ def _back_up_stopped(folder: Location, data_dirs: Sequence[Path], *, with_users:
 
 
 def _report(folder: Location, index: BackupIndex, began: float, more_json: Mapping[str, object] | None) -> None:
-    """Print the result of a backup: as JSON with these further fields, or as text."""
+    """Print the result of a backup as JSON with the additional fields `more_json`, or as text if `more_json` is
+    None."""
     changes = sum(part.changes for part in index.parts)
     file_bytes = sum(part.file_bytes for part in index.parts)
     if more_json is not None:
@@ -490,8 +496,8 @@ def _print_restored(done: Restored, took_s: float) -> None:
 
 @contextmanager
 def _unless_finished(*steps: Callable[[], None]) -> Iterator[None]:
-    """Take these steps if the block fails, or a signal ends the process. SIGTERM does not become an exception, because
-    asyncio would then wait for threads that read the whole backup."""
+    """Call each of `steps` if the block fails, or a signal ends the process. SIGTERM does not become an exception,
+    because asyncio would then wait for threads that read the whole backup."""
 
     def clean_up() -> None:
         for step in steps:

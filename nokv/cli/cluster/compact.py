@@ -171,5 +171,6 @@ class NodeCompaction:
 
 
 def _may_pass(error: AdminError) -> bool:
-    """Whether the node is down or restarts, and has not refused the request for good."""
+    """Whether the error may be temporary: the node is down, busy or restarting, and has not finally refused the
+    request."""
     return not error.is_final if error.detail is None else isinstance(error.detail, ServerIsBusy)

@@ -25,7 +25,8 @@ from nokv.status.server.http import HttpServer
 
 MIB: Final = 1 << 20
 DOUBTFUL_LOSS_MS: Final = 3_600_000
-"""A script that really keeps only some minutes runs often, and so removes less than this at a time."""
+"""An unattended `--prune 6m` needs --yes if it would remove more history than this, because months may be meant. A
+script that really keeps only some minutes runs often, and so removes less at a time."""
 
 
 async def run_follower(
@@ -53,8 +54,8 @@ def _log(text: str) -> None:
 
 
 def show(archive: Archive, *, verify: bool, as_json: bool) -> int:
-    """Print the moments that can be restored, and return the exit code. `verify`: check all files instead of the
-    follower.
+    """Print the moments that can be restored, and return the exit code. With `verify`, check all files instead of
+    reporting problems of the follower (the process that runs `backup --follow`).
 
     Raises:
         BackupRefusedError, BackupDamagedError, OSError.

@@ -151,7 +151,7 @@ def data_format(url: str, topology: str, raises: bool, timeout: float, as_json: 
 
 
 def _formats_of(node: "nokv.NodeView") -> dict[str, object]:
-    """A node as JSON. None: the node does not answer, or is starting."""
+    """The version and data formats of a node as JSON. A field is None if the node does not answer or is starting."""
     status = node.status
     return {
         "store_id": node.store.id,

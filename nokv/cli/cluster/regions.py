@@ -35,7 +35,8 @@ LISTED_CALL_MS: Final = 500
 
 
 class RegionRow(Struct, frozen=True):
-    """One region for output. `leader` is a store id, 0: unknown; `replicas` are those that nodes report."""
+    """One region for output. `leader` is a store id, or 0 if the leader is unknown. `replicas` has the state of each
+    replica that a node has reported."""
 
     id: int
     state: str
@@ -49,7 +50,7 @@ class RegionRow(Struct, frozen=True):
     automatic_start: bool = False
     size_bytes: int | None = None
     keys: int | None = None
-    """None: no leader has reported the size."""
+    """`size_bytes` and `keys` are None if no leader has reported the size."""
 
     @property
     def border(self) -> str:
@@ -187,7 +188,7 @@ def _running_cluster(ctx: click.Context, refusal: str) -> tuple[Mapping[str, Any
 
 
 def need_keys_inside(listed: Sequence[Region], region_id: int, keys: Iterable[bytes]) -> None:
-    """Check that no fixed border separates the keys from a region. `listed`: all regions.
+    """Check that no fixed border separates the keys from a region. `listed` must contain all regions of the cluster.
 
     Automatic borders do not count, because a scheduler may have split the region since the operator has listed it.
 
@@ -316,7 +317,8 @@ def remove_peer(ctx: click.Context, region_id: int, store: int, wait: float) -> 
     plan = [f"remove the replica on store {store}, after it has transferred its leadership if it leads"]
 
     def act(db: "Client", tell: Callable[[str], None]) -> Region:
-        # replicas of a store that does not exist can be removed, and a removal can be repeated
+        # Check that the store exists only if the region has no replica on it. So a replica on an unknown store can be
+        # removed, and a removal from a known store can be repeated.
         if not any(
             peer.store_id == store
             for route in db.cluster.regions()
@@ -367,7 +369,7 @@ def _find_store(db: "Client", store_id: int) -> StoreView:
 
 def wait_until_listed(place: Mapping[str, Any], is_listed: Callable[[list[RegionRow]], bool]) -> None:
     """Wait until the directory shows a change that was made, so that the next command does not show the old state.
-    `place`: the options `url` and `topology`."""
+    `place` has the values of the options `url` and `topology`."""
     deadline = time.monotonic() + LISTED_S
     while time.monotonic() < deadline:
         try:

@@ -28,7 +28,12 @@ REGION_HEADER = ("REGION", "START", "END", "LEADER", "HEARD", "LAG", "PEERS", "P
 
 
 class StoreLine(Struct, frozen=True):
-    """One store. `state`: up, down, leaving or offline; `heard_ms`: age of its last heartbeat, -1: unknown."""
+    """One store for output.
+
+    Attributes:
+        state: up, down, leaving or offline.
+        heard_ms: the age of the store's last heartbeat, or -1 if it is unknown.
+    """
 
     store_id: int
     address: str
@@ -40,8 +45,12 @@ class StoreLine(Struct, frozen=True):
 
 
 class RegionLine(Struct, frozen=True):
-    """One region. `heard_ms`: age of its leader's last report; `lag_entries`: entries that its slowest
-    replica lacks."""
+    """One region for output.
+
+    Attributes:
+        heard_ms: the age of the last report of the region's leader.
+        lag_entries: the number of log entries that the slowest replica lacks.
+    """
 
     region_id: int
     start: str
@@ -54,7 +63,8 @@ class RegionLine(Struct, frozen=True):
 
 
 class Plans(Struct, frozen=True):
-    """The information that only the leader of the control plane has. `fault`: why the information is missing."""
+    """The information that only the leader of the control plane has. If the information is missing, `fault` says
+    why."""
 
     stores: tuple[StoreView, ...] = ()
     schedulers: tuple[SchedulerStatus, ...] = ()
@@ -133,8 +143,8 @@ def store_lines(seen: ClusterSample, views: Mapping[int, StoreView]) -> list[Sto
 
 
 def region_lines(seen: ClusterSample, heard_ms: Mapping[int, int]) -> list[RegionLine]:
-    """One line for each region. `heard_ms`: the age of each store's last heartbeat, for regions whose leader does not
-    answer."""
+    """One line for each region. `heard_ms` has the age of each store's last heartbeat. If a region's leader does not
+    answer, the line shows this age instead of the age of the leader's report."""
     workers = seen.workers()
     peers = {int(route.region.id): route.region.peers for route in seen.routes}
     lines = []

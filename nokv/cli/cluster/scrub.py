@@ -115,7 +115,8 @@ class ReplicaValue(Struct, frozen=True):
 
 
 class DifferingKey(Struct, frozen=True):
-    """`only_on`: the stores with a record of the key that the others lack."""
+    """A key in which the replicas differ. `only_on` lists the stores that have a record of the key that the other
+    stores lack."""
 
     key: str
     only_on: tuple[int, ...]

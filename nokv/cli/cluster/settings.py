@@ -34,7 +34,8 @@ Answers = dict[StoreId, SettingsReply | AdminError]
 
 
 def change(path: str, value: str | None, url: str, topology: str, timeout_s: float) -> int:
-    """Set a setting of the cluster, or remove it with None, and print what each node uses then."""
+    """Change a setting of the cluster, or remove the setting if `value` is None. Then print the value that each node
+    uses."""
     try:
         with nokv.Client(url, topology=topology or None, timeout=timeout_s) as db:
             stores = db.cluster.nodes()
@@ -92,7 +93,8 @@ def _ask(reach: Reach, stores: tuple[StoreInfo, ...], timeout_ms: int) -> Answer
 
 
 def _await_revision(reach: Reach, stores: tuple[StoreInfo, ...], revision: int, timeout_s: float) -> Answers:
-    """The settings of the nodes, once those that answer have applied the revision or the time is over."""
+    """Wait until all nodes that answer have applied `revision`, or until the timeout. Returns the settings of the
+    nodes."""
     deadline = time.monotonic() + timeout_s
     answers = Answers()
     while True:

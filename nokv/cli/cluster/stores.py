@@ -150,5 +150,5 @@ def row_of(view: StoreView) -> dict[str, object]:
 
 
 def megabytes(count: int) -> str:
-    """A number as text; "-" if it is unknown."""
+    """A number of bytes as text in MB, or "-" if the number is unknown."""
     return "-" if count < 0 else f"{count / 1e6:.0f} MB"

@@ -4,8 +4,8 @@ click accepts an option only directly behind the command that has it. `arranged`
 parses the words. An option that is already valid at its position is not moved. Unknown words are not moved either, so
 that click reports them. Negative numbers are arguments.
 
-`doubts` finds what click accepts without a word: it keeps only the last value of a repeated option, and takes any word
-as a value.
+`doubts` finds mistakes that click accepts silently: click keeps only the last value of a repeated option, and takes any
+word as a value.
 """
 
 import re
@@ -22,7 +22,7 @@ _DRY_RUN: Final = "--dry-run"
 
 
 class _Level(NamedTuple):
-    """The context of a command of the line, and the number of values that each of its options takes."""
+    """One command or subcommand in a command line: its context, and the number of values that each option takes."""
 
     context: click.Context
     options: dict[str, int]
@@ -62,7 +62,7 @@ def doubts(root: click.Command, given: Sequence[str]) -> list[str]:
 
 
 class _Use(NamedTuple):
-    """An option in a command line, with the name by which it is given. `value` None: it is a flag."""
+    """One occurrence of an option in a command line, with the name that the user typed. `value` is None for a flag."""
 
     option: click.Option
     name: str
@@ -104,8 +104,8 @@ def _uses(context: click.Context, words: Sequence[str]) -> Iterator[_Use]:
 
 
 def _lost_value(use: _Use, known: set[str]) -> str:
-    """A warning if the value seems to come from a shell variable that is not set, or "". An option whose help text has
-    "" takes the empty value on purpose."""
+    """A warning if the value seems to come from a shell variable that is not set, otherwise "". An empty value causes
+    no warning if the option's help text mentions "" as a value."""
     if use.value == "" and '""' not in (use.option.help or ""):
         return f"the value of {use.name} is empty: give a value, or leave the option out"
     if use.value is not None and _name(use.value) in known:

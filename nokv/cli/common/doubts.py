@@ -13,7 +13,8 @@ _ESCAPE: Final = re.compile(r"\\x[0-9a-fA-F]{2}")
 
 
 def warn_of_ignored(reason: str, *names: str) -> None:
-    """Warn about each of these options that the command line has. `reason` completes "--x has no effect"."""
+    """Warn about each option in `names` that the user has given. The warning is "--x has no effect", followed by
+    `reason`."""
     ctx: click.Context | None = click.get_current_context()
     while ctx is not None:
         for param in ctx.command.params:

@@ -51,7 +51,8 @@ class Outlet(io.FileIO):
     unread = False
     """Whether output is discarded because it cannot be written."""
     fault: OSError | None = None
-    """The error because of which output is discarded. None: its reader has ended, which is no error."""
+    """The error because of which output is discarded. It stays None if the reader has closed the pipe, which is not an
+    error."""
 
     def write(self, data: "ReadableBuffer", /) -> int:
         """Write or discard bytes, and return their number. All bytes are written, because a caller without a buffer
@@ -190,7 +191,12 @@ def client_failure(error: "nokv.NokvError") -> CommandError:
 def cluster_client(
     url: str, topology: str, timeout_s: float, failure: str, *refusals: type[Exception]
 ) -> "Iterator[nokv.Client]":
-    """A client for a command. `refusals` end it with exit code 3, and other errors with `failure` and exit code 4."""
+    """Open a client for a command, and turn the errors of the block into exit codes.
+
+    Args:
+        failure: the text that precedes the message of a client error. Such an error gives exit code 4.
+        refusals: the error types that give exit code 3 instead, with their message unchanged.
+    """
     with (
         exit_on(nokv.NokvError, code=EXIT_UNREACHABLE, subject=failure),
         exit_on(*refusals, code=EXIT_DEGRADED),
@@ -235,7 +241,7 @@ def exit_code_of(result: object) -> int:
 
 
 def run(group: click.Group, name: str, arguments: Sequence[str] | None = None) -> int:
-    """Run a command line and return the exit code. `arguments` None: those of the process."""
+    """Run a command line and return the exit code. If `arguments` is None, the arguments of the process are used."""
     if arguments is not None:
         return _run(group, name, arguments)
     prepare_streams()

@@ -26,7 +26,8 @@ def given_place() -> str:
 
 
 def complete(text: str, place: str | None = None) -> str:
-    """Add `place` to the commands in a text that accept it. None: use the option of the running command."""
+    """Add the option `place`, such as "--url URL", to each command in `text` that accepts this option. The default is
+    the --url or --topology of the running command."""
     option = given_place() if place is None else place
     if not option:
         return text

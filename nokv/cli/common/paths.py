@@ -25,7 +25,7 @@ class LocalPath(click.Path):
         text = os.fsdecode(value)
         if not text:  # perhaps a variable of a script is not set
             self.fail("the path is empty", param, ctx)
-        if url := _URL.match(text):  # the rest may have a password
+        if url := _URL.match(text):  # show only the scheme, because the rest may contain a password
             self.fail(f"{url[1]}://... is a URL, not a path: {_instead_of(url[1])}", param, ctx)
         if fault := self._fault(text):
             if not os.path.exists(text.partition("/")[0]):

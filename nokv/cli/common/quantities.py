@@ -16,7 +16,7 @@ class Duration(click.types.FloatParamType):
     """A duration in seconds, such as 2.5, 200ms or 10min.
 
     Args:
-        endless: it is a wait. "inf" and other values above WAIT_S_MAX mean that limit.
+        endless: whether the duration is a time to wait. If so, "inf" and values above WAIT_S_MAX mean WAIT_S_MAX.
         doubt_s: a number without a unit causes a warning from this value on, because it may mean milliseconds.
     """
 

@@ -27,7 +27,7 @@ def on_terminal() -> bool:
 
 
 def confirmed(question: str, *, unattended: bool) -> bool:
-    """The answer to a question on a terminal, where the default is no. Without a terminal: `unattended`."""
+    """Ask a question on a terminal, where the default answer is no. Without a terminal, return `unattended`."""
     return click.confirm(question, err=sys.stderr.isatty()) if on_terminal() else unattended
 
 

@@ -175,7 +175,8 @@ class Reach:
 
 
 def answers_of(asked: Mapping[str, StatusReply | AdminError]) -> dict[str, StatusReply | str]:
-    """Replace errors by their reasons. A reason is an `Unasked` if its node may run.
+    """Replace errors by their reasons. A reason has the type `Unasked` if the node could not be asked but may be
+    running.
 
     Raises:
         CommandError: the key lacks the right to monitor.
@@ -192,7 +193,8 @@ def _reason(error: AdminError, others_answer: bool) -> str:
     if error.fault is None:
         return error.reason
     if error.fault is ConnectionFault.NO_NAME:
-        # The name of a pod ends with the pod. Other nodes know whether the node runs.
+        # The DNS name of a Kubernetes pod disappears with the pod, so an unknown name may mean that the node is down.
+        # If other nodes answer, their heartbeats show whether the node runs.
         return error.reason if others_answer else Unasked(error.reason, "correct the address, or the name service")
     if error.fault.is_final:
         return Unasked(error.reason, _GIVE_KEYS, KEY_REFUSED)
@@ -202,8 +204,8 @@ def _reason(error: AdminError, others_answer: bool) -> str:
 def with_current_heartbeats(
     stores: Sequence[StoreInfo], ask: Callable[[Sequence[StoreInfo]], dict[str, StatusReply | str]]
 ) -> dict[str, StatusReply | str]:
-    """Ask the stores. If some say that they hear a store that has stayed silent, ask them about their heartbeats again:
-    that store may have stopped just before their first answer."""
+    """Ask the stores for their status. If a store does not answer although other stores report its heartbeats, ask
+    those that answered about the heartbeats again. The silent store may have stopped just before their first answer."""
     answers = ask(stores)
     heard = heard_stores(answers.values())
     if all(isinstance(answers[store.client_addr], StatusReply | Unasked) for store in stores if store.id in heard):
@@ -216,7 +218,8 @@ def with_current_heartbeats(
 
 
 def why_unasked(answers: Iterable[StatusReply | str]) -> str:
-    """The end of an error text, with the cause and the remedy for the first node that may run; "" if there is none."""
+    """A suffix for an error message, with the cause and the remedy for the first node that could not be asked but may
+    be running. Returns "" if there is no such node."""
     return next((f"; {one}; {one.remedy}" for one in answers if isinstance(one, Unasked)), "")
 
 

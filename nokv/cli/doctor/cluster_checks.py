@@ -25,7 +25,7 @@ from nokv.status.problems import DISK_SLOW
 from nokv.status.scrub import difference_remedy
 
 SAME_START_MS: Final = 1_000
-"""Two replies of the same node can report start times that differ by this."""
+"""Two replies of the same node can report start times that differ by up to this amount."""
 CLOCK_SLACK_MS: Final = 1_000
 """Allowed clock difference in addition to the oracle's window. It includes the time that the reply travels."""
 FREE_SHARE_MAX: Final = 0.7
@@ -232,7 +232,8 @@ def _reported(facts: ClusterFacts) -> list[Finding]:
 
 
 def _data_format(facts: ClusterFacts) -> list[Finding]:
-    """A format that any call can raise ends the way back at a time that the operator has not chosen."""
+    """Warn if any client call can raise the data format. Such a call would make a downgrade impossible, at a time that
+    the operator has not chosen."""
     state = format_state([answer.node for answer in facts.answers.values() if isinstance(answer, StatusReply)])
     if state is None:
         return []
@@ -243,7 +244,8 @@ def _data_format(facts: ClusterFacts) -> list[Finding]:
 
 
 def _leader_zone(facts: ClusterFacts) -> list[Finding]:
-    """Advise a zone for the leaders if zones are far apart. It is no warning, because clients may run in all zones."""
+    """Advise a zone for the leaders if zones are far apart. The finding is advice, not a warning, because clients may
+    run in all zones."""
     links = []
     for reply in facts.replies:
         if reply.layout is None or reply.layout.leader_zone:

@@ -1,7 +1,8 @@
 """Collects facts about a running cluster: the status of the nodes, whether their addresses can be reached, the oracle's
 time.
 
-Nothing is changed, every request has a timeout, and a node that does not answer is a fact, too.
+Nothing is changed, every request has a timeout, and a node that does not answer is recorded as a fact, not raised as an
+error.
 """
 
 import socket

@@ -11,7 +11,7 @@ from nokv.proto.key_text import escaped
 
 CHECK: Final = "collections"
 NAMES_MAX: Final = 20
-"""Damaged collections that the finding names."""
+"""Maximum number of damaged collections that the finding names."""
 
 
 async def check_collections(db: "nokv.AsyncClient") -> list[Finding]:

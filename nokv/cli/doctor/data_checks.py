@@ -13,7 +13,7 @@ from nokv.storage.engine import REJOIN_REMEDY
 
 MAP_FULL_SHARE: Final = 0.90
 LOCK_SHOWN: Final = 5
-"""Locks that get a finding each. Further ones are counted."""
+"""Maximum number of locks that get a finding of their own. Further locks are only counted."""
 READER_BEHIND_MAX: Final = 10
 """Number of checkpoints that a reader's snapshot may be behind without a warning. LMDB cannot reuse the pages that were
 freed since then."""
@@ -92,8 +92,8 @@ def _parts(facts: DataFacts) -> list[Finding]:
 
 
 def _unreadable(check: str, place: str, facts: DataFacts | PartFacts) -> Finding:
-    """Suggest to replace the store only if its data are damaged. Otherwise it may just need a start or another
-    version."""
+    """The finding for data that cannot be read. It suggests replacing the store only if the data are damaged. Otherwise
+    it may be enough to start the node, or to use another version of NoKV."""
     text = f"{place}: {facts.error}"
     if facts.read_failure is ReadFailure.UNFINISHED:
         return unknown(check, text)

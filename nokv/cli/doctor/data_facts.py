@@ -45,7 +45,7 @@ _READ_ERRORS: Final = (StorageError, DataDirRefusedError, UnknownFormatError)
 
 
 def data_facts(path: Path, *, deep: bool) -> DataFacts:
-    """Collect the facts of one directory. `deep`: check every page and record of every worker."""
+    """Collect the facts of one directory. With `deep`, check every page and record of every worker."""
     now_ms = clocks.wall_ms()
     stamp = None
     try:
@@ -147,7 +147,7 @@ def _stopped(path: Path, now_ms: int, *, deep: bool) -> DataFacts:
 
 
 def _part(place: Path, worker_id: int, regions: list[Region], *, deep: bool) -> PartFacts:
-    """The directory of a worker with its regions, or that of the manifest if `worker_id` is -1."""
+    """Collect the facts of a worker's directory, or of the manifest's directory if `worker_id` is -1."""
     name = place.name
     is_worker = worker_id >= 0
     try:
@@ -182,7 +182,7 @@ def _part(place: Path, worker_id: int, regions: list[Region], *, deep: bool) -> 
 
 
 def open_log(path: Path) -> tuple[Wal, tuple[str, ...]]:
-    """Open a log as its worker would. Returns it with the names of files in its directory that do not belong to it.
+    """Open a log as its worker would. Returns the log, and the names of files in `path` that are not part of the log.
 
     Raises:
         CorruptionError: a record that may have been acknowledged is damaged or missing.

@@ -79,8 +79,12 @@ class EntryDump(Struct, frozen=True):
 
 
 class VersionDump(Struct, frozen=True):
-    """A record of a key. `family`: lock, write, default, or log for a command that is not applied yet; `ts`: commit or
-    start timestamp."""
+    """One record of a key.
+
+    Attributes:
+        family: the column family (lock, write or default), or "log" for a command that is not applied yet.
+        ts: the commit or start timestamp of the record.
+    """
 
     family: str
     ts: int
@@ -122,8 +126,8 @@ def region_dump(data_dir: Path, region_id: int) -> RegionDump:
 
 
 def log_dump(data_dir: Path, region_id: int, *, first: int = 0, count: int = 100) -> list[EntryDump]:
-    """Log entries of a region from index `first` on; 0: the newest `count` entries. Raises the errors of
-    `region_dump`."""
+    """Up to `count` log entries of a region from index `first` on, or the newest entries if `first` is 0. Raises the
+    errors of `region_dump`."""
     with _replica(data_dir, region_id=region_id) as (entry, _reader):
         log = _log(data_dir, entry)
         low = log.first_index()
@@ -280,7 +284,7 @@ def _commands_for(entry: Entry, key: bytes) -> Iterator[tuple[Ts, str]]:
 
 
 def _effect(request: KvRequest, key: bytes) -> str:
-    """Describe the effect of a request on a key. "": the request does not concern the key."""
+    """Describe the effect of a request on a key. Returns "" if the request does not concern the key."""
     match request:
         case OnePhaseRequest() | PrewriteRequest():
             own = next((one for one in request.mutations if one.key == key), None)

@@ -1,4 +1,4 @@
-"""The facts that the `*_facts` modules return and the checks evaluate. None: the fact could not be determined."""
+"""The facts that the `*_facts` modules return and the checks evaluate. A fact is None if it could not be determined."""
 
 from enum import Enum
 
@@ -12,7 +12,8 @@ from nokv.proto.settings import SettingsReply
 
 
 class ProcessFacts(Struct, frozen=True):
-    """A process of a node on this machine. `wanted_cpu`: the CPU according to the node's settings; None: not pinned."""
+    """A process of a node on this machine. `wanted_cpu` is the CPU to which the node's settings pin the process, or
+    None if they do not pin it."""
 
     store_id: int
     kind: str
@@ -48,9 +49,9 @@ class DiskFacts(Struct, frozen=True):
 
 
 class HostFacts(Struct, frozen=True):
-    """The facts about this machine. The CPUs are those of its running nodes, if it has any.
+    """The facts about this machine. If nodes run here, the CPU fields describe the CPUs that these nodes may use.
 
-    `quota_cpus`: the CPU quota of the cgroup; None: no limit.
+    `quota_cpus` is the CPU quota of the cgroup, or None if there is no limit.
     """
 
     python: str
@@ -77,8 +78,13 @@ class HostFacts(Struct, frozen=True):
 
 
 class ReplicaFacts(Struct, frozen=True):
-    """The hash of a replica's data. Replicas with the same `applied` must have the same hash. `error`: why there is no
-    hash. `version`: that of the region, which is compared again if it has taken over a merged neighbour."""
+    """The hash of a replica's data. Replicas with the same `applied` must have the same hash.
+
+    Attributes:
+        error: why there is no hash.
+        version: the version of the region's epoch. It distinguishes two comparisons of the same region, which is
+            compared again after a neighbour has been merged into it.
+    """
 
     region_id: int
     store_id: int
@@ -89,7 +95,12 @@ class ReplicaFacts(Struct, frozen=True):
 
 
 class ClusterFacts(Struct, frozen=True):
-    """The replies of the nodes by client address. `connects`: for each address why a TCP connection failed, or ""."""
+    """The facts about a running cluster.
+
+    Attributes:
+        answers: the status of each node by client address, or why the status is missing.
+        connects: for each advertised address, why a TCP connection has failed, or "" if it has succeeded.
+    """
 
     stores: tuple[StoreInfo, ...]
     routes: tuple[RegionRoute, ...]
@@ -122,7 +133,7 @@ class CatalogFacts(Struct, frozen=True):
 
 
 class GroupFacts(Struct, frozen=True):
-    """The apply state and the log of a region in a worker's data. -1: there is no record of it."""
+    """The apply state and the log of a region in a worker's data. An index is -1 if it is not stored."""
 
     region_id: int
     applied: int
@@ -131,7 +142,8 @@ class GroupFacts(Struct, frozen=True):
 
 
 class LockFacts(Struct, frozen=True):
-    """A lock of a transaction. `primary_locked` None: the primary key is not on this store."""
+    """A lock of a transaction. `primary_locked` tells whether the transaction still locks its primary key. It is None
+    if another worker or store has that key."""
 
     key: bytes
     primary: bytes
@@ -184,7 +196,7 @@ class PartFacts(Struct, frozen=True):
 
 
 class DataFacts(Struct, frozen=True):
-    """The data directory of a node. `running_pid`: the process that has locked it, 0: none."""
+    """The data directory of a node. `running_pid` is the process that has locked the directory, or 0."""
 
     path: str
     now_ms: int

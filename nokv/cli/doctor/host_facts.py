@@ -47,8 +47,14 @@ _TIME_ERROR: Final = 5
 
 
 def host_facts(own: Settings, cluster: ClusterFacts | None, data_dirs: Sequence[Path], *, probe: bool) -> HostFacts:
-    """Collect the facts about the nodes that run on this machine, or else about a node that is started here with the
-    settings `own`. `data_dirs` replace the data directories of both."""
+    """Collect the facts about this machine and the nodes that run on it.
+
+    Args:
+        own: the settings that a node would have if it were started here. They are used if no node runs here.
+        cluster: the answers of the nodes, from which the local nodes are found.
+        data_dirs: if not empty, the disks of these directories are checked instead of the nodes' disks.
+        probe: whether to measure synced writes to a temporary file on each disk.
+    """
     config = own.config
     values = flatten(own.config)
     answers, replies = (cluster.answers, cluster.settings) if cluster else ({}, {})
@@ -101,7 +107,8 @@ def _library(name: str, module: str) -> str:
 
 
 def settings_of(node: LocalNodeProcess, reply: SettingsReply | str | None = None) -> Values | None:
-    """The settings of a running node by dotted path. Only its own account can read them without its `reply`."""
+    """The settings of a running node by dotted path, or None if they cannot be read. If the node has not sent them in
+    `reply`, they come from its run directory, which only the node's own account can read."""
     if isinstance(reply, SettingsReply):
         return reply.values
     run_dir = None if node.router is None else run_dir_of(node.router)
@@ -140,7 +147,8 @@ def _processes(node: LocalNodeProcess, settings: Values | None) -> Iterator[Proc
 
 
 def _cpus(nodes: Sequence[LocalNodeProcess]) -> pinning.Cpus:
-    """The CPUs that the nodes have together, or else those of this process."""
+    """The CPUs that the nodes may use together. If there is no node, or a node has just ended, returns the CPUs of this
+    process."""
     with suppress(OSError):  # a node has ended
         if each := [pinning.read_cpus(node.supervisor.pid) for node in nodes]:
             numbers = tuple(sorted({number for one in each for number in one.numbers}))

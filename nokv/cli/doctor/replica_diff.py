@@ -40,9 +40,10 @@ class ReplicaDiff:
         """The stores whose replicas have not caught up in time."""
 
     def differing_keys(self, stopped: Collection[int]) -> dict[bytes, tuple[int, ...]]:
-        """Each key that differs, with the stores that have its rarest record. The rarest come first.
+        """Each key that differs, with the smallest group of stores that agree on one of its differing records. Keys
+        with the smallest groups come first.
 
-        `stopped`: the stores whose replicas apply no more entries.
+        `stopped` lists the stores whose replicas apply no more entries, so the comparison does not wait for them.
         """
         first = set(self._differing_records())
         if not first:
@@ -58,7 +59,8 @@ class ReplicaDiff:
         return dict(sorted(found.items(), key=lambda item: (len(item[1]), item[0])))
 
     def value(self, store_id: int, key: bytes, ts: Ts, version: int) -> bytes | None:
-        """What a replica would return for a read at `ts`. `version`: the probable version of its epoch."""
+        """The value that a replica would return for a read at `ts`. `version` is the expected version of the region's
+        epoch. If the replica reports another version, the read is repeated with that version."""
         try:
             page = self._page(store_id, ReplicaHashRequest(key, 1, ts, version, with_pairs=True))
         except AdminError as error:

@@ -32,7 +32,8 @@ SETTLE_S: Final = 15.0
 """Time in which a replica must apply what its leader had applied, and in which locks must be resolved."""
 POLL_S: Final = 0.1
 CHANGES_MAX: Final = 3
-"""Changes of a region that the comparison follows, so that it ends while regions change all the time."""
+"""How often the comparison starts again because a region has changed. The limit lets the comparison end even if regions
+change all the time."""
 DIGEST_SUM_LIMIT: Final = 1 << 256
 
 Reply = TypeVar("Reply", bound=msgspec.Struct)
@@ -47,7 +48,7 @@ class _RegionChangedError(Exception):
 
 
 class _Nodes:
-    """Sends the requests of a comparison. `addresses`: those of the stores that still answer."""
+    """Sends the requests of a comparison. `addresses` contains only the stores that still answer."""
 
     def __init__(self, admin: AdminClient, addresses: Mapping[StoreId, Address]) -> None:
         self.admin: Final = admin
@@ -91,7 +92,7 @@ def _is_newer(one: Region, other: Region) -> bool:
 def compare_replicas(
     admin: AdminClient, addresses: Mapping[StoreId, Address], routes: Sequence[RegionRoute]
 ) -> Iterable[ReplicaFacts]:
-    """A hash of each replica. `addresses`: those of the stores that answer."""
+    """A hash of each replica. `addresses` must contain only the stores that answer."""
     nodes = _Nodes(admin, addresses)
     compared = set[tuple[int, int]]()
     stack = [(route, 0) for route in reversed(routes)]
@@ -138,7 +139,8 @@ def oracle_ts(admin: AdminClient, addresses: Iterable[Address], *, timeout_ms: i
 
 
 def _at_one_index(nodes: _Nodes, region: Region) -> list[ReplicaFacts]:
-    """All replicas at the same applied index; an empty list if they do not reach one in time."""
+    """Hash all replicas at the same applied index. Returns an empty list if they do not reach the same index in
+    time."""
     deadline = time.monotonic() + IDLE_TIMEOUT_S
     while True:
         try:

@@ -77,7 +77,7 @@ def locals_of(url: str, topology: str, *, timeout_ms: int, needs_all: bool = Fal
     """The nodes of a cluster that run on this machine.
 
     Raises:
-        CommandError: none does, or with `needs_all` one of them does not answer (exit code 4).
+        CommandError: no local node answers, or `needs_all` is set and a local node is silent (exit code 4).
     """
     with Reach(url, topology) as reach:
         cluster = reach.find(timeout_ms=timeout_ms)
@@ -190,7 +190,8 @@ def bundle(file: Path, url: str, topology: str, timeout: float) -> None:
             timeout_ms=int(timeout * 1000),
             replicas=False,
         )
-    # Running nodes tell their settings. A faulty file in this directory must not prevent a bug report.
+    # Use the default settings: running nodes report their own, and an invalid configuration file in the working
+    # directory must not prevent a bug report.
     defaults = load(config_path=os.devnull, environ={}, flags={}, sets=(), cwd=Path.cwd())
     version = {"nokv": __version__, "python": platform.python_version(), "system": platform.platform()}
     content = {

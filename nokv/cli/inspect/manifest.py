@@ -36,7 +36,13 @@ class PartRow(Struct, frozen=True):
 
 
 class ManifestRow(Struct, frozen=True):
-    """One node. `source`: "running" or "checkpoint". `regions_here`: its replicas; `regions`: all of the cluster."""
+    """One node for output.
+
+    Attributes:
+        source: "running", or "checkpoint" for a stopped node.
+        regions: the number of regions in the cluster.
+        regions_here: the number of regions with a replica on this node.
+    """
 
     source: str
     cluster_id: int

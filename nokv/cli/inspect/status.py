@@ -103,7 +103,8 @@ def _scrub_lines(health: ClusterHealth) -> list[str]:
 
 
 def show(health: ClusterHealth, *, as_json: bool) -> None:
-    """Print the health as JSON, or as a sentence, a table, the survived failures, the data format and the problems."""
+    """Print the health as JSON, or as a sentence, a table, the failures that the cluster would survive, the data format
+    and the problems."""
     if as_json:
         fields: dict[str, object] = msgspec.to_builtins(health)
         emit_json("nokv.status.v1", fields)

@@ -187,7 +187,8 @@ def set_value(path: str, value: str, cluster: bool, yes: bool, url: str, topolog
 
 
 def _confirmed_value(path: str, value: str, origin: str, *, yes: bool) -> str:
-    """The value to send. A duration or size loses its unit, because nodes of older versions know fewer units.
+    """The value to send. A duration or size is converted to a plain number, because nodes of older versions know fewer
+    units.
 
     Raises:
         CommandError: the value does not have the type of the setting, or the operator has not confirmed it.

@@ -133,7 +133,7 @@ def demo(
 
 
 def choose_ports(nodes: int, how: str, host: str = "127.0.0.1") -> list[tuple[int, int]] | None:
-    """(client, peer) ports for each node; None: choose free ones.
+    """The (client, peer) ports of each node, or None if the cluster should choose free ports.
 
     Raises:
         CommandError: a fixed port is in use.

@@ -60,7 +60,7 @@ def chosen(nodes: list[LocalNodeProcess], store_id: int | None) -> LocalNodeProc
     """The node to stop.
 
     Raises:
-        CommandError: there is none, or several (exit code 2).
+        CommandError: no node matches, or several nodes match (exit code 2).
     """
     wanted = [node for node in nodes if store_id in (None, node.store_id)]
     if len(wanted) == 1:

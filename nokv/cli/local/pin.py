@@ -28,8 +28,13 @@ from nokv.runtime.exit_codes import EXIT_CONFIG, EXIT_DEGRADED, EXIT_FINE, EXIT_
 
 
 class Pinned(Struct, frozen=True):
-    """A process of a node on this machine. `cpus`: the CPUs of each thread. `wanted`: the CPU that the settings of the
-    node give to this worker; -1: not pinned, or unknown."""
+    """A process of a node on this machine.
+
+    Attributes:
+        cpus: all CPUs on which any thread of the process may run.
+        wanted: the CPU that the node's settings give to this worker, or -1 if it is not pinned or the settings are
+            unknown.
+    """
 
     store_id: int
     worker_id: int
@@ -41,7 +46,7 @@ class Pinned(Struct, frozen=True):
     allowed: tuple[int, ...] = ()
     """The CPUs on which each thread must run. Empty: any CPU."""
     threads_elsewhere: int = 0
-    """Number of threads that may run on CPUs outside `allowed`."""
+    """Number of threads whose affinity differs from `allowed`."""
     is_checked: bool = True
     """False: the settings of the node cannot be read, for example from another account."""
 

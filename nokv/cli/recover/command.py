@@ -184,7 +184,8 @@ def _load(file: Path, kind: type[Document]) -> Document:
 
 
 def _refuse_running(plan: Plan, curve_dir: str) -> None:
-    """Refuse to give up a node that answers at its address, or that proves its key by refusing ours."""
+    """Refuse the recovery if a node that the plan treats as lost is still running. A node counts as running if it
+    answers at its address, or if it refuses our key, which it can do only if it has the expected server key."""
     with exit_on(KeyFileError, code=EXIT_CONFIG):
         keys = node_keys(curve_dir)
     if keys is None and any(store.server_key for store in plan.lost):

@@ -14,11 +14,11 @@ from nokv.recovery.transactions import Transaction, TxnState
 TRANSACTIONS_MAX: Final = 20
 KEYS_MAX: Final = 4
 CLOCK_LEAD_MS: Final = 60_000
-"""If the clock or the timestamps are this far ahead of the other, the plan has a warning."""
+"""The text has a warning if the clock and the cluster's timestamps differ by more than this."""
 
 
 def describe(plan: Plan) -> str:
-    """All paragraphs."""
+    """The whole plan as text: nodes, key ranges, transactions and timestamps."""
     lost = ", ".join(f"store {store.id} ({store.client_addr})" for store in plan.lost)
     head = [
         f"Recovery of cluster {plan.cluster_id}",

@@ -20,7 +20,7 @@ _NEEDS_QUOTES: Final = re.compile(rf'["\r\n]|[,;\t] *+{_SIGN}')
 
 
 def marked(text: str) -> str:
-    """The cell for a text. A dash and negative numbers get no mark: they are no formulas, and numbers stay numbers."""
+    """The cell for a text. A dash and negative numbers get no mark: they are not formulas, and numbers stay numbers."""
     return TEXT_MARK + text if _NEEDS_MARK.match(text) and not _HARMLESS.fullmatch(text) else text
 
 

@@ -168,7 +168,9 @@ def _place(header: _Header, name: str, above: int) -> int:
 def _rows(lines: Iterator[str], begin: int, header: _Header, places: tuple[int, ...]) -> Iterator[Row]:
     """The rows below the header, which ends in line `begin`."""
     width = len(header.columns)
-    least = max((*places, min(width, 2) - 1)) + 1  # some programs leave out empty fields at the end, but not all
+    # Some programs omit empty fields at the end of a row. A row still needs all wanted columns, and at least two fields
+    # if the header has several.
+    least = max((*places, min(width, 2) - 1)) + 1
     spaced = width > 1 and all(name.startswith(" ") for name in header.columns[1:])  # as in "key, value"
     reader = csv.reader(lines, delimiter=header.separator, strict=True, skipinitialspace=spaced)
     while True:
@@ -182,7 +184,7 @@ def _rows(lines: Iterator[str], begin: int, header: _Header, places: tuple[int, 
             continue
         if is_blank(fields):
             continue
-        if fields[0].startswith(MARK):  # files were joined: each begins with a mark and a header
+        if fields[0].startswith(MARK):  # in concatenated files, each part begins with a byte order mark and a header
             fields[0] = fields[0].lstrip(MARK)
             if list(map(_folded, fields)) == list(map(_folded, header.columns)):
                 continue

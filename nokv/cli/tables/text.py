@@ -58,7 +58,7 @@ def read_lines(source: BinaryIO, encoding: str | None = None, *, notice: Notice 
     """The lines of a file with their ends.
 
     Args:
-        encoding: the name of the encoding. None: it is recognised.
+        encoding: the name of the encoding. By default, it is detected from the content.
 
     Raises:
         TextError: the file cannot be read as text. All lines before the error have been returned.

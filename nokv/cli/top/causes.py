@@ -52,7 +52,8 @@ def cause_of(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[Reg
 
 
 def _many_regions(row: WorkerRow, regions: Sequence[RegionRow]) -> str:
-    """The writes of a busy worker are spread over so many regions that they hardly share log entries."""
+    """A sentence if the writes of a busy worker are spread over so many regions that they hardly share log entries,
+    otherwise ""."""
     if row.loop_share < SKEW_LOOP_SHARE or row.reads_per_s >= READS_PER_ENTRY * row.proposals_per_s:
         return ""
     own = [r for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id and r.entries_per_s]
@@ -157,7 +158,8 @@ RULES: Final[tuple[Callable[[WorkerRow], str], ...]] = (
 
 
 def _indivisible(row: WorkerRow, workers: Sequence[WorkerRow], regions: Sequence[RegionRow]) -> str:
-    """A busy worker keeps its load although others are idle, because the keys of a region cannot be spread."""
+    """A sentence if a busy worker cannot pass load to less busy workers because no split can divide the requests of its
+    busiest region, otherwise ""."""
     if row.cpu_share < BUSY_CPU_SHARE or all(other.cpu_share > row.cpu_share / 2 for other in workers):
         return ""
     own = [r for r in regions if r.leader_store == row.store_id and r.worker_id == row.worker_id]

@@ -18,8 +18,13 @@ from nokv.status.process_status import router_name
 
 
 class Event(Struct, frozen=True):
-    """One change. `wall_s`: seconds since 1970. `kind`: a word for filters. `store_id`: 0 if no single node is
-    concerned."""
+    """One change in the cluster.
+
+    Attributes:
+        wall_s: the time in seconds since 1970.
+        kind: a word by which events can be filtered.
+        store_id: the affected node, or 0 if the event concerns no single node.
+    """
 
     wall_s: float
     kind: str

@@ -33,8 +33,8 @@ class History:
         return spark(self.buckets(key, at_s, width))
 
     def buckets(self, key: Hashable, at_s: float, count: int) -> list[float | None]:
-        """Divide the span that ends at `at_s` into `count` equal parts, and return the mean of each part. None: no
-        points."""
+        """Divide the span that ends at `at_s` into `count` equal parts, and return the mean of each part. A part
+        without points gives None."""
         sums = [0.0] * count
         points = [0] * count
         for when, value in self._series.get(key, ()):

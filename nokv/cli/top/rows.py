@@ -129,8 +129,8 @@ class WorkerRow(Struct, frozen=True):
 
 
 class RegionRow(Struct, frozen=True):
-    """One region. `leader_store`: 0 if the leader is unknown. `lag_entries`: number of entries that the slowest
-    replica lacks."""
+    """One region. `leader_store` is 0 if the leader is unknown. `lag_entries` is the number of log entries that the
+    slowest replica lacks."""
 
     id: int
     start: str
@@ -154,7 +154,7 @@ class RegionRow(Struct, frozen=True):
     """Why no split can spread the requests of the region, with the remedy; "" if a split can."""
     size_bytes: int = 0
     keys: int = 0
-    """Both are 0 if no leader has reported the size."""
+    """`size_bytes` and `keys` are 0 if no leader has reported the size."""
 
 
 OLD_VERSIONS: Final = "MiB of old versions"
@@ -167,7 +167,7 @@ SKEWS: Final = {
 RATES: Final = tuple(
     name for name in WorkerRow.__struct_fields__ if name.endswith(("_per_s", "_share")) or name == "sync_us_mean"
 )
-"""The metrics that need two reports of a worker. All others are those of the last report."""
+"""The metrics that need two reports of a worker. All other metrics come from the last report alone."""
 SHORTEST_REPORT_S: Final = 0.2
 """Workers report once a second. An interval below this value between two reports is a measurement error, because the
 time of a slow sample is inexact."""
@@ -348,7 +348,8 @@ def _worker_row(store_id: int, worker: WorkerStatus, old: WorkerStats, seconds: 
         loop_lag_us_max=new.loop_lag_us_max,
         queue=new.waiting_proposals,
         apply_backlog=new.apply_backlog,
-        sync_us_mean=round(synced_us / syncs, 1) if syncs > 0 else float(new.wal_sync_us_max),  # of a running sync
+        # If no sync has finished, show the duration of the sync that is still running.
+        sync_us_mean=round(synced_us / syncs, 1) if syncs > 0 else float(new.wal_sync_us_max),
         map_used_bytes=new.map_used_bytes,
         map_bytes=new.map_bytes,
         wal_bytes=new.wal_bytes,
@@ -474,7 +475,7 @@ def _hottest(after: ClusterSample) -> dict[int, str]:
 
 
 def _partition(start: str) -> str:
-    """The name of the partition that begins at a key in readable form."""
+    """A readable name for the table partition that begins at the key `start`."""
     _prefix, table, _records, column = key_text.decode(start.strip('"')).split(b"/", 3)
     return f"partition {shown(column)!r} of {table.decode()}"
 

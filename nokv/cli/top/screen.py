@@ -32,7 +32,7 @@ EVENTS_MAX: Final = 1_000
 """Maximum number of events that are kept. A cluster with problems produces about this number in an hour."""
 DELAYS_S: Final = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
 MARGIN_CHARS: Final = 3
-"""For the scroll bar and the arrow of the order."""
+"""Width reserved for the scroll bar and for the arrow that shows the sort order."""
 SPARK_COLUMN: Final = "60s"
 SPARK_CHARS: Final = 15
 CLOCK_S: Final = 0.5
@@ -321,7 +321,8 @@ class Top(App[None]):
 
     def on_data_table_row_highlighted(self, _event: DataTable.RowHighlighted) -> None:
         """Show the details of the row that is selected now."""
-        if self.board is not None and self._rows and self.query(DataTable):  # the event may come after the last widget
+        # the event may arrive after the widgets were removed
+        if self.board is not None and self._rows and self.query(DataTable):
             self._show_note()
 
     def action_view(self, name: str) -> None:

@@ -306,7 +306,8 @@ def _comparison(
 
 
 def as_csv(columns: Sequence[Column], rows: Sequence[Row], *, header: bool = True, ts: str = "") -> str:
-    """The rows as CSV. Values are not rounded and have no units. `ts`: value of an additional first column."""
+    """The rows as CSV, without units or abbreviations such as 1.4k. If `ts` is given, it fills an additional first
+    column."""
     lines = [[*(["ts"] if ts else []), *(column.name for column in columns)]] if header else []
     lines += ([*([ts] if ts else []), *(_plain(column.of(row)) for column in columns)] for row in rows)
     return "".join(line_of(line, ",") for line in lines)

@@ -52,7 +52,8 @@ class ClusterError(AssertionError):
 
 
 class LocalCluster:
-    """A cluster of `nodes` nodes with `workers` workers each. A context manager; `start` and `stop` do the same.
+    """A cluster of `nodes` nodes with `workers` workers each. Use it as a context manager, or call `start`,
+    `wait_ready` and `stop`.
 
     Data and logs are in `data_root`, and the topology file is `topology_path`. With `curve`, `keys` has the key files.
     """
@@ -88,7 +89,7 @@ class LocalCluster:
             relayed: all connections to these nodes pass through relays in this process, so that `network` can delay
                 them.
             clocks: the wall clocks of these nodes can be set wrong with `clocks`.
-            fixed_layout: regions are not split, merged or moved unless `settings` switch that on. False: the nodes
+            fixed_layout: regions are not split, merged or moved unless `settings` switch that on. If False, the nodes
                 have the default settings.
             zones: the zone of each node, for the topology file.
             ipv6: the nodes listen on `[::1]` instead of 127.0.0.1. Not with `relayed`.
@@ -176,7 +177,8 @@ class LocalCluster:
         return network
 
     def _node_at(self, source_port: int, target_port: int) -> int:
-        """The node with a process that has opened the connection between these ports; 0: none."""
+        """The store id of the node that has opened the connection between these ports, or 0 if no node has opened
+        it."""
         name = socket_name(source_port, target_port)
         if not any(has_socket(pid, name) for pid in self._store_of):  # a new process, perhaps
             self._store_of = {process.pid: node.store_id for node in self.nodes for process in node.processes()}

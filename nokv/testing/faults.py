@@ -122,7 +122,7 @@ class Victim(NamedTuple):
 
 
 def pick_child(node: LocalNode, random: Random) -> Victim:
-    """A random child of a node, each kind with the same probability. All of them must run."""
+    """A random child of a node, each kind with the same probability. All children of the node must be running."""
     kind = random.choice(KINDS)
     children = node.children(kind)
     index = random.randrange(len(children))

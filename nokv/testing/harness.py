@@ -125,8 +125,8 @@ class Harness:
 
     @contextmanager
     def delayed(self, *nodes: int, seconds: float) -> Iterator[None]:
-        """Delay everything that these nodes send and receive, including client traffic. Without nodes: the whole
-        network.
+        """Delay everything that these nodes send and receive, including client traffic. If no nodes are given, the
+        whole network is delayed.
 
         Each direction is delayed, so a reply comes 2 * `seconds` later. The cluster must have relays: mark the test
         `nokv_cluster(relayed=True)`, or start `LocalCluster(relayed=True)`.
@@ -142,7 +142,8 @@ class Harness:
 
     @contextmanager
     def wrong_clock(self, *nodes: int, seconds: float) -> Iterator[None]:
-        """Set the wall clocks of these nodes ahead by `seconds` (negative: behind). Without `nodes`: of all nodes.
+        """Set the wall clocks of these nodes ahead by `seconds` during the block, or behind if `seconds` is negative.
+        If no nodes are given, the clocks of all nodes change.
 
         The time of the cluster follows the clocks of the majority within about a second, and never goes back: after a
         test with most clocks ahead, cluster time runs at half speed until the clocks have caught up. Give such a test a
@@ -176,7 +177,8 @@ class Harness:
         self.cluster.wait_ready(max(1.0, deadline - time.monotonic()))
 
     def heal(self) -> None:
-        """End every fault and wait until the cluster is complete. Partitions have ended with their blocks.
+        """End every fault and wait until all processes are up and every region has a leader. Partitions need no repair,
+        because they end with their `with` blocks.
 
         Raises:
             ClusterError: it does not recover.

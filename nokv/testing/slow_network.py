@@ -27,7 +27,8 @@ class SlowNetwork:
     """The relays of a cluster."""
 
     def __init__(self, node_of: Callable[[int, int], int]) -> None:
-        """Start the thread. `node_of(source_port, target_port)`: the node that has opened that connection; 0: none."""
+        """Start the thread. `node_of(source_port, target_port)` must return the node that has opened that connection,
+        or 0 if no node has opened it."""
         self._node_of = node_of
         self._delay_s = 0.0
         self._slow: Collection[int] = ()
@@ -40,7 +41,8 @@ class SlowNetwork:
         self._thread.start()
 
     def relay(self, port: int, node: int, target_port: int, *, for_nodes: bool) -> None:
-        """Pass connections to `port` on to the port of a node. `for_nodes`: they come from nodes, not from programs.
+        """Forward the connections that arrive at `port` to `target_port` of `node`. Set `for_nodes` if these
+        connections come from other nodes, not from client programs.
 
         Raises:
             OSError: the port is in use.

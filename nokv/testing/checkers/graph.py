@@ -16,7 +16,8 @@ Edge = tuple[int, str]
 
 
 class Timed(NamedTuple):
-    """An operation in a graph: edges of real time enter it at the node `entry`, and leave it from the nodes `exits`."""
+    """An operation in a graph. Edges for the real-time order arrive at its node `entry`, and leave from its nodes
+    `exits`."""
 
     call: Call
     entry: int
@@ -122,7 +123,7 @@ class Graph:
         return found
 
     def shortest_cycle(self, component: Sequence[int]) -> list[tuple[int, str]]:
-        """A shortest cycle through the first node of the component that lies on a cycle. Each item is a node and the
+        """The shortest cycle through any of the first STARTS_MAX nodes of the component. Each item is a node and the
         label of the edge to the next node."""
         inside = set(component)
         best: list[tuple[int, str]] = []

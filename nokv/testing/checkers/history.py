@@ -116,10 +116,10 @@ _decode: Final = msgspec.json.Decoder(Event).decode
 
 
 class History:
-    """Records events in their order. `sink` receives each one as a line before `record` returns."""
+    """Records events in their order. `sink` receives each event as a line before the recording method returns."""
 
     def __init__(self, *, recorder: int = 0, sink: Callable[[bytes], object] | None = None) -> None:
-        """`recorder`: the number of this recorder among those whose histories are merged."""
+        """`recorder` is a number that must be unique among the recorders whose histories are merged."""
         self._recorder = recorder
         self._sink = sink
 

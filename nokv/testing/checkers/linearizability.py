@@ -52,7 +52,7 @@ def check_registers(calls: Iterable[Call]) -> list[Anomaly]:
 
 
 def values_seen(calls: Iterable[Call]) -> set[State] | None:
-    """The states that the result of any call depends on. None: the results may depend on any state."""
+    """The states that the result of any call depends on. Returns None if the results may depend on any state."""
     seen: set[State] = set()
     untold: list[Cas] = []
     for call in calls:

@@ -127,7 +127,8 @@ def _in_words(log: ListLog, cycle: Sequence[tuple[int, str]]) -> Anomaly:
 
 
 def cycle_name(kinds: Sequence[str], *, several: str) -> str:
-    """The anomaly of a cycle with these kinds of dependencies. `several`: its name with several anti-dependencies."""
+    """The name of the anomaly for a cycle with these kinds of dependencies. `several` is the name to use if the cycle
+    has more than one anti-dependency."""
     anti = kinds.count("rw") + kinds.count("prw")
     if anti:
         name = "G-single" if anti == 1 else several

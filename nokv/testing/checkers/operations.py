@@ -13,7 +13,7 @@ from msgspec import Struct
 
 
 class Get(Struct, frozen=True, tag="get", omit_defaults=True):
-    """Read a register. `value` None: the register has no value."""
+    """Read a register. `value` is None if the register has no value."""
 
     key: str
     value: int | None = None
@@ -33,8 +33,8 @@ class Delete(Struct, frozen=True, tag="delete"):
 
 
 class Cas(Struct, frozen=True, tag="cas", omit_defaults=True):
-    """Set a register to `new` if it contains `expect`. `found`: the register's value if it differs from `expect`.
-    None: no value."""
+    """Set a register to `new` if it contains `expect`. Otherwise `found` is the value that it contains. In all three
+    fields, None stands for a register without a value."""
 
     key: str
     expect: int | None
@@ -52,7 +52,8 @@ class Add(Struct, frozen=True, tag="add", omit_defaults=True):
 
 
 class Match(Struct, frozen=True, tag="match", omit_defaults=True):
-    """Find one of the values `among` in a register, without learning which one. `deletes`: then delete the value."""
+    """Observe that a register has one of the values in `among`, without learning which value. If `deletes` is set, the
+    operation then deletes the value."""
 
     key: str
     among: tuple[int | None, ...]
@@ -65,8 +66,13 @@ RegisterOperation = Get | Put | Delete | Cas | Add | Match
 
 
 class ReadList(Struct, frozen=True, tag="r", omit_defaults=True):
-    """Read a list. `elements` None: the answer is unknown. `total`: the list's counter, if it has one. `extremes`: the
-    values of the keys that record the lowest and the highest element, if the list has such keys."""
+    """Read a list.
+
+    Attributes:
+        elements: the elements that were read, or None if the answer is unknown.
+        total: the value of the list's counter, if the list has a counter.
+        extremes: the values of the keys that record the lowest and the highest element, if the list has such keys.
+    """
 
     key: str
     elements: tuple[int, ...] | None = None
@@ -149,8 +155,8 @@ class Exclude(Struct, frozen=True, tag="exclude"):
 
 
 class ScanKeys(Struct, frozen=True, tag="scan", omit_defaults=True):
-    """The keys with `first <= key < end` in the order of the scan; `end` "": no end. The scan stops after `limit`
-    keys, unless that is 0."""
+    """Scan the keys with `first <= key < end`. `keys` is the result, in the order of the scan. An empty `end` means no
+    upper bound, and a `limit` of 0 means no limit on the number of keys."""
 
     first: str
     end: str
@@ -183,7 +189,7 @@ ReadCall = Literal["get", "get_many", "scan"]
 
 class OutdatedRead(Struct, frozen=True, tag="outdated-read", omit_defaults=True):
     """A serializable transaction reads a value with `call`. The value then expires or is replaced, and the transaction
-    writes. `end` None: the answer is unknown."""
+    writes. `end` says how the transaction has ended, and is None if that is unknown."""
 
     call: ReadCall
     expires: bool
@@ -230,8 +236,8 @@ class Follow(Struct, frozen=True, tag="follow", omit_defaults=True):
 
 
 class GetAfterStart(Struct, frozen=True, tag="get-after-start", omit_defaults=True):
-    """Take the position at which a watch of a key starts, and then get the key. `source`: whether the position is that
-    of a new watch, or the result of `now`. `number`: the value that was read."""
+    """Take the position at which a watch of a key starts, and then get the key. `source` says whether the position
+    comes from a new watch or from the client's `now()`. `number` is the value that was read."""
 
     key: str
     source: Literal["watch", "now"]
@@ -253,8 +259,13 @@ class Row(Struct, frozen=True):
 
 
 class WriteRow(Struct, frozen=True, tag="write-row", omit_defaults=True):
-    """Write a record. "update" first reads the record that it replaces: `old`. `refused_by`: the primary key of the
-    record that has the same primary key or email, so that nothing was written."""
+    """Write a record.
+
+    Attributes:
+        old: for "update", the record that was read and then replaced.
+        refused_by: if the write was refused as a duplicate, the primary key of the existing record with the same
+            primary key or email.
+    """
 
     call: Literal["insert", "put", "update"]
     row: Row
@@ -298,14 +309,14 @@ class PutJob(Struct, frozen=True, tag="put-job"):
 
 
 class TakeJob(Struct, frozen=True, tag="take-job", omit_defaults=True):
-    """Claim a job. `job` 0: no job was free."""
+    """Claim a job. `job` is 0 if no job was free."""
 
     job: int = 0
     attempt: int = 0
 
 
 class FinishJob(Struct, frozen=True, tag="finish-job", omit_defaults=True):
-    """Finish a job. `is_counted`: in a transaction that also adds 1 to the counter of the job."""
+    """Finish a job. If `is_counted` is set, the same transaction also adds 1 to the job's counter."""
 
     job: int
     attempt: int = 1
@@ -322,8 +333,8 @@ class CountJobs(Struct, frozen=True, tag="count-jobs", omit_defaults=True):
 
 
 class UseLock(Struct, frozen=True, tag="use-lock", omit_defaults=True):
-    """A call of a holder. "write" appends the token to the log of the lock, in a guarded transaction. `token` 0: the
-    lock was not acquired."""
+    """Acquire a lock, write while holding it, or release it. "write" appends the fencing token to the lock's log, in a
+    transaction that the lock guards. `token` is 0 if the lock was not acquired."""
 
     lock: str
     call: Literal["acquire", "write", "release"]

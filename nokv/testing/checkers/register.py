@@ -19,7 +19,8 @@ IMPOSSIBLE: Final = Impossible()
 
 
 def step(state: State, operation: RegisterOperation, *, told: bool) -> State | Impossible:
-    """The state of a register after an operation. `told`: the client received the result, so the result must fit."""
+    """The state of a register after an operation. `told` means that the client received the result. In that case,
+    returns IMPOSSIBLE if the result contradicts `state`."""
     match operation:
         case Get():
             return state if not told or operation.value == state else IMPOSSIBLE

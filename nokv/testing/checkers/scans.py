@@ -57,7 +57,8 @@ def _check(scan: Call, includes: dict[str, list[Call]], excludes: dict[str, list
 
 
 def _surely(scan: Call, for_it: Writes, against_it: Writes) -> bool:
-    """Whether the key must exist during the whole scan, whatever the outcome of overlapping writes."""
+    """Whether a write of `for_it` certainly determines the key's state during the whole scan, whatever the outcome of
+    the opposite writes in `against_it`. One list has the key's creations, and the other list has its deletions."""
     standing = [call for call in for_it if call.outcome is Outcome.OK and call.precedes(scan)]
     if not standing:
         return False

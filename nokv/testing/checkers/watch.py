@@ -138,8 +138,11 @@ def _missing(seen: Sequence[SeenCommit], writes: Writes, first: Call, last: Call
 
 
 def _expiries(seen: Sequence[SeenCommit], writes: Writes, last: int) -> Problems:
-    """`due` has the times at which the current values expire, 0 for never. It lacks keys that were written before the
-    watch began."""
+    """Check that each expiry is reported at its exact time.
+
+    The local `due` has the time at which each current value expires, or 0 for never. It lacks keys that were written
+    before the watch began.
+    """
     due: dict[str, int] = {}
     queue: list[tuple[int, str]] = []
     for commit in (*seen, SeenCommit(last + 1, ())):

@@ -78,8 +78,8 @@ def compare_replicas(
 ) -> list[RegionView]:
     """The replicas of every region. Regions whose replicas differ are read again until they are equal.
 
-    The `settle_s` seconds for that begin after all regions were read once, which takes long if there are many.
-    `reload` returns the current routes, for a cluster whose schedulers may remove a replica meanwhile.
+    The reads are repeated for up to `settle_s` seconds. This time begins after the first pass, which can take long with
+    many regions. `reload` returns the current routes, for a cluster whose schedulers may remove a replica meanwhile.
     """
     views = [look_at_region(admin, addresses, route) for route in routes]
     deadline = time.monotonic() + settle_s

@@ -75,7 +75,8 @@ class Ledger:
         return history is not None and version in history.unknown
 
     def judge(self, key: bytes, found: int) -> Finding | None:
-        """A finding if the key must not contain version `found` (0: no value) after the last write, else None."""
+        """Check the version `found` that a key contains after the last write, where 0 means no value. Returns a finding
+        if the version is wrong, otherwise None."""
         history = self._histories[key]
         wanted = (history.acknowledged, *history.unknown)
         return None if found in wanted else Finding(key, wanted, found)

@@ -1,7 +1,8 @@
 """Clients of a store in memory: the real clients, connected to an object in this process.
 
-A test with `MemoryClient` is valid for `nokv.Client`, because it is one. No socket is opened, and only watches of
-`MemoryClient` need a thread. Answers arrive in the thread of the caller, or in a later step of its event loop.
+A test with `MemoryClient` is valid for `nokv.Client`, because `MemoryClient` is a subclass with another connection. No
+socket is opened, and only watches of `MemoryClient` need a thread. Answers arrive in the thread of the caller, or in a
+later step of its event loop.
 """
 
 import asyncio
@@ -91,7 +92,8 @@ class AsyncMemoryClient(AsyncClient):
 def redirected(db: Client | AsyncClient, store: MemoryStore | str) -> Iterator[None]:
     """Let a client of the program use a store in memory, or the cluster with this URL, during the block.
 
-    The object stays the same, so this also holds for its tables, spaces and recipes, and in all modules that import it.
+    The client is changed in place, so the redirection also applies to its tables, spaces and recipes, and in all
+    modules that have imported the client.
 
     Raises:
         TypeError: `db` is not a client.

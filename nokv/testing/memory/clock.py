@@ -16,7 +16,7 @@ class ManualClock:
         return self._now_us / 1e6
 
     def advance(self, seconds: float) -> None:
-        """Move the clock forward. Microseconds count, and rounding errors do not add up.
+        """Move the clock forward. The clock counts whole microseconds, so floating-point errors do not add up.
 
         Raises:
             ValueError: `seconds` is negative.

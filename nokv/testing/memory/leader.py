@@ -37,7 +37,13 @@ class Leader:
         self._new_ts = new_ts
 
     def serve(self, request: KvRequest, *, prefetched: bool = False, is_leased: bool = False) -> KvReply | ErrorDetail:
-        """Answer one request. `prefetched`: see kv.STAMPED_KINDS. `is_leased`: its conditions may lie in any region."""
+        """Answer one request.
+
+        Args:
+            prefetched: whether to take a new timestamp from the oracle before the request is evaluated, as the requests
+                in kv.STAMPED_KINDS need.
+            is_leased: whether this is a leased write, whose conditions may name keys of any region.
+        """
         footprint = footprint_of(request)
         if is_leased:
             footprint.spans = [(key, end) for key, end in footprint.spans if end is not None]

@@ -1,7 +1,7 @@
 """The store in memory: a node without processes that answers each message when it is called.
 
 So unit tests run the same client code as a cluster, down to the bytes that are sent. Every frame gets one answer. One
-message is served at a time. Time comes from the given clock; timestamps rise even if it does not.
+message is served at a time. Time comes from the given clock; timestamps increase even if the clock stands still.
 """
 
 import threading
@@ -89,7 +89,8 @@ class MemoryStore:
             raise ValueError(f"splits={splits!r:.80} has an empty, repeated or unsorted key: give ascending keys")
         self._clock = clock
         self.expiry_clock = ExpiryClock(clock, jump_s=0.0, is_manual=clock is not time.time)
-        """For its clients. The oracle in memory never crashes, so its clock does not jump."""
+        """The clock that clients of this store use for expiry times. The oracle in memory never crashes, so its clock
+        does not jump."""
         self._lock = threading.Lock()
         self._fault: _Fault | None = None
         self._notes = NoteStore()
@@ -112,7 +113,8 @@ class MemoryStore:
             return tuple(sorted((leader.region for leader in self._leaders.values()), key=lambda one: one.start))
 
     def split(self, key: bytes) -> None:
-        """Split the region of `key` there. Clients find out by themselves.
+        """Split the region that contains `key`, so that a new region begins at `key`. Clients notice the split by
+        themselves.
 
         Raises:
             ValueError: a region begins at `key` already.

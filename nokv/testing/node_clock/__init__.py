@@ -28,6 +28,7 @@ class NodeClock:
         return {CLOCK_FILE: str(self._path), "PYTHONPATH": os.pathsep.join(filter(None, folders))}
 
     def set_wrong(self, seconds: float) -> None:
-        """Let the clock be ahead by so many seconds; negative: behind; 0: right."""
+        """Set the clock ahead of the true time by `seconds`. A negative value sets it behind, and 0 makes it correct
+        again."""
         with self._path.open("r+b", buffering=0) as file:
             file.write(round(seconds * 1e9).to_bytes(8, "little", signed=True))

@@ -65,7 +65,7 @@ class ClientProcess:
             self.kill()
 
     def wait(self, timeout_s: float) -> int | None:
-        """Wait for the exit code. None: it still ran after `timeout_s` and was killed."""
+        """Wait for the exit code. If the process still runs after `timeout_s`, kill it and return None."""
         try:
             return self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:

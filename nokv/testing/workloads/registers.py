@@ -36,7 +36,7 @@ class Registers:
     name: ClassVar[str] = "registers"
 
     def __init__(self, registers: int = 20, sums: int = 5, stale_readers: int = 0) -> None:
-        """`stale_readers`: further tasks of each client, which read with `max_staleness`."""
+        """`stale_readers` is the number of additional tasks of each client that read with `max_staleness`."""
         self._stale_readers = stale_readers
         self._registers = [f"r{at}" for at in range(registers)]
         self._sums = [f"s{at}" for at in range(sums)]

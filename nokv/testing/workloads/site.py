@@ -101,8 +101,8 @@ class Actor:
         self._site.history.note(self._process, phase, self._site.clock())
 
     async def perform(self, operation: Asked, attempt: Callable[[Asked], Awaitable[Asked]]) -> Asked | None:
-        """Record an operation and run `attempt`, which returns the operation with its result. Returns None without
-        success.
+        """Record an operation and run `attempt`, which returns the operation with its result. Returns None if the
+        operation has failed or its outcome is unknown.
 
         Raises:
             UsageError: the workload has a bug. Exceptions that are not a NokvError are raised, too.

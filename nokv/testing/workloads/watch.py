@@ -121,7 +121,7 @@ async def _get_after_start(site: Site, asked: GetAfterStart) -> GetAfterStart:
 
 
 class _Follower:
-    """A watch of one client, which it sometimes replaces by another one at the same position."""
+    """The watch of one client. It is sometimes closed and reopened at the same position, to test reconnection."""
 
     def __init__(self, site: Site, names: dict[bytes, str], *, since: int = 0) -> None:
         self._site = site

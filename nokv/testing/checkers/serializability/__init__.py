@@ -2,5 +2,6 @@
 agrees with real time. This holds if their dependencies have no cycle (Adya, 1999).
 
 `lists` and `ranges` derive the dependencies from the values that clients have read, without timestamps or any other
-knowledge of the store. `cycles` searches them. `outdated` checks the transactions that must not commit.
+knowledge of the store. `cycles` searches these dependencies for cycles. `outdated` checks the transactions that must
+not commit.
 """

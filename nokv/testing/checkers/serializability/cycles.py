@@ -18,16 +18,17 @@
 
 The name of an anomaly ends in `-realtime` if the cycle has an `rt` dependency.
 
-If the history has the moments within a transaction, real time orders more than whole transactions:
+If the history records when a transaction took its snapshot and called its commit, `rt` orders these moments too:
 
 - A transaction that writes begins for `rt` when it calls its commit.
 - Its snapshot is a further, read-only transaction with the same reads, which ends when the snapshot was taken. So a
   snapshot must not contain a commit that was called later, however late it is read.
 
 A read may have several explanations: a key is missing before its insert, and also after its deletion. Such a read is a
-*choice* of dependencies, of which at least one holds. The search removes those that would close a cycle, and adds the
-last one that is left. It does not try combinations of the choices that stay open, which would take exponential time. So
-every reported cycle is a violation, but a violation is missed if only such a combination proves it.
+*choice* of dependencies, of which at least one holds. The search removes from each choice the dependencies that would
+close a cycle. If only one dependency remains, the search adds it to the graph. The search does not try combinations of
+the choices that stay open, which would take exponential time. So every reported cycle is a violation, but a violation
+is missed if only such a combination proves it.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -74,7 +75,8 @@ def find_cycles(
 
 
 class _Parts:
-    """The nodes that real time orders: each transaction from the call of its commit on, and then the snapshots."""
+    """The nodes of the graph. Each transaction has a node, which begins at the call of its commit if that moment was
+    recorded. Further nodes stand for the recorded snapshots."""
 
     def __init__(self, calls: Sequence[Call], in_words: Callable[[int], str]) -> None:
         self._whole = calls
@@ -122,7 +124,8 @@ def _decide(graph: Graph, calls: Sequence[Call], choices: list[Choice]) -> None:
 
 
 def _possible(graph: Graph, calls: Sequence[Call], depths: Sequence[int], choice: Choice) -> Choice:
-    """The dependencies of a choice that close no cycle. If all do, one of them."""
+    """The dependencies of a choice that close no cycle. If every dependency closes a cycle, returns just one
+    dependency, so that its cycle is reported."""
     timely = [one for one in choice if not calls[one[1]].precedes(calls[one[0]])] or choice[:1]
     if len(timely) == 1:
         return timely

@@ -7,8 +7,8 @@ the sum of the list's amounts in every read, and the list shows every value that
 same way, the list shows the operands of `min` and `max`.
 
 A `get` outside a transaction does not wait for a commit that is under way, so it may miss an append that precedes it in
-the order. It must find each append to its key that was acknowledged or read before it began. The appends that it finds
-precede it like those of any other read.
+the order. The `get` must find each append to its key that was acknowledged or read before the `get` began. As for any
+other read, the appends that the `get` finds are ordered before it.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,5 +1,6 @@
-"""Checks that a serializable transaction with an outdated read ends with a conflict. Its commit would ignore the
-change, and no serial order has its BoundsError."""
+"""Checks that a serializable transaction with an outdated read ends with a conflict. A successful commit would ignore
+the change of the value that was read. A BoundsError is wrong too, because the transaction would not exceed its bounds
+in any serial order."""
 
 from collections.abc import Iterable
 

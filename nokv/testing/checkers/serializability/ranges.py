@@ -55,7 +55,8 @@ class _Key:
 
 
 class _Scan(NamedTuple):
-    """A scan as far as it has read. `known`: the keys that it has found, and those that its transaction had written."""
+    """The part of a range that a scan has actually read. `known` has the keys that the scan has found, and the keys
+    that its transaction had written before."""
 
     reader: int
     first: str

@@ -36,7 +36,7 @@ from nokv.testing.workloads.serializable.running import (
 from nokv.testing.workloads.site import Actor, Declined, Site, until_answered
 
 NEAR: Final = key_of("group0") + b"/other/"
-"""The prefix of the keys of `outdated`."""
+"""The prefix of the keys that the module `outdated` uses."""
 LENGTHS: Final = (1, 40, 20)
 """Length at which each list of a group is replaced by a new one. The first list is often absent, and the second one
 outgrows the values that fit into a commit record."""
@@ -46,7 +46,8 @@ TOTAL_MAX: Final = 5
 AMOUNTS: Final = (1, 1, 2, -1, -1, -2)
 STEPS_MAX: Final = 4
 READ_AHEAD: Final = 16
-"""Generations of each list that one of the last reads covers."""
+"""Number of generations of each list that `conclude` reads in one request. A full list is replaced by its next
+generation."""
 GETTING: Final = 0.15
 SWAPPING: Final = 0.05
 """Shares of the operations of `StrictLists` that read a list with `get`, and that append to a list with `cas`."""
@@ -68,8 +69,8 @@ class Name(NamedTuple):
         return f"s{self.group}.{self.place}.{self.generation}"
 
     def stored_keys(self) -> list[bytes]:
-        """The key of the list, and those of its counter, lowest and highest element if it has them. For every second
-        list they lie in the next group."""
+        """The key of the list, followed by the keys of its counter and of its lowest and highest element, if it has a
+        counter. For a list in an odd group, these three keys lie in the next group."""
         keys = [key_of(f"group{self.group}") + f"/{self}/list".encode()]
         if self.place == COUNTED:
             group = key_of(f"group{self.group + self.group % 2}")
@@ -142,7 +143,7 @@ class SerialLists:
         return ListTransaction(tuple(steps), is_single_write=is_single_write)
 
     async def _run(self, site: Site, planned: ListTransaction) -> ListTransaction:
-        """Run the steps with one of the calls that promise to order them."""
+        """Run the steps with one of the client's calls that guarantee a serial order for such steps."""
         appends = [step for step in planned.steps if isinstance(step, AppendTo)]
         if planned.is_single_write:
             await site.db.append(Name.parse(appends[0].key).stored_keys()[0], _suffix(appends[0]))
@@ -163,12 +164,13 @@ class SerialLists:
 
 
 class StrictLists(SerialLists):
-    """`SerialLists` with the moments of snapshots and commits, more snapshots that are read late, `get` and `cas`."""
+    """Like `SerialLists`, but also records when each transaction takes its snapshot and calls its commit. It reads more
+    snapshots after a delay, and also uses `get` and `cas`."""
 
     name: ClassVar[str] = "strict-lists"
 
     async def prepare(self, site: Site) -> None:
-        """Prepare no padding, which would take most of the time of a short run."""
+        """Prepare the cluster without `prepare_padding`, which would take most of the time of a short run."""
         await use_once(site)
 
     async def _operate(self, site: Site, actor: Actor) -> None:

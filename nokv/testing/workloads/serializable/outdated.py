@@ -1,5 +1,8 @@
-"""Serializable transactions whose read is certainly outdated at their commit, and read sets beyond the limits of one
-log entry. No cycle shows a commit after an expiry or a wrong BoundsError, so these operations record how they end.
+"""Runs serializable transactions whose read is certainly outdated when they commit. A wrong commit after an expiry, or
+a wrong BoundsError, causes no dependency cycle. So these operations record how they end, for a separate checker.
+
+The module also adds padding to transactions: extra reads that exceed the limits of what a commit can refresh (check
+again for changes) in one log entry.
 
 Each workload names a prefix `near` in one of its regions, so that its own transactions can reach these limits too.
 """
@@ -38,7 +41,8 @@ async def prepare_padding(site: Site, near: bytes) -> None:
 
 
 async def pad_perhaps(site: Site, tx: "nokv.AsyncTxn", near: bytes, probability: float = PADDING) -> None:
-    """Sometimes read the deleted keys, or more absent keys than one request can name. Nobody changes either."""
+    """Sometimes read the deleted keys, or more absent keys than one request can name. No client changes any of these
+    keys."""
     dice = site.random.random()
     if dice < probability:
         await tx.get_many(near + b"absent/%d" % at for at in range(SPANS_MAX + 1))
@@ -57,7 +61,8 @@ async def outdate(site: Site, actor: Actor, near: bytes) -> None:
 
 
 async def _run(site: Site, near: bytes, read_key: bytes, counter: bytes, planned: OutdatedRead) -> OutdatedRead:
-    """Both keys are equal in every snapshot. So the bounds can only fail because the read is outdated."""
+    """Run the transaction and record how it ends. `read_key` and `counter` have equal values in every snapshot, so the
+    bounds of the addition can fail only because the read is outdated."""
     db = site.db
     random = site.random
     await db.put_many({read_key: b"1", counter: b"1"}, ttl=TTL_S if planned.expires else None)

@@ -2,8 +2,9 @@
 `delete_range` removes old keys. Scans run in both directions, over region borders, and often stop early.
 
 The keys have a common prefix, so that no other workload has keys between them, and `prepare` splits their range into
-regions. The name of a key is its slot, followed by the time at which it was planned. A range deletion ends at the
-present time of its slot, so one of unknown outcome cannot explain the absence of later keys.
+regions. The range is divided into numbered slots. The name of a key is its slot, followed by the time at which its
+insert was planned. A range deletion covers only the keys of one slot that were planned before the deletion. So a
+deletion of unknown outcome cannot explain the absence of later keys.
 """
 
 from collections import deque
@@ -26,7 +27,7 @@ from nokv.testing.workloads.site import Actor, Site, until_answered
 
 PREFIX: Final = key_of("ranges") + b"/"
 NEAR: Final = PREFIX + b"-/"
-"""The prefix of the keys of `outdated`, which lie before the first slot."""
+"""The prefix of the keys that the module `outdated` uses. These keys lie before the first slot."""
 SLOTS_PER_REGION: Final = 2
 STEPS_MAX: Final = 4
 EXPIRING: Final = 0.3
@@ -133,7 +134,7 @@ class SerialRanges:
         return name
 
     async def _run(self, site: Site, planned: RangeTransaction) -> RangeTransaction:
-        """Run the steps with one of the calls that promise to order them."""
+        """Run the steps with one of the client's calls that guarantee a serial order for such steps."""
         scans = [step for step in planned.steps if isinstance(step, ScanKeys)]
         if len(planned.steps) == 1:
             (step,) = planned.steps
@@ -149,13 +150,13 @@ class SerialRanges:
 
 
 class StrictRanges(SerialRanges):
-    """`SerialRanges` with the moments of snapshots and commits, with more snapshots that are read late, and with
-    `put_many` and `get_many` of several keys."""
+    """Like `SerialRanges`, but also records when each transaction takes its snapshot and calls its commit. It reads
+    more snapshots after a delay, and also uses `put_many` and `get_many` with several keys."""
 
     name: ClassVar[str] = "strict-ranges"
 
     async def prepare(self, site: Site) -> None:
-        """Split the range of the keys. Prepare no padding, which would take most of the time of a short run."""
+        """Split the range of the keys. Skip `prepare_padding`, which would take most of the time of a short run."""
         await running.use_once(site)
         await running.split_at(site, self.borders())
 

@@ -40,7 +40,8 @@ FIRST_USE: Final = 0.8
 
 
 async def use_once(site: Site) -> None:
-    """Commit an atomic operation before the faults begin, in most runs. The others show what happens without it."""
+    """In most runs, commit a serializable transaction with an atomic operation before the faults begin. The remaining
+    runs test what happens if the first such commit comes during faults."""
 
     async def use() -> None:
         # A node that is lost before the cluster has recorded its data format keeps the format low.
@@ -90,7 +91,8 @@ async def _run_lane(site: Site, operations: int, operate: Operate, beat_s: float
 
 
 def strict(site: Site, actor: Actor) -> Site:
-    """The site of an actor whose transactions often pause shortly, and record their snapshots and commits."""
+    """A copy of `site` for a strict workload. Its transactions often make short pauses, and record the moments of their
+    snapshots and commits through `actor`."""
     return site._replace(step_pause_s=STEP_PAUSE_S_MAX, note=actor.note)
 
 
@@ -103,7 +105,8 @@ async def pause_perhaps(site: Site) -> None:
 
 
 async def transact(site: Site, isolation: Isolation, steps: Callable[["nokv.AsyncTxn"], Awaitable[Done]]) -> Done:
-    """Run the steps in a transaction, with one attempt or with retries. The two wait for locks in different ways.
+    """Run the steps in a transaction, either with `begin` (one attempt) or with `run` (retries). These two calls wait
+    for locks in different ways.
 
     `run` may take its snapshot as late as the first read. So `steps` must note the snapshot after each read.
     """
@@ -126,8 +129,8 @@ async def transact(site: Site, isolation: Isolation, steps: Callable[["nokv.Asyn
 
 
 async def audit(site: Site, read: Callable[["nokv.AsyncTxn"], Awaitable[Done]]) -> Done:
-    """Take a snapshot during a burst, and read it afterwards. A read at once would force later commits above its
-    timestamp, and so hide those that are too low."""
+    """Take a snapshot during a burst of operations, and read it after a delay. An immediate read would force later
+    commits above the snapshot's timestamp, and so would hide a bug that makes commit timestamps too low."""
     async with site.db.begin() as tx:
         await _wait_with_snapshot(site)
         return await read(tx)
